@@ -1,11 +1,10 @@
-"""Version numbers, the differences between releases of Consul, and the gate for features that a server lacks."""
+"""Version numbers, and the differences between releases of Consul."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any
 
 VERSION = "0.4.0"
 """This project's release."""
@@ -50,14 +49,14 @@ def _added(*release: int) -> bool:
     return field(default=False, metadata={"since": release, "added": True})
 
 
-def _stored(*release: int, ability: str = "") -> bool:
+def _stored(*release: int, is_mesh_field: bool = False) -> bool:
     """Declare an added feature that earlier servers would apply differently.
 
     Check `VersionGate.refusal` before writing data that uses it.
 
-    With `ability`, earlier releases of pyconsul lack it too, and a server that has it announces that name in gossip.
+    With `is_mesh_field`, a pyconsul server has it only with `Capability.MESH_FIELDS`.
     """
-    return field(default=False, metadata={"since": release, "added": True, "stored": True, "ability": ability})
+    return field(default=False, metadata={"since": release, "added": True, "stored": True, "mesh": is_mesh_field})
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,14 +149,14 @@ class Presented:
     """Whether a service with a virtual IP can be assigned additional addresses manually."""
     case_insensitive_routes: bool = _stored(1, 18)
     """Whether the HTTP match of a service router has `CaseInsensitive`."""
-    later_mesh_fields: bool = _stored(1, 20, 1, ability="meshfields")
+    later_mesh_fields: bool = _stored(1, 20, 1, is_mesh_field=True)
     """Whether the newer mesh fields exist.
 
     These are `Contains`, `IgnoreCase`, `RequestNormalization`, `ValidateClusters` and `DisableAutoHostRewrite`.
     """
-    gateway_filters: bool = _stored(1, 17, ability="meshfields")
+    gateway_filters: bool = _stored(1, 17, is_mesh_field=True)
     """Whether HTTP routes have `RetryFilter`, `TimeoutFilter` and `ResponseFilters`."""
-    file_system_certificates: bool = _stored(1, 19, ability="meshfields")
+    file_system_certificates: bool = _stored(1, 19, is_mesh_field=True)
     """Whether the `file-system-certificate` kind exists, and API gateway listeners may refer to it."""
     gateway_limits: bool = _stored(1, 22)
     """Whether API gateways and HTTP routes have limits, as in the current Go client.
@@ -343,7 +342,7 @@ DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Pr
 """The version that is presented when `present_version` is not set."""
 STORED = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))
 """The features that let a leader write data that older servers would apply differently."""
-_ABILITIES = {row.name: row.metadata["ability"] for row in fields(Presented) if row.metadata.get("ability")}
+ROWS_WITH_MESH_FIELDS = frozenset(row.name for row in fields(Presented) if row.metadata.get("mesh"))
 
 
 def introduced_in(row: str) -> tuple[int, ...]:
@@ -354,57 +353,3 @@ def introduced_in(row: str) -> tuple[int, ...]:
 def first_with(row: str) -> str:
     """Return the earliest `present_version` that has the given `Presented` feature."""
     return next(name for name, presented in PRESENTABLE.items() if getattr(presented, row))
-
-
-class Server(Protocol):
-    """A server as gossip describes it."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def build(self) -> tuple[int, int, int]: ...
-    @property
-    def is_ours(self) -> bool: ...
-    @property
-    def abilities(self) -> tuple[str, ...]: ...
-
-
-@dataclass(frozen=True, slots=True)
-class VersionGate:
-    """Decides whether an added feature can be used now.
-
-    `servers` returns the servers in this datacenter that have not left. Without `present_version`, a feature is
-    unavailable until every server supports it. An explicitly configured version is trusted without checking the
-    servers, except for features that require a gossiped capability.
-    """
-
-    presented: Presented = REFERENCE
-    servers: Callable[[], Iterable[Server]] = tuple
-
-    def refusal(self, row: str, what: str) -> str | None:
-        """Return an error if `what`, which needs the given `Presented` feature, is unavailable, or else None."""
-        if not getattr(self.presented, row):
-            return f"{what} needs present_version {first_with(row)}, but this agent has {self.presented.version}"
-        if self.presented.is_default or row in _ABILITIES:
-            return self.lacking_server(row, what)
-        return None
-
-    def lacking_server(self, row: str, what: str) -> str | None:
-        """Return an error naming a server that cannot store `what`, or None if all servers can.
-
-        The result does not depend on the version that this agent presents.
-        """
-        for server in self.servers():
-            if not server.is_ours and not getattr(theirs := of_release(server.build), row):
-                return f"{what} is not supported by server {server.name}, which is Consul {theirs.version}"
-            if server.is_ours and row in _ABILITIES and _ABILITIES[row] not in server.abilities:
-                return f"{what} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"
-        return None
-
-    def own_refusal(self, what: str) -> str | None:
-        """Return an error message if `what`, which only pyconsul servers can store, is unavailable, or else None."""
-        theirs = next((server.name for server in self.servers() if not server.is_ours), "")
-        return f"{what} is not supported by server {theirs}, which is Consul" if theirs else None
-
-
-REFERENCE_GATE = VersionGate()

@@ -38,6 +38,7 @@ from pyconsul_agent.app.settings import (
     servers_among,
     wanted_certificate,
 )
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
@@ -59,7 +60,6 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.refusals import Refusals
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.version import VersionGate
 
 if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.agent.checks.external import ExternalChecks

@@ -15,6 +15,10 @@ from pyconsul_agent.agent.findings.ledger import FindingTracker
 from pyconsul_agent.agent.findings.strain import Strain
 from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.disk_probe import DiskProbe
+from pyconsul_agent.capabilities import (
+    Capability,
+    supports,
+)
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
@@ -28,7 +32,7 @@ from pyconsul_agent.runtime.gossip.reports import ReceivedReport
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding
-from pyconsul_agent.structs.member import Member, MemberStatus, release_of
+from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.observations import (
     ACLS_OFF,
@@ -167,7 +171,9 @@ class Findings:
         if not options.server and clock.monotonic() >= self._wide_until:
             others = [member for member in others if _is_server(member)]
         asked_at = clock.monotonic()
-        await node.reports.ask([each for each in others if each.status is MemberStatus.ALIVE and release_of(each)])
+        await node.reports.ask(
+            [each for each in others if each.status is MemberStatus.ALIVE and supports(each, Capability.REPORTS)]
+        )
         seen = Observations(node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None)
         seen = await self._with_tokens(await self._with_leader(seen))
         if self._disk is not None:
@@ -227,8 +233,8 @@ class Findings:
             name=member.name,
             status=member.status,
             is_server=_is_server(member),
-            can_report=bool(release_of(member)),
-            has_probes=report is None or report.has_probes,
+            can_report=supports(member, Capability.REPORTS),
+            has_probes=supports(member, Capability.HEALTH_PROBES),
             report=report,
             clock_ahead_s=heard.clock_ahead_s if heard else None,
             lapses=self._node.reports.lapses(member.name),

@@ -10,6 +10,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.agent.local import NodeInfo
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
+from pyconsul_agent.capabilities import Server
 from pyconsul_agent.client.node import ClientConfig
 from pyconsul_agent.config.options import Gossip, Options, PortTLS
 from pyconsul_agent.config.tls import suites_of
@@ -33,7 +34,6 @@ from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.peering import DEFAULT_PORT
 from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
 from pyconsul_agent.swim.keyring import Keyring
-from pyconsul_agent.version import Server
 from pyconsul_agent.wire.cloud_join import is_cloud
 
 if TYPE_CHECKING:

@@ -18,6 +18,10 @@ from contextlib import contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
 
+from pyconsul_agent.capabilities import (
+    Release,
+    parse_version,
+)
 from pyconsul_agent.cli.failures import Failure
 
 HOME = Path("/opt/pyconsul")
@@ -140,10 +144,14 @@ def _contents(environment: Path) -> set[str]:
     return contents
 
 
-def has_upgrade_command(program: Sequence[str], environ: Mapping[str, str]) -> bool:
-    """Return True if a release has the `upgrade` command, which means that it is later than 0.3.0."""
-    done = subprocess.run([*program, "upgrade", "-help"], env=environ, capture_output=True)  # noqa: S603 - a release
-    return done.returncode == 0
+def release_of(program: Sequence[str], environ: Mapping[str, str]) -> Release:
+    """Ask an installed program for its release. Raises Failure and OSError."""
+    done = subprocess.run([*program, "version"], env=environ, capture_output=True, text=True)  # noqa: S603 - a release
+    release = parse_version(done.stdout.partition("pyconsul v")[2])
+    if release is None:
+        reason = done.stderr.strip().rpartition("\n")[2] or "it reports no pyconsul version"
+        raise Failure(f"Error: nothing was changed, because {program[0]} does not work: {reason}")
+    return release
 
 
 def previous() -> list[str]:

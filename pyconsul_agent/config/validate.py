@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.definitions import problems, startup_warnings
 from pyconsul_agent.config.options import Options, Performance, Resolved
@@ -22,7 +23,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.service_rules import meta_problem
-from pyconsul_agent.version import PRESENTABLE, VersionGate
+from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.cloud_join import is_cloud
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 

@@ -8,19 +8,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent import patterns
+from pyconsul_agent.capabilities import (
+    ANNOUNCED,
+    CAPABILITIES_TAG,
+    RELEASE_TAG,
+    Capability,
+    capabilities_of,
+    is_pyconsul,
+    parse_version,
+)
 from pyconsul_agent.record import Record, field
-from pyconsul_agent.structs.member import ABILITIES, OURS, SERVER_ABILITIES, Member, MemberStatus
+from pyconsul_agent.structs.member import Member, MemberStatus
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
-OUR_DEFAULT_BUILD = "1.10.11:"
 GRPC_PORT_TAGS = ("grpc_port", "grpc_tls_port")
 UNIQUE_ID_BUILD = (0, 8, 5)
 """The first build in which two members of a joining list may not share an ID."""
 WAN_PORT = 8302
 """The default WAN port. On another port, a WAN member is indistinguishable from a server without a WAN pool."""
 
-_BUILD = patterns.pattern(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
 _NUMBER = patterns.pattern(r"[+-]?[0-9]{1,18}")
 _FEATURE_PREFIX, _SEGMENT_PREFIX = "ft_", "sl_"
 
@@ -64,7 +71,7 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
         "ft_si": "1",
     }
     if options.release:
-        tags[ABILITIES] = ",".join(SERVER_ABILITIES)
+        tags[CAPABILITIES_TAG] = ",".join(ANNOUNCED)
     if options.bootstrap or options.expect == 1:
         tags["bootstrap"] = "1"
     elif options.expect:
@@ -98,7 +105,7 @@ def _agent_tags(options: AgentTags, role: str) -> dict[str, str]:
         "vsn_min": str(options.protocol_min),
         "vsn_max": str(options.protocol_max),
         "build": options.build,
-        **({OURS: options.release} if options.release else {}),
+        **({RELEASE_TAG: options.release} if options.release else {}),
     }
 
 
@@ -119,10 +126,7 @@ class ServerInfo(Record, kw_only=True):
     expect: int = 0
     build: tuple[int, int, int] = (0, 0, 0)
     is_ours: bool = False
-    """Whether the server runs pyconsul.
-
-    It does if it has the pyconsul tag, or pyconsul's default `build` tag, which lacks a revision.
-    """
+    """Whether the server runs pyconsul."""
     protocol: int = 0
     raft_version: int = 0
     acls: str = ""
@@ -130,8 +134,7 @@ class ServerInfo(Record, kw_only=True):
     use_tls: bool = False
     status: MemberStatus = MemberStatus.NONE
     features: dict[str, int] = field(default_factory=dict)
-    abilities: tuple[str, ...] = ()
-    """The capabilities that the server has beyond those of Consul and pyconsul 0.3.0."""
+    capabilities: frozenset[Capability] = frozenset()
 
     @property
     def short_name(self) -> str:
@@ -142,7 +145,7 @@ class ServerInfo(Record, kw_only=True):
 def parse_server(member: Member) -> ServerInfo | None:
     """Parse a member as a server. Return None if it is not a server or its tags are invalid."""
     tags = member.tags
-    build = parse_build(tags.get("build", ""))
+    build = parse_version(tags.get("build", ""))
     port, protocol = _number(tags.get("port")), _number(tags.get("vsn"))
     if tags.get("role") != ROLE_SERVER or build is None or port is None or protocol is None:
         return None
@@ -172,7 +175,7 @@ def parse_server(member: Member) -> ServerInfo | None:
         bootstrap="bootstrap" in tags,
         expect=optional["expect"],
         build=build,
-        is_ours=OURS in tags or tags["build"] == OUR_DEFAULT_BUILD,
+        is_ours=is_pyconsul(tags),
         protocol=protocol,
         raft_version=optional["raft_vsn"],
         acls=tags.get("acls", ""),
@@ -180,7 +183,7 @@ def parse_server(member: Member) -> ServerInfo | None:
         use_tls="use_tls" in tags,
         status=member.status,
         features=features,
-        abilities=tuple(tags[ABILITIES].split(",")) if ABILITIES in tags else (),
+        capabilities=capabilities_of(tags),
     )
 
 
@@ -192,19 +195,6 @@ def grpc_ports(member: Member) -> dict[str, str]:
 def client_datacenter(member: Member) -> str | None:
     """Return a client agent's datacenter, or None if `member` is not a client."""
     return member.tags.get("dc", "") if member.tags.get("role") == ROLE_CLIENT else None
-
-
-def parse_build(text: str) -> tuple[int, int, int] | None:
-    """Parse the first version number, such as "1.2.3", in a build tag.
-
-    >>> parse_build("1.10.11:abcdef")
-    (1, 10, 11)
-    """
-    found = _BUILD.search(text)
-    if found is None:
-        return None
-    major, minor, patch = (int(part) for part in found.group().split("."))
-    return major, minor, patch
 
 
 def _number(text: str | None) -> int | None:
@@ -259,7 +249,7 @@ class LanRules(Record):
         text = f"Member '{member.name}' has conflicting node ID '{node_id}' with"
         if node_id == self.node_id and member.name != self.name:
             return f"{text} this agent's ID"
-        build = parse_build(member.tags.get("build", ""))
+        build = parse_version(member.tags.get("build", ""))
         if build is None or build < UNIQUE_ID_BUILD:
             return None
         other = seen.setdefault(node_id, member.name)

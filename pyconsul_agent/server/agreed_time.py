@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.capabilities import (
+    Capability,
+    supports,
+)
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import ROLE_SERVER
-from pyconsul_agent.structs.member import MemberStatus, release_of
+from pyconsul_agent.structs.member import MemberStatus
 
 DOUBT_S = 60.0
 """The number of seconds that the local clock may run ahead before this is logged."""
@@ -27,7 +31,7 @@ def server_clocks(lan: GossipPool) -> list[float | None]:
         return [None]
     own, heard = lan.local_member().name, lan.reports.heard
     servers = (each for each in lan.members() if each.tags.get("role") == ROLE_SERVER and each.name != own)
-    names = [each.name for each in servers if each.status is MemberStatus.ALIVE and release_of(each)]
+    names = [each.name for each in servers if each.status is MemberStatus.ALIVE and supports(each, Capability.REPORTS)]
     return [heard[name].clock_ahead_s if name in heard else None for name in names]
 
 

@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from pyconsul_agent.capabilities import (
+    Capability,
+)
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
@@ -14,8 +17,6 @@ from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from pyconsul_agent.structs.raft import Server
 
-PRE_VOTE_BUILD = (1, 21, 0)
-"""The earliest Consul version that is known to respond to pre-votes."""
 ALIVE = (MemberStatus.ALIVE, MemberStatus.LEAVING)
 
 
@@ -41,7 +42,7 @@ class ServerDirectory:
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._lan[info.name] = info
             self._seen_at[info.id] = info.address, info.port
-            knows = info.build >= PRE_VOTE_BUILD or info.is_ours
+            knows = Capability.PRE_VOTE in info.capabilities
             (self._pre_voters.add if knows else self._pre_voters.discard)(info.id)
         else:
             self._lan.pop(info.name, None)

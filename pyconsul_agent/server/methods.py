@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from pyconsul_agent.capabilities import (
+    VersionGate,
+)
 from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl, Family
@@ -45,8 +48,7 @@ from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import Endpoint, HTTPCall, Remote
-from pyconsul_agent.structs.member import KEY_EXPIRY, MemberStatus
-from pyconsul_agent.version import VersionGate
+from pyconsul_agent.structs.member import MemberStatus
 
 if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
@@ -106,7 +108,7 @@ def offered(
         AgentOrders(store, catalog, core.lan, env.uuid),
         Health(store, blocking, near),
         keys,
-        ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _servers_without(core, KEY_EXPIRY), lists=lists),
+        ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _present_servers(core), lists=lists),
         history,
         KeptValuesSetting(store, raft, blocking, config.history, log, history.unconfirmed_prefixes),
         Sessions(
@@ -201,12 +203,11 @@ def _server_names(core: Core) -> dict[str, str]:
     return names | {id_: info.name for id_, info in known.items() if info.is_ours or id_ in names}
 
 
-def _servers_without(core: Core, ability: str) -> list[str]:
-    """Return the names of the servers that are alive or in the raft configuration, and do not announce an ability."""
+def _present_servers(core: Core) -> list[ServerInfo]:
+    """Return the servers that are alive or in the raft configuration."""
     members = {server.id for server in core.raft.configuration()[0].servers or ()}
     known = core.datacenters.servers_in(core.config.datacenter)
-    present = (info for info in known if info.id in members or info.status is MemberStatus.ALIVE)
-    return sorted({info.short_name for info in present if ability not in info.abilities})
+    return [info for info in known if info.id in members or info.status is MemberStatus.ALIVE]
 
 
 def _of_mesh(

@@ -29,8 +29,6 @@ NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
 """The gossip tag that advertises which generation of the cluster's trust record a machine has stored."""
-PROOF_TAG = "proof"
-"""The gossip tag that advertises support for signing a server's nonce. It is set together with GENERATION_TAG."""
 AUTHORITY_TAG, AUTHORITY_TAG_CHARACTERS = "ca", 12
 """The gossip tag that advertises the start of the fingerprint of a machine's CA, after a restore or a recovery."""
 EPHEMERAL = "ephemeral"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import (
@@ -22,7 +23,6 @@ from pyconsul_agent.structs.catalog import (
 from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnNodeOp, TxnOp, TxnServiceOp
-from pyconsul_agent.version import VersionGate
 
 T = TypeVar("T")
 

@@ -7,28 +7,6 @@ from collections.abc import Mapping
 
 from pyconsul_agent.record import Record, field
 
-OURS = "pyconsul"
-"""The gossip tag that contains the pyconsul release.
-
-Earlier releases set it to "1" on servers that present a later Consul version, and otherwise omit it.
-"""
-ABILITIES = "pyconsul_can"
-"""The gossip tag with a server's comma-separated capabilities added after 0.3.0. It is hidden from member lists."""
-KEY_EXPIRY = "expiry"
-HISTORY_PREFIXES = "prefixes"
-"""Capability: the server's journal uses the cluster-wide list of retained prefixes, and can erase a whole prefix."""
-ON_DEMAND_VIRTUAL_IPS = "vips"
-"""Capability: the server supports virtual IPs regardless of the Consul version that it presents.
-
-It enables them when transparent mode is first used.
-"""
-MESH_FIELDS = "meshfields"
-"""Capability: the server stores and enforces the newer mesh features.
-
-These are `later_mesh_fields`, `gateway_filters` and `file_system_certificates` in `Presented`.
-"""
-SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES, ON_DEMAND_VIRTUAL_IPS, MESH_FIELDS)
-
 
 class MemberStatus(enum.IntEnum):
     """A member's status in serf. The numeric values are sent over RPC and the legacy CLI protocol."""
@@ -59,12 +37,6 @@ class Member(Record, kw_only=True):
     delegate_min: int = 2
     delegate_max: int = 5
     delegate_current: int = 4
-
-
-def release_of(member: Member) -> str:
-    """Return the pyconsul release that a member runs, or "" for Consul and for releases that do not report it."""
-    release = member.tags.get(OURS, "")
-    return "" if release == "1" else release
 
 
 class MemberEventKind(enum.Enum):

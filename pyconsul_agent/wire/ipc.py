@@ -22,10 +22,14 @@ from typing import Any, TypeVar, cast
 
 import msgpack
 
+from pyconsul_agent.capabilities import (
+    CAPABILITIES_TAG,
+    RELEASE_TAG,
+)
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.structs.member import ABILITIES, OURS, Member
+from pyconsul_agent.structs.member import Member
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, plain, unpack
 
 T = TypeVar("T")
@@ -171,7 +175,7 @@ def member_row(member: Member) -> MemberRow:
         name=member.name,
         address=address,
         port=member.port,
-        tags={name: text for name, text in member.tags.items() if name not in (ABILITIES, OURS)},
+        tags={name: text for name, text in member.tags.items() if name not in (CAPABILITIES_TAG, RELEASE_TAG)},
         status=member.status.word,
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.interfaces.http.config import entry_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
@@ -12,7 +13,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_api_gateway import HTTPFilters
 from pyconsul_agent.structs.config_effect import needed_row
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
-from pyconsul_agent.version import DEFAULT, VersionGate
+from pyconsul_agent.version import DEFAULT
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field, number_field
 from tests.sim.xds_support import ON, REGISTER, subscribed

@@ -5,13 +5,14 @@ import json
 
 import pytest
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.operator import RaftOperator
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
 from pyconsul_agent.structs.methods import CATALOG_REGISTER, OPERATOR_RAFT_TRANSFER_LEADER, TXN_APPLY
 from pyconsul_agent.structs.requests import RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
-from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, STORED, VersionGate
+from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, STORED
 from tests.sim.cluster_support import another_leader, run_example
 from tests.sim.single import register, send, with_agents
 

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.compose import REMOVED
-from pyconsul_agent.runtime.enrollment import renewal
 from pyconsul_agent.server.enrollment.presence import ARRIVAL_S
 from tests.sim.enrollment_support import ROUTES, YEAR_S, remove, simulate
 from tests.sim.fleet_support import disk_of, machines, retirements, what_works
@@ -177,7 +176,7 @@ def test_a_removed_machine_does_not_enroll_again_and_a_restore_does_not_bring_it
 
 
 def test_what_a_server_of_0_3_0_could_not_honor_is_refused(monkeypatch):
-    monkeypatch.setattr(renewal, "PROOF_TAG", "other")
+    monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "0.3.0")
 
     async def scenario(site):
         await site.found(**QUIET)

@@ -5,10 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.later_fields import as_presented, unavailable
 from pyconsul_agent.structs.requests import RegisterRequest
-from pyconsul_agent.version import PRESENTABLE, VersionGate
+from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.sim.later_fields_support import restart
 from tests.sim.single import register, send, with_agents

@@ -5,10 +5,10 @@ from itertools import combinations
 
 import pytest
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints import txn
 from pyconsul_agent.state import health
-from pyconsul_agent.version import VersionGate
 from tests.sim.cluster_support import run_example
 from tests.sim.single import register, send
 from tests.support.acl_cluster import rule, simulate

@@ -246,7 +246,7 @@ def test_forgetting_a_tree_erases_its_values_and_leaves_a_row(monkeypatch):
         assert [row["Name"] for row in await changes(api, "kind=forget&key=app/a")] == ["app/"]
         assert await changes(api, "kind=restore") == await changes(api, "key=other") == []
 
-        monkeypatch.setattr(tags, "SERVER_ABILITIES", ())
+        monkeypatch.setattr(tags, "ANNOUNCED", ())
         await joined(site, api, "older")
         assert (await api.ok("PUT /v1/changes/forget?prefix="))["Pending"] == ["older"]
 

@@ -98,7 +98,7 @@ def test_an_older_server_makes_the_write_fail(monkeypatch):
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/before?expire-after=30s", "v")
-        monkeypatch.setattr(tags, "SERVER_ABILITIES", ())
+        monkeypatch.setattr(tags, "ANNOUNCED", ())
         await site.agent("old", server=True, retry_join=[api.node.ip])
         status, said = await api.said("PUT /v1/kv/a?expire-after=5s", "v")
         assert status == 501 and said.endswith("older pyconsul: old")

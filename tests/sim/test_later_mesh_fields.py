@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf import consul as tags
 from pyconsul_agent.structs import methods
@@ -19,7 +20,7 @@ from pyconsul_agent.structs.intention import (
     understood,
 )
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
-from pyconsul_agent.version import DEFAULT, PRESENTABLE, VersionGate
+from pyconsul_agent.version import DEFAULT, PRESENTABLE
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, subscribed, web
@@ -75,7 +76,7 @@ def test_the_fields_are_stored_until_an_older_server_joins(monkeypatch):
             (normalization(HeadersWithUnderscoresAction="DROP"), "must be one of ALLOW, REJECT_REQUEST, DROP_HEADER"),
         ):
             assert words in (await client.said(CONFIG, entry))[1]
-        monkeypatch.setattr(tags, "SERVER_ABILITIES", ())
+        monkeypatch.setattr(tags, "ANNOUNCED", ())
         await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
         exact = "PUT /v1/connect/intentions/exact?source=b&destination=web", {"Permissions": permissions(Contains="a")}
         for field, (line, body) in (*((name, (CONFIG, entry)) for name, entry in ENTRIES.items()), ("Contains", exact)):
@@ -88,7 +89,7 @@ def test_the_fields_are_stored_until_an_older_server_joins(monkeypatch):
 @pytest.mark.parametrize("presented", [DEFAULT, PRESENTABLE["1.22"]])
 def test_a_consul_server_without_the_fields_blocks_them_whatever_is_presented(presented):
     def refusal(build):
-        server = SimpleNamespace(name="c", build=build, is_ours=False, abilities=())
+        server = SimpleNamespace(name="c", build=build, is_ours=False, capabilities=frozenset())
         return VersionGate(presented, lambda: [server]).refusal("later_mesh_fields", "Contains")
 
     assert refusal((1, 16, 4)) == "Contains is not supported by server c, which is Consul 1.16.4"

@@ -168,7 +168,7 @@ def test_virtual_ips_wait_for_a_server_of_an_earlier_release(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)
         with monkeypatch.context() as earlier:
-            earlier.setattr(consul, "SERVER_ABILITIES", ())
+            earlier.setattr(consul, "ANNOUNCED", ())
             old = await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
         await meshed(api, "api")
         await intend(api, "api")

@@ -344,7 +344,7 @@ MUTANTS = (
     Mutant("key_server_may_have_any_name", "xds/jwt.py", '"match_typed_subject_alt_names": [name]', '"match_typed_subject_alt_names": []', "jwt"),
     Mutant("rejected_keys_leave_the_old_ones", "xds/resources.py", ", _resource(FILTERS, jwt.http_filter(name, {})))", ")", "jwt"),
     Mutant("earlier_agent_gets_contains", "server/endpoints/intention.py", "if not entry.knows_header_fields and", "if False and", "jwt"),
-    Mutant("older_server_does_not_block_mesh_fields", "version.py", "if server.is_ours and row in _ABILITIES and", "if False and", "jwt"),
+    Mutant("older_server_does_not_block_mesh_fields", "capabilities.py", "if server.is_ours and row in ROWS_WITH_MESH_FIELDS and", "if False and", "jwt"),
     Mutant("accepted_resource_stays_a_finding", "xds/delta.py", "subscription.errors.pop(each.version, None)", "pass", "jwt"),
     # --- transparent mode ---------------------------------------------------------------------------------------
     Mutant("mesh_destinations_only_is_ignored", "agent/proxy_watch.py", " and not base.mesh.transparent_proxy.mesh_destinations_only", "", "transparent"),

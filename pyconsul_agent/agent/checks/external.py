@@ -17,6 +17,7 @@ from pyconsul_agent.agent.checks.external_group import Group
 from pyconsul_agent.agent.checks.node_probe import node_probe
 from pyconsul_agent.agent.checks.runners import Probe, Result, Tools, output_limit, probe_of, run_probe
 from pyconsul_agent.agent.checks.status import CRITICAL, Thresholds
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import TaskOwner
@@ -31,7 +32,6 @@ from pyconsul_agent.structs.methods import CATALOG_LIST_NODES, CATALOG_NODE_SERV
 from pyconsul_agent.structs.requests import ChecksInStateRequest, DCSpecificRequest, NodeSpecificRequest, TxnRequest
 from pyconsul_agent.structs.slices import SLICE, Steps
 from pyconsul_agent.structs.txn import TxnOp
-from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import Report, needs_runner, owner, row_digest
 from pyconsul_agent.wire.msgpack import encode

@@ -11,11 +11,15 @@ from typing import Any
 
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.app.preflight import judge
-from pyconsul_agent.app.rollback import harms_of_rollback
+from pyconsul_agent.capabilities import (
+    Capability,
+    release_supports,
+)
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import agent, install
 from pyconsul_agent.cli.commands.install_outcome import operator_client, report
+from pyconsul_agent.cli.commands.install_rollback import refuse_losing_features
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import UsageError, parse
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -38,9 +42,10 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
     options = _validated(context, earlier.flags)
     install.require_runnable(program)
     unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
-    if options.enrolled is not None and not releases.has_upgrade_command(program, environ):
-        if options.server and not context.on("force"):
-            _refuse_later_features(context, options)
+    release = releases.release_of(program, environ)
+    if not context.on("force"):
+        refuse_losing_features(context, options, release)
+    if options.enrolled is not None and not release_supports(release, Capability.REMEMBERED_ADDRESS):
         unit = dataclasses.replace(unit, pinned_flags=tuple(_remembered_flags(context, options)))
     if options.server and systemd.state().is_running:
         _prepare_server(context, options)
@@ -77,16 +82,6 @@ def _validated(context: Context, flags: Sequence[str]) -> Options:
         options = agent.options_of(agent.sources_of(given, {}), context.make_env())
         judge(options, {})
     return options
-
-
-def _refuse_later_features(context: Context, options: Options) -> None:
-    """Raise Failure if this server's cluster relies on something that release 0.3.0 would undo."""
-    with failing("Error: nothing was changed", ConfigError):
-        harms = harms_of_rollback(context.make_env().files, options.data_dir)
-    if harms:
-        raise Failure(
-            f"Error: nothing was changed, because a 0.3.0 server would {', and '.join(harms)}. -force switches anyway"
-        )
 
 
 def _remembered_flags(context: Context, options: Options) -> Iterator[str]:

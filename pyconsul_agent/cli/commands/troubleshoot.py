@@ -20,6 +20,10 @@ from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.health import Health
 from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.capabilities import (
+    announced_release,
+    is_pyconsul,
+)
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -29,8 +33,7 @@ from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
-from pyconsul_agent.structs.member import OURS, MemberStatus
-from pyconsul_agent.version import CONSUL_VERSION
+from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 ALIVE = 1
@@ -245,12 +248,9 @@ def _nodes(api: API) -> tuple[Any, APIError | None]:
 
 
 def _release(tags: Mapping[str, str]) -> str:
-    build = tags.get("build", "")
-    if tags.get(OURS) == "1":  # a pyconsul 0.2.0 server that reports a later Consul version
-        return "an earlier pyconsul"
-    if OURS in tags:
-        return f"pyconsul {tags[OURS]}"
-    return "an earlier pyconsul" if build == f"{CONSUL_VERSION}:" else f"Consul {build.partition(':')[0]}"
+    if release := announced_release(tags):
+        return f"pyconsul {release}"
+    return "an earlier pyconsul" if is_pyconsul(tags) else f"Consul {tags.get('build', '').partition(':')[0]}"
 
 
 def _or_none(api: API, read: Call[Any]) -> Any:

@@ -10,6 +10,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from pyconsul_agent.capabilities import (
+    is_older_release,
+)
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, failing
@@ -85,7 +88,7 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
             )
         context.say(f"Installed {releases.version_of(program)}. Run `sudo pyconsul install` to set it up as a service.")
         return 0
-    if not releases.has_upgrade_command(program, _environ(context)):
+    if is_older_release(releases.release_of(program, _environ(context))):  # it cannot know what it would lose
         return _switch(context, program)
     # The new release validates the configuration by its own rules, and writes its own unit.
     flags = [f"-switch-to={release}", f"-wait={context.text('wait')}", f"-force={context.on('force')}"]
@@ -120,7 +123,7 @@ UPGRADE = Command(
         Flag(
             "force",
             "bool",
-            "Upgrade a server even if the others would lose quorum, or if switching to 0.3.0 is unsafe.",
+            "Upgrade a server even if the others would lose quorum, or if the other release lacks a feature in use.",
         ),
         Flag("rollback", "bool", "Return to the release from before the last upgrade. Cannot be combined with SOURCE."),
         Flag("wait", "duration", "How long to wait for the cluster, before the restart and again after it.", "2m"),

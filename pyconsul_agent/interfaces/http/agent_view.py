@@ -8,11 +8,16 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 
+from pyconsul_agent.capabilities import (
+    CAPABILITIES_TAG,
+    RELEASE_TAG,
+    announced_release,
+)
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.member import ABILITIES, OURS, Member, release_of
+from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.wire.go import gojson
@@ -39,7 +44,7 @@ class AgentMember(GoStruct):
 def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
     """Return the JSON form of a gossip member. The pyconsul release tag is included only on request."""
     tags = member.tags
-    hidden = (ABILITIES,) if with_release and release_of(member) else (ABILITIES, OURS)
+    hidden = (CAPABILITIES_TAG,) if with_release and announced_release(tags) else (CAPABILITIES_TAG, RELEASE_TAG)
     return AgentMember(
         name=member.name,
         addr=member.address,

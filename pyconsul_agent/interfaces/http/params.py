@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import TypedDict
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.capabilities import Server, VersionGate
 from pyconsul_agent.interfaces.http.server.head import milliseconds
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, secret_of
 from pyconsul_agent.record import Record, field
@@ -20,7 +21,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
 )
-from pyconsul_agent.version import REFERENCE, Presented, Server, VersionGate
+from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.expectations import catalog_expectation_problem, cost_problem
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
 

@@ -138,7 +138,7 @@ class PeeringEndpoints(ServerHandlers):
         try:
             return await self._delegate.call_peering(method, asked)
         except UnknownMethod:
-            raise HTTPError(501, OLD_SERVERS) from None
+            raise HTTPError(501, OLD_SERVERS, code=ErrorCode.UNSUPPORTED) from None
 
     def _arguments(self, request: Request, doing: str) -> PeeringRequest:
         if not request.body:

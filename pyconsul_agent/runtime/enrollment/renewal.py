@@ -7,6 +7,7 @@ from contextlib import aclosing
 from functools import lru_cache, partial
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.capabilities import PROOF_TAG
 from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import together
@@ -27,7 +28,6 @@ from pyconsul_agent.structs.enrollment import (
     AUTHORITY_TAG,
     AUTHORITY_TAG_CHARACTERS,
     GENERATION_TAG,
-    PROOF_TAG,
     Grant,
     GrantReply,
     Trust,

@@ -8,6 +8,7 @@ from functools import partial
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
+from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_registration
@@ -46,7 +47,6 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.service_rules import META_RESERVED_PREFIX, default_port, meta_problem, ports_problem
 from pyconsul_agent.structs.slices import Steps, mapped, selected
-from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
 
 IMPORTS_ARE_READ_ONLY = "cannot register requests with PeerName in them"

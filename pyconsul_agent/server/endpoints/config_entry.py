@@ -11,6 +11,7 @@ from pyconsul_agent.acl.filters import HIDDEN
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import writes_config_name
+from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RaftError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import EntryView
@@ -53,7 +54,6 @@ from pyconsul_agent.structs.config_requests import (
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry, ServiceSplitterConfigEntry
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import whole
-from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
 
 UPSERT, UPSERT_CAS, DELETE, DELETE_CAS = "upsert", "upsert-cas", "delete", "delete-cas"

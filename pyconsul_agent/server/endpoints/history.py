@@ -7,6 +7,10 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.capabilities import (
+    Capability,
+    servers_lacking,
+)
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -41,7 +45,6 @@ from pyconsul_agent.structs.history import (
     RollbackReply,
     RollbackRequest,
 )
-from pyconsul_agent.structs.member import HISTORY_PREFIXES
 from pyconsul_agent.structs.requests import TxnRequest
 
 DISABLED = "the server keeps no journal (history.enabled is false)"
@@ -356,7 +359,7 @@ class History:
 
         0.3.0 servers are always reported as unconfirmed, because they ignore prefix commands but would confirm them.
         """
-        older = {server.name for server in self._peers.others() if HISTORY_PREFIXES not in server.abilities}
+        older = set(servers_lacking(self._peers.others(), Capability.HISTORY_PREFIXES))
         return tuple(sorted(older.union(await self._unconfirmed(token))))
 
     async def _unconfirmed(self, token: str) -> tuple[str, ...]:

@@ -12,6 +12,7 @@ from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.acl.visible import sees_intention
+from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import Blocking
@@ -50,7 +51,6 @@ from pyconsul_agent.structs.intention_requests import (
 )
 from pyconsul_agent.structs.methods import Where
 from pyconsul_agent.structs.slices import whole
-from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
 
 NOT_FOUND = "Intention not found"

@@ -5,9 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 
 from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.capabilities import (
+    Capability,
+    Server,
+    require_on_all_servers,
+)
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.errors import RPCError, Unsupported
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.state import kv
@@ -28,7 +33,7 @@ from pyconsul_agent.structs.slices import LARGE, in_slices
 
 
 class ExpiringKeys:
-    """The key expiry endpoints. `write` commits a KV command. `unable` names the servers that cannot expire keys."""
+    """The key expiry endpoints. `write` commits a KV command. `servers` returns those that apply the log."""
 
     def __init__(
         self,
@@ -36,7 +41,7 @@ class ExpiringKeys:
         blocking: Blocking,
         clock: Clock,
         write: Callable[[KVSRequest], Awaitable[bool]],
-        unable: Callable[[], Sequence[str]],
+        servers: Callable[[], Sequence[Server]],
         *,
         lists: bool,
     ) -> None:
@@ -44,7 +49,7 @@ class ExpiringKeys:
         self._blocking = blocking
         self._clock = clock
         self._write = write
-        self._unable = unable
+        self._servers = servers
         self._lists = lists
         """Whether listing keys requires `key:list` (`acl.enable_key_list_policy`)."""
 
@@ -59,8 +64,7 @@ class ExpiringKeys:
         """
         if not EXPIRE_AFTER_MIN <= request.expire_after <= EXPIRE_AFTER_MAX:
             raise RPCError(OUT_OF_RANGE)
-        if names := self._unable():
-            raise Unsupported(f"{UNSUPPORTED}: these servers run Consul or an older pyconsul: {', '.join(names)}")
+        require_on_all_servers(self._servers(), Capability.KEY_EXPIRY, UNSUPPORTED)
         return await self._write(request)
 
     async def expiries(self, request: KeyExpiryRequest, *, who: ResolvedToken) -> IndexedKeyExpiries:

@@ -15,6 +15,11 @@ from contextlib import suppress
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.capabilities import (
+    Capability,
+    announced_release,
+    supports,
+)
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, field, replace
@@ -25,7 +30,7 @@ from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.state.store import Store, check_key, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.member import Member, MemberStatus, release_of
+from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.orders import (
     BY_AGENT,
@@ -132,8 +137,7 @@ class AgentOrders(Family):
         return Empty()
 
     def _takes_orders(self, member: Member) -> bool:
-        heard = self._lan.reports.heard.get(member.name)
-        return bool(release_of(member)) and (heard is None or heard.report.has_probes)
+        return supports(member, Capability.REMOTE_MAINTENANCE)
 
     async def _without_agent(self, node: str, order: Order, who: ResolvedToken, *, has_agent: bool) -> OrderOutcome:
         if has_agent and order.action != DEREGISTER:
@@ -199,7 +203,7 @@ async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
 
 def _command(member: Member, order: Order) -> str:
     """Return the command that makes the change on the node's own machine."""
-    program = "pyconsul" if release_of(member) else "consul"
+    program = "pyconsul" if announced_release(member.tags) else "consul"
     if order.action == DEREGISTER:
         return shlex.join([program, "services", "deregister", f"-id={order.service_id}"])
     words = [program, "maint", "-enable" if order.action == ENABLE_MAINTENANCE else "-disable"]

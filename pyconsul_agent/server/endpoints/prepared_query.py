@@ -9,6 +9,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.acl.rules import WRITE
+from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
@@ -47,7 +48,6 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.structs.slices import Steps, selected
-from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 AGENT = "_agent"

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
+from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
 from pyconsul_agent.fsm.proposed import ProposedRequests
@@ -33,7 +34,6 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
 from pyconsul_agent.structs.txn import TxnError, TxnOp, peer_of_op
-from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
 
 ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 
 from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.family import Family, serves
@@ -16,7 +17,7 @@ from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.methods import INTERNAL_ASSIGN_MANUAL_IPS
 from pyconsul_agent.structs.virtual_ip import ManualIPsRequest, ManualIPsResponse, PeeredServiceName, ServiceVirtualIP
-from pyconsul_agent.version import VersionGate, first_with
+from pyconsul_agent.version import first_with
 from pyconsul_agent.wire.go.gotypes import quote
 
 ADDRESSES_MAX = 8

@@ -9,6 +9,10 @@ from typing import Protocol
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.capabilities import (
+    Capability,
+    supports,
+)
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
@@ -27,7 +31,6 @@ from pyconsul_agent.structs.enrollment import (
     GENERATION_TAG,
     GRANT,
     GREET,
-    PROOF_TAG,
     SERVER,
     AdmitRequest,
     GrantReply,
@@ -212,7 +215,7 @@ class GrantService:
         member = self._core.lan.member(machine.name)
         if machine.role != CLIENT or member is None or member.status is not MemberStatus.ALIVE:
             return True
-        return PROOF_TAG in member.tags or GENERATION_TAG not in member.tags
+        return supports(member, Capability.SIGNED_NONCES) or GENERATION_TAG not in member.tags
 
     def _row_of(self, name: str, fingerprint: str) -> Machine | None:
         """Return the row of the machine with this key.

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+from pyconsul_agent.capabilities import (
+    Capability,
+)
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
@@ -68,7 +71,7 @@ class JoinTokenEndpoints(Family):
             raise RPCError("the retirement delay of an ephemeral machine must be between 1s and 8760h")
         if not self._is_ready():
             raise NoLeader
-        self._presence.require_upgraded_servers("an ephemeral token")
+        self._presence.require_on_all_servers(Capability.EPHEMERAL_MACHINES)
         return await self._create(request, retire_after_s=request.retire_after_s)
 
     async def _create(self, request: OperatorRequest, *, retire_after_s: int) -> JoinTokenInfo:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.errors import LivenessUnknown, RPCError
+from pyconsul_agent.capabilities import (
+    Capability,
+    announced_release,
+    release_by_enrollment,
+    release_supports,
+    supports,
+)
+from pyconsul_agent.errors import LivenessUnknown, Unsupported
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.rows import Rows
-from pyconsul_agent.structs.enrollment import GENERATION_TAG, PROOF_TAG, SERVER, UNDECIDED, Machine
-from pyconsul_agent.structs.member import Member, MemberStatus, release_of
+from pyconsul_agent.structs.enrollment import GENERATION_TAG, SERVER, UNDECIDED, Machine
+from pyconsul_agent.structs.member import Member, MemberStatus
 
 OBSERVATION_S = 1.0
 STEP_S_MAX = 3.0
@@ -53,7 +60,7 @@ class Presence:
         for machine in self._rows.machines():
             sighting = self._sightings[machine.fingerprint] = earlier.get(machine.fingerprint) or Sighting()
             if (member := self._alive(machine.name)) is not None:
-                sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, release_of(member)
+                sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, announced_release(member.tags)
             elif machine.fingerprint in earlier:
                 sighting.absent_s += counted_s
 
@@ -83,7 +90,7 @@ class Presence:
     def release(self, machine: Machine) -> str:
         """Return the release of pyconsul that the machine last ran; empty if that is unknown."""
         member = self._lan.member(machine.name)
-        return release_of(member) if member else self._sighting(machine).release or machine.release
+        return announced_release(member.tags) if member else self._sighting(machine).release or machine.release
 
     async def is_living(self, machine: Machine) -> bool:
         """Return whether the machine is running. Raises RPCError if gossip reports it alive but it does not respond.
@@ -94,7 +101,7 @@ class Presence:
         member = self._lan.member(machine.name)
         if member is None or member.status is MemberStatus.LEFT:
             return False
-        if not release_of(member):  # Consul agents do not respond to these probes
+        if not supports(member, Capability.REPORTS):  # Consul agents do not respond to these probes
             return member.status is MemberStatus.ALIVE
         for _ in range(PROBES):
             if await self._lan.reports.responds(member):
@@ -103,20 +110,22 @@ class Presence:
             raise LivenessUnknown(f"{UNDECIDED}: {machine.name} is not responding, but gossip still reports it alive")
         return False
 
-    def old_servers(self) -> list[str]:
-        """Return the enrolled servers that run release 0.3.0, or did when they were last seen."""
-        return [each.name for each in self._rows.machines() if each.role == SERVER and self._is_old(each)]
+    def servers_lacking(self, capability: Capability) -> list[str]:
+        """Return the enrolled servers that lack a capability, or did when they were last seen."""
+        servers = (machine for machine in self._rows.machines() if machine.role == SERVER)
+        return [server.name for server in servers if not self._supports(server, capability)]
 
-    def require_upgraded_servers(self, feature: str) -> None:
-        """Raise RPCError if a server could not honor this feature."""
-        if old := self.old_servers():
-            raise RPCError(f"{feature} needs a release later than 0.3.0 on all servers: upgrade {', '.join(old)}")
+    def require_on_all_servers(self, capability: Capability) -> None:
+        """Raise Unsupported if an enrolled server, present or not, lacks a capability that 0.4.0 added."""
+        if names := self.servers_lacking(capability):
+            feature = capability.value.description
+            raise Unsupported(f"{feature} needs a release later than 0.3.0 on all servers: upgrade {', '.join(names)}")
 
-    def _is_old(self, server: Machine) -> bool:
+    def _supports(self, server: Machine, capability: Capability) -> bool:
         member = self._lan.member(server.name)
         if member is not None and GENERATION_TAG in member.tags:
-            return PROOF_TAG not in member.tags
-        return not server.signs_nonce
+            return supports(member, capability)
+        return release_supports(release_by_enrollment(signs_nonce=server.signs_nonce), capability)
 
     def _alive(self, name: str) -> Member | None:
         member = self._lan.member(name)

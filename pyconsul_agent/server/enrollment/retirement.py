@@ -8,6 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from pyconsul_agent.capabilities import (
+    Capability,
+)
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.proposals import acting_as
@@ -147,7 +150,8 @@ class Retirement(Family):
     async def _drop_old_records(self) -> None:
         """Drop old removed keys, but only once all servers are upgraded: 0.3.0 would accept those keys again."""
         trust = self._rows.trust()
-        if len(trust.removed) > stages.REMOVED_MAX and not trust.stage and not self._presence.old_servers():
+        is_due = len(trust.removed) > stages.REMOVED_MAX and not trust.stage
+        if is_due and not self._presence.servers_lacking(Capability.TRIMMED_REMOVALS):
             async with self._roll.changing() as current:
                 await self._roll.publish(stages.with_fewer_records(current))
 

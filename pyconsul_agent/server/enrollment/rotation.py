@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 
+from pyconsul_agent.capabilities import (
+    Capability,
+)
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
 from pyconsul_agent.fsm.opaque.peering import standing_peerings
@@ -105,7 +108,7 @@ class Rotation(Family):
 
     async def _rotate_admin(self) -> Progress:
         async with self._roll.changing() as trust:
-            self._presence.require_upgraded_servers("replacing admin.token")
+            self._presence.require_on_all_servers(Capability.ADMIN_ROTATION)
             await self._roll.publish(replace(trust, admin_salt=self._env.token_bytes(grants.SECRET_BYTES).hex()))
         self._log.info("admin.token replaced")
         return self._progress()

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
@@ -33,7 +34,6 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS
 from pyconsul_agent.structs.requests import AutopilotSetConfigRequest
-from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire import msgpack
 
 EXTERNAL_CHECKS_LOOK_S = 10.0

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 
 from pyconsul_agent.acl.filters import HIDDEN
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.timeouts import sleep
@@ -41,7 +42,6 @@ from pyconsul_agent.structs.config_requests import (
 )
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_LIST_ALL
-from pyconsul_agent.version import VersionGate
 
 PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
 LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)

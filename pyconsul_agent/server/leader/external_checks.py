@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
@@ -24,7 +25,6 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.requests import TxnRequest
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp
-from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire.external_checks import NOT_RUN, REPORTS, is_external
 
 T = TypeVar("T")

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from pyconsul_agent.capabilities import (
+    Capability,
+    servers_lacking,
+)
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.serf.consul import ServerInfo
@@ -12,7 +16,6 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
-from pyconsul_agent.structs.member import ON_DEMAND_VIRTUAL_IPS
 from pyconsul_agent.structs.raft import Configuration
 from pyconsul_agent.version import Presented, of_release
 
@@ -61,12 +64,7 @@ class Features:
         """Return the names of the servers that may not support virtual IPs. Unknown servers are listed by address."""
         known = {server.id: server for server in self._servers()}
         unknown = [server.address for server in self._configuration().servers or () if server.id not in known]
-        lacking = [
-            server.short_name
-            for server in known.values()
-            if ON_DEMAND_VIRTUAL_IPS not in server.abilities and not of_release(server.build).virtual_ips
-        ]
-        return sorted(lacking + unknown)
+        return sorted(servers_lacking(known.values(), Capability.VIRTUAL_IPS) + unknown)
 
     async def enable_virtual_ips(self) -> None:
         """Enable virtual IPs even though the presented Consul version lacks them. Raises RPCError."""

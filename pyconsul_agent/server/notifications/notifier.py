@@ -5,6 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.capabilities import (
+    Capability,
+    supports,
+)
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
@@ -17,7 +21,7 @@ from pyconsul_agent.server.notifications.incidents import receiver_id
 from pyconsul_agent.server.notifications.problems import current_problems, missing_leader, stalled_commits
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import Finding
-from pyconsul_agent.structs.member import MemberStatus, release_of
+from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.notifications import (
     TEST,
     NotificationTest,
@@ -113,7 +117,7 @@ class Notifier(Family):
         """Return whether this is the first live server by name. Only that server reports, to avoid duplicates."""
         own_name = self._core.config.node_name
         return not any(
-            member.name < own_name and member.status is MemberStatus.ALIVE and release_of(member)
+            member.name < own_name and member.status is MemberStatus.ALIVE and supports(member, Capability.REPORTS)
             for member in self._core.lan.members()
             if member.tags.get("role") == ROLE_SERVER
         )

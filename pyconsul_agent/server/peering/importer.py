@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
@@ -25,7 +26,6 @@ from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.peering import SIDECAR_SUFFIX, Peering
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.slices import Steps
-from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire.peering import BUNDLE, NAMES, SERVICE, SERVICE_LIST, TRUST_BUNDLE
 from pyconsul_agent.wire.protobuf import BYTES, fields_of
 from pyconsul_agent.wire.subscribe import INSTANCE

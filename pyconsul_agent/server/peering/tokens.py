@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 
 from pyconsul_agent import patterns
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.opaque.peering import ESTABLISH, EXCHANGE, GENERATE
@@ -31,7 +32,6 @@ from pyconsul_agent.structs.peering import (
     PeeringToken,
 )
 from pyconsul_agent.structs.service_rules import meta_problem
-from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.grpc import Status
 from pyconsul_agent.wire.peering import decode_token, encode_token, server_name

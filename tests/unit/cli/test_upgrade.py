@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.cli import releases, systemd
-from pyconsul_agent.cli.commands import install, install_switch
+from pyconsul_agent.cli.commands import install, install_rollback, install_switch
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import command, enroll, fake_system
 
@@ -45,7 +45,7 @@ def system(tmp_path, monkeypatch):
     """A client of release 1, installed in /opt/pyconsul itself. No release has `upgrade`, so this process switches."""
     made = fake_system(tmp_path, monkeypatch)
     monkeypatch.setattr(releases, "_run", fake_pip)
-    monkeypatch.setattr(releases, "has_upgrade_command", lambda *_: False)
+    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 3, 0))
     monkeypatch.setattr("os.sync", lambda: None)
     monkeypatch.setattr(install, "_program", lambda: releases.program_of(releases.HOME))
     monkeypatch.chdir(tmp_path)
@@ -164,6 +164,38 @@ def test_a_server_returns_to_0_3_0_only_by_force_if_that_would_undo_something(sy
     code, _, err = command("upgrade", "-rollback")
     assert (code, active()) == (1, "2") and harm in err
     assert (command("upgrade", "-rollback", "-force")[0], active()) == (0, "1")
+
+
+@pytest.mark.parametrize(
+    ("path", "response", "harm"),
+    [
+        ("/v1/kv-expiry/", [{"Key": "a"}], "make the expiring keys permanent"),
+        ("/v1/changes/kept", {"Prefixes": [""], "Source": "default"}, "erase the earlier values"),
+        ("/v1/peerings", [{"Name": "dc2"}], "stop exchanging services"),
+    ],
+)
+def test_rollback_names_the_stored_feature_that_it_would_lose(system, monkeypatch, path, response, harm):
+    command("upgrade", "2")
+    enroll("server")
+    api = SimpleNamespace(json=lambda call, absent: response if call.path == path else None)
+    monkeypatch.setattr(install_rollback, "operator_client", lambda *_: api)
+    code, _, err = command("upgrade", "-rollback")
+    assert (code, active()) == (1, "2") and harm in err and ", and " not in err
+
+
+def test_rollback_of_a_stopped_server_reports_what_it_cannot_check(system):
+    command("upgrade", "2")
+    enroll("server")
+    system.state = "inactive dead"
+    code, _, err = command("upgrade", "-rollback")
+    assert (code, active()) == (0, "1")
+    assert "would make the expiring keys permanent: the service is not running" in err
+
+
+def test_release_that_cannot_share_a_cluster_is_refused(system, monkeypatch):
+    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 1, 0))
+    code, _, err = command("upgrade", "2")
+    assert (code, active()) == (1, "1") and "0.1.0 cannot share a cluster" in err
 
 
 def servers(health):

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from pyconsul_agent.capabilities import parse_version
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import (
     AgentTags,
@@ -12,7 +13,6 @@ from pyconsul_agent.serf.consul import (
     ServerTags,
     client_datacenter,
     client_tags,
-    parse_build,
     parse_server,
     server_tags,
     wan_name,
@@ -118,9 +118,9 @@ def test_client_datacenter_is_none_for_others():
 
 
 def test_build_is_the_first_three_numbers():
-    assert parse_build("1.10.11:abc") == (1, 10, 11)
-    assert parse_build("'1.9.3+ent:1.2.3") == (1, 9, 3)
-    assert parse_build("1.10") is None
+    assert parse_version("1.10.11:abc") == (1, 10, 11)
+    assert parse_version("'1.9.3+ent:1.2.3") == (1, 9, 3)
+    assert parse_version("1.10") is None
 
 
 def test_wan_names():

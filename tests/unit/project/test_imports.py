@@ -14,6 +14,7 @@ ALLOWED: dict[str, set[str]] = {
     "version": set(),
     "error_codes": set(),
     "errors": set(),
+    "capabilities": {"errors", "version"},
     "backoff": set(),
     "bounded": set(),
     "hostport": set(),
@@ -109,12 +110,13 @@ ALLOWED: dict[str, set[str]] = {
         "errors",
     },
     "cli.commands.install_containers": {"agent", "cli", "config", "env", "errors"},
+    "cli.commands.install_rollback": {"api", "app", "cli", "config", "structs", "errors"},
     "cli.commands.install_switch": {
         "api",
-        "app",
         "cli",
         "cli.commands.agent",
         "cli.commands.install",
+        "cli.commands.install_rollback",
         "config",
         "errors",
     },
@@ -164,7 +166,7 @@ FOLDERS: dict[str, set[str]] = {
     "sim.raft": {"sim"},
     "wire.go": set(),
 }
-FOR_EVERYBODY = {"backoff", "bounded", "error_codes", "hostport", "patterns", "rate", "record"}
+FOR_EVERYBODY = {"backoff", "bounded", "capabilities", "error_codes", "hostport", "patterns", "rate", "record"}
 SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import entry_of
 from pyconsul_agent.record import replace
@@ -21,7 +22,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
-from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, VersionGate
+from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import written
