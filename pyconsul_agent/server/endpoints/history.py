@@ -20,6 +20,7 @@ from pyconsul_agent.runtime.raft.proposals import acting_as, current_actor
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.dispatch import RESTORING
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.journal import REPLACED, Journal
@@ -29,7 +30,7 @@ from pyconsul_agent.server.history.peers import PeerJournals, lacks_value, merge
 from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
 from pyconsul_agent.server.history.rows import forget_tree_note
 from pyconsul_agent.server.history.selection import Selection
-from pyconsul_agent.server.protocols import Endpoint, Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import instant
@@ -56,7 +57,7 @@ ERASE_POLL_S = 0.05
 CONFIRM_WAIT_S = ERASE_WAIT_S + 2.0
 
 
-class History:
+class History(Family):
     """Serves the History.* RPCs.
 
     `last_index` returns the end of the raft log. `settled` returns False while a restore may still be undone. `servers`
@@ -97,18 +98,9 @@ class History:
         self._own_id = own_id
         self._lists = lists
 
-    def endpoints(self) -> list[Endpoint]:
-        """Return the RPC methods of this service."""
-        return [
-            Endpoint(methods.HISTORY_CHANGES, self.changes, judges=True),
-            Endpoint(methods.HISTORY_FORGET, self.forget),
-            Endpoint(methods.HISTORY_FORGET_TREE, self.forget_tree),
-            Endpoint(methods.HISTORY_HEAD, self.head),
-            Endpoint(methods.HISTORY_ROLLBACK, self.rollback),
-        ]
-
     # --- reading ------------------------------------------------------------------------------------------------------
 
+    @serves(methods.HISTORY_CHANGES)
     async def changes(self, request: ChangesRequest, *, who: ResolvedToken) -> IndexedChanges:
         """Return the selected changes. The leader asks the other servers for rows or values that it lacks."""
         reply = await self._own_changes(request, who)
@@ -230,6 +222,7 @@ class History:
 
     # --- the way back -------------------------------------------------------------------------------------------------
 
+    @serves(methods.HISTORY_ROLLBACK)
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
         """Restore a tree of keys to its state at an earlier index, in one transaction of check-and-set operations."""
         await self._prove()
@@ -326,6 +319,7 @@ class History:
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
+    @serves(methods.HISTORY_FORGET)
     async def forget(self, request: ForgetRequest) -> ForgetReply:
         """Erase a key's earlier values from every server's journal, and wait for confirmation.
 
@@ -343,6 +337,7 @@ class History:
         )
         return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
 
+    @serves(methods.HISTORY_FORGET_TREE)
     async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
         """Erase the earlier values of all keys under a prefix from every server's journal."""
         actor = current_actor()
@@ -381,6 +376,7 @@ class History:
             self._log.warn("a server has not confirmed that it erased the values", id=server_id, error=str(error))
             return False
 
+    @serves(methods.HISTORY_HEAD)
     async def head(self, request: JournalHeadRequest) -> JournalHead:
         """Return the position of this server's journal, after waiting for it to erase values up to `erased_through`."""
         if self._parts is None:

@@ -10,11 +10,12 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.config import HistoryConfig
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.setting import Setting
 from pyconsul_agent.server.metadata_tables import KEPT_PREFIX_BYTES_MAX, KEPT_PREFIXES_MAX, KEPT_VALUES
-from pyconsul_agent.server.protocols import Endpoint, Proposer, ServerEnrollment
+from pyconsul_agent.server.protocols import Proposer, ServerEnrollment
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.structs import methods
@@ -24,7 +25,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 NO_JOURNAL = HistoryConfig(max_age_s=0, max_bytes=0)
 
 
-class KeptValuesSetting:
+class KeptValuesSetting(Family):
     """The endpoints for the kept-values setting.
 
     `unconfirmed` takes the caller's token, waits for the servers, and returns those that have not confirmed.
@@ -47,18 +48,16 @@ class KeptValuesSetting:
         self._unconfirmed = unconfirmed
         self._changing = asyncio.Lock()
 
-    def endpoints(self) -> list[Endpoint]:
-        """Return the methods of this service."""
-        return [Endpoint(methods.HISTORY_KEPT, self.kept), Endpoint(methods.HISTORY_KEEP, self.keep)]
-
     def _current(self) -> Setting:
         return (KEPT_VALUES.get(self._store.tables) or Setting()).effective(self._config)
 
+    @serves(methods.HISTORY_KEPT)
     async def kept(self, request: DCSpecificRequest) -> KeptPrefixes:
         """Return the key prefixes whose values this server's journal records, and the source of that setting."""
         current, index = self._current(), self._store.index(SYSTEM_METADATA)
         return self._blocking.finish(KeptPrefixes(index=index, prefixes=current.prefixes, source=current.source))
 
+    @serves(methods.HISTORY_KEEP)
     async def keep(self, request: KeepRequest) -> KeptPrefixes:
         """Set the key prefixes whose values are recorded. Erasing stored values must be explicitly allowed."""
         prefixes = tuple(sorted(set(request.prefixes or ())))

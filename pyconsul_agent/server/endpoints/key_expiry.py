@@ -14,7 +14,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.protocols import Endpoint
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import duration, instant
@@ -32,7 +32,7 @@ from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.structs.slices import LARGE, in_slices
 
 
-class ExpiringKeys:
+class ExpiringKeys(Family):
     """The key expiry endpoints. `write` commits a KV command. `servers` returns those that apply the log."""
 
     def __init__(
@@ -53,10 +53,7 @@ class ExpiringKeys:
         self._lists = lists
         """Whether listing keys requires `key:list` (`acl.enable_key_list_policy`)."""
 
-    def endpoints(self) -> list[Endpoint]:
-        """Return the methods of this service."""
-        return [Endpoint(KVS_APPLY_EXPIRING, self.apply), Endpoint(KVS_EXPIRIES, self.expiries, judges=True)]
-
+    @serves(KVS_APPLY_EXPIRING)
     async def apply(self, request: KVSRequest) -> bool:
         """Write an expiring key.
 
@@ -67,6 +64,7 @@ class ExpiringKeys:
         require_on_all_servers(self._servers(), Capability.KEY_EXPIRY, UNSUPPORTED)
         return await self._write(request)
 
+    @serves(KVS_EXPIRIES)
     async def expiries(self, request: KeyExpiryRequest, *, who: ResolvedToken) -> IndexedKeyExpiries:
         """Return the timers of the selected keys that the caller may read."""
         timers, rights = self._store.expiries, who.authorizer

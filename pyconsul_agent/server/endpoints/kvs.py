@@ -11,8 +11,9 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.server.acl.view import on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.protocols import Endpoint, Proposer, Read
+from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -46,7 +47,7 @@ def held_by_another(store: Store, entry: DirEntry) -> bool:
         return False
 
 
-class KeyValues:
+class KeyValues(Family):
     """The `KVS` endpoints, which read from the local store and write through the log."""
 
     def __init__(
@@ -67,16 +68,7 @@ class KeyValues:
         self._ready = ready
         self._proposed = proposed
 
-    def endpoints(self) -> list[Endpoint]:
-        """Return the endpoints of this service."""
-        return [
-            Endpoint(KVS_APPLY, self.apply),
-            Endpoint(KVS_GET, self.get),
-            Endpoint(KVS_LIST, self.list, judges=True),
-            Endpoint(KVS_LIST_KEYS, self.list_keys, judges=True),
-            Endpoint(KVS_PAGE, self.page, judges=True),
-        ]
-
+    @serves(KVS_APPLY)
     async def apply(self, request: KVSRequest) -> bool:
         """Apply one write. Return whether a conditional write succeeded, and False for unconditional ones."""
         if request.expire_after:
@@ -106,6 +98,7 @@ class KeyValues:
             return True
         return held_by_another(self._store, entry)
 
+    @serves(KVS_GET)
     def get(self, request: KeyRequest) -> Read[IndexedDirEntries]:
         """Read one key. The reply has no entries if the key does not exist."""
 
@@ -115,6 +108,7 @@ class KeyValues:
 
         return self._blocking.run(request, query, found=lambda reply: reply.entries is not None)
 
+    @serves(KVS_LIST)
     def list(self, request: KeyRequest, *, who: ResolvedToken) -> Read[IndexedDirEntries]:
         """List all entries under a prefix."""
 
@@ -124,6 +118,7 @@ class KeyValues:
 
         return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
 
+    @serves(KVS_LIST_KEYS)
     def list_keys(self, request: KeyListRequest, *, who: ResolvedToken) -> Read[IndexedKeyList]:
         """List the names of the readable keys under a prefix, truncated at the separator if one is given."""
 
@@ -133,6 +128,7 @@ class KeyValues:
 
         return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
 
+    @serves(KVS_PAGE)
     def page(self, request: KeyPageRequest, *, who: ResolvedToken) -> Read[KeyPage]:
         """Return one page of `list` or `list_keys`.
 

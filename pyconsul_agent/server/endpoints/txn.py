@@ -24,9 +24,10 @@ from pyconsul_agent.server.endpoints.catalog import (
     checked_service,
 )
 from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
+from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
-from pyconsul_agent.server.protocols import Endpoint, Proposer
+from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.structs import methods
@@ -59,7 +60,7 @@ class _Checked(Record):
         return form(results=tuple(await paced(outcome.results())), errors=None)
 
 
-class Txn:
+class Txn(Family):
     """The `Txn` endpoints, which read from the local store and write through the log."""
 
     def __init__(
@@ -87,13 +88,7 @@ class Txn:
         self._gate = gate
         self._proposed = proposed
 
-    def endpoints(self) -> list[Endpoint]:
-        """Return the endpoints of this service."""
-        return [
-            Endpoint(methods.TXN_APPLY, self.apply, judges=True),
-            Endpoint(methods.TXN_READ, self.read, judges=True),
-        ]
-
+    @serves(methods.TXN_APPLY)
     async def apply(self, request: TxnRequest, *, who: ResolvedToken) -> TxnResponse:
         """Apply a transaction. Rejected operations are listed in the reply's errors, with their positions."""
         asked = self._checked(request.ops or (), who)
@@ -147,6 +142,7 @@ class Txn:
             return TxnResponse(results=None, errors=asked.errors)
         return await asked.reply(TxnResponse, self._tried(asked))
 
+    @serves(methods.TXN_READ)
     async def read(self, request: TxnReadRequest, *, who: ResolvedToken) -> TxnReadResponse:
         """Run a read-only transaction."""
         asked = self._checked(request.ops or (), who, read=True)

@@ -113,6 +113,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli.commands.install_rollback": {"api", "app", "cli", "config", "structs", "errors"},
     "cli.commands.install_switch": {
         "api",
+        "app",
         "cli",
         "cli.commands.agent",
         "cli.commands.install",
