@@ -377,9 +377,7 @@ class NetTimeout(NetError):
 
 
 def multi_error(problems: Sequence[str]) -> str:
-    """Format a list of problems as Consul does, or return "" if there are none."""
-    if not problems:
-        return ""
+    """Format a list of problems as Consul does. There must be at least one."""
     noun = "error" if len(problems) == 1 else "errors"
     return f"{len(problems)} {noun} occurred:\n" + "".join(f"\t* {problem}\n" for problem in problems) + "\n"
 

@@ -124,9 +124,9 @@ class Enrollment:
             status = self._reunion.status(self._service.is_client_name)
         return replace(status, waits_for=self._survivor.waits_for if self._survivor else "")
 
-    def renewal_error(self) -> str:
-        """Return why this client cannot renew its enrollment with any server, or "" if it can."""
-        return "" if self._renewal is None else self._renewal.error
+    def renewal_error(self) -> str | None:
+        """Return why this client cannot renew its enrollment with any server, or None if it can."""
+        return None if self._renewal is None else self._renewal.error or None
 
     def start(self, tasks: TaskOwner, node: Node, find: Find, fatal: Callable[[BaseException], None]) -> None:
         """Start the background tasks. The node's gossip pool must already be running."""

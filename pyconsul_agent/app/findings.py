@@ -335,7 +335,7 @@ class Findings:
             loop_late_s=sources.strain.loop_late_s(now),
             reload_error=sources.reload_error(),
             config_error=sources.config_error(),
-            renewal_error=sources.enrollment.renewal_error() if sources.enrollment else "",
+            renewal_error=(sources.enrollment and sources.enrollment.renewal_error()) or "",
         )
 
 

@@ -64,11 +64,11 @@ class Joins:
         return not facts["leader_addr"] if self._node.is_server else facts["known_servers"] == "0"
 
 
-def missing_servers(options: Options) -> str:
-    """Return an error if `auto_encrypt` has no servers to ask (where Consul would wait forever), or else ""."""
+def missing_servers(options: Options) -> str | None:
+    """Return an error if `auto_encrypt` has no servers to ask (where Consul would wait forever), or else None."""
     if options.auto_encrypt.tls and not (options.retry_join or options.start_join):
         return "auto_encrypt.tls needs retry_join or -retry-join: the agent requests its certificate from those servers"
-    return ""
+    return None
 
 
 def cloud_warnings(options: Options) -> list[str]:

@@ -7,8 +7,8 @@ from dnslib import RCODE, DNSError, DNSRecord
 ANSWER_S = 2.0
 
 
-def trouble_with(host: str, port: int, name: str) -> str:
-    """Query the addresses of `name` over UDP, and return the problem, or "" on success."""
+def trouble_with(host: str, port: int, name: str) -> str | None:
+    """Query the addresses of `name` over UDP, and return the problem, or None on success."""
     try:
         question = DNSRecord.question(name)
         answer = DNSRecord.parse(question.send(host, port, timeout=ANSWER_S, ipv6=":" in host))
@@ -24,4 +24,4 @@ def trouble_with(host: str, port: int, name: str) -> str:
         return "a response to a different query"
     if answer.header.rcode:
         return str(RCODE.get(answer.header.rcode))
-    return "" if answer.rr else "no records"
+    return None if answer.rr else "no records"

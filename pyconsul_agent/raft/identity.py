@@ -96,20 +96,20 @@ def stored_digest(s: State, index: int) -> EntryDigest | None:
     return digest_of(s.log.entries(index, index, 0)[0])
 
 
-def refusal(s: State, request: RaftRequest, now: float) -> str:
-    """Return the reason to reject a request without processing it, or an empty string."""
+def refusal(s: State, request: RaftRequest, now: float) -> str | None:
+    """Return the reason to reject a request without processing it, or None."""
     if s.log_id and request.log_id and request.log_id != s.log_id:
         return _refuse(s, request, now)
     if not isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
-        return ""
+        return None
     if s.diverged_from == (request.id, request.term):
         return _refuse(s, request, now)
     if isinstance(request, AppendEntriesRequest) and request.prev_log_digest and _has_diverged(s, request):
         s.diverged_from = request.id, request.term
         return _refuse(s, request, now)
     if (request.addr or request.leader or b"").decode("utf-8", "replace") == s.leader_address:
-        return ""
-    return ANOTHER_LEADER if _has_live_leader(s, now) and not _is_known_voter(s, request) else ""
+        return None
+    return ANOTHER_LEADER if _has_live_leader(s, now) and not _is_known_voter(s, request) else None
 
 
 def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:

@@ -80,13 +80,13 @@ class KeyOutcome(MutableRecord):
         return self.answers >= self.nodes
 
     @property
-    def error(self) -> str:
+    def error(self) -> str | None:
         """The error of the whole operation."""
         if self.errors:
             return f"{self.errors}/{self.nodes} nodes reported failure"
         if self.answers != self.nodes:
             return f"{self.answers}/{self.nodes} nodes reported success"
-        return ""
+        return None
 
     def count(self, node: str, payload: bytes) -> None:
         """Add one node's response."""

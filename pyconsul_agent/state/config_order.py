@@ -112,8 +112,8 @@ class _Scratch:
                 raise RPCError(reasons[0])
             writes = [write for write, reason in zip(writes, reasons, strict=True) if reason]
 
-    def _write(self, op: str, entry: ConfigEntry) -> str:
-        """Apply one write. Return the reason if it is rejected, or an empty string."""
+    def _write(self, op: str, entry: ConfigEntry) -> str | None:
+        """Apply one write. Return the reason if it is rejected, or None."""
         try:
             with self._store.begin(len(self.written) + 2) as txn:
                 if op == DELETE:
@@ -123,4 +123,4 @@ class _Scratch:
         except RPCError as error:
             return f"{op} of {kind_of(entry)}/{name_of(entry)}: {error}"
         self.written.append((op, entry))
-        return ""
+        return None

@@ -99,10 +99,10 @@ def _is_scalar(value: Any) -> bool:
 # --- answers -------------------------------------------------------------------------------------------------------
 
 
-def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False) -> str:
-    """Return a failure line for an unexpected status code, or "". `follows` says whether redirects are followed."""
+def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False) -> str | None:
+    """Return a failure line for an unexpected status code, or None. `follows` says whether redirects are followed."""
     if status in wanted:
-        return ""
+        return None
     is_hidden = follows and any(code in REDIRECTS for code in wanted)
     hint = "; redirects are followed unless the check has disable_redirects" if is_hidden else ""
     return f"Expect.Status: wanted {' or '.join(map(str, wanted))}, got {status}{hint}"

@@ -37,18 +37,18 @@ def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:
     return probe
 
 
-async def _heard(net: Net, peer: Address, timeout_s: float) -> str:
-    """Send a datagram to the peer, and return the resulting error, or "" if there is none."""
-    outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+async def _heard(net: Net, peer: Address, timeout_s: float) -> str | None:
+    """Send a datagram to the peer, and return the resulting error, or None if there is none."""
+    outcome: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 
-    def end(problem: str) -> None:
+    def end(problem: str | None) -> None:
         if not outcome.done():
             outcome.set_result(problem)
 
     own = "::" if ":" in peer[0] else "0.0.0.0"  # noqa: S104 - connected to one peer below
     try:
         socket = await net.datagrams(
-            lambda data, from_: end(""), own, 0, connected=(peer, lambda error: end(str(error)))
+            lambda data, from_: end(None), own, 0, connected=(peer, lambda error: end(str(error)))
         )
     except NetError as error:
         return str(error)
@@ -57,6 +57,6 @@ async def _heard(net: Net, peer: Address, timeout_s: float) -> str:
         async with timeout(timeout_s):
             return await outcome
     except TimeoutError:
-        return ""
+        return None
     finally:
         socket.close()

@@ -65,7 +65,7 @@ class Client:
         end = asyncio.get_running_loop().time() + timeout_s
         with ExitStack() as connection:
             answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
-            return Answer(answer.status, answer.status_text, answer.headers, await _finish(answer, reader, end))
+            return Answer(answer.status, answer.status_text, answer.headers, await _finish(answer, reader, end) or "")
 
     async def begin(
         self, request: Request, body: Body, connection: ExitStack, *, timeout_s: float
@@ -162,17 +162,17 @@ async def _until_begun(answer: AnswerReader, reader: asyncio.StreamReader) -> No
         answer.feed(data)
 
 
-async def _finish(answer: AnswerReader, reader: asyncio.StreamReader, end: float) -> str:
-    """Read the body. Return why it ended early, or "" if it did not."""
+async def _finish(answer: AnswerReader, reader: asyncio.StreamReader, end: float) -> str | None:
+    """Read the body. Return why it ended early, or None if it did not."""
     try:
         async with timeout_at(end):
             while not answer.over:
                 data = await reader.read(READ_BYTES)
                 if not data:
-                    return "unexpected EOF" if answer.has_length else ""
+                    return "unexpected EOF" if answer.has_length else None
                 answer.feed(data)
     except TimeoutError:
         return NO_END
     except OSError as error:
         return reason(error)
-    return answer.problem
+    return answer.problem or None

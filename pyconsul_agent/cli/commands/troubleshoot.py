@@ -188,7 +188,7 @@ def _one_line(error: str) -> str:
 # --- asking ----------------------------------------------------------------------------------------------------
 
 
-def look(api: API, dial: Callable[[str, int], str]) -> Seen:
+def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
     """Query the agent. Raises APIError if it does not respond."""
     told = api.json(call(LocalAgent.info))
     config, debug = told["Config"], told.get("DebugConfig") or {}
@@ -217,7 +217,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
         health=next((check["Status"] for check in checks if check["CheckID"] == "serfHealth"), ""),
         join_error=told["Stats"]["agent"].get("join_error", ""),
         name_taken_by=told["Stats"]["agent"].get("name_taken_by", ""),
-        dialled={address: dial(address, port) for address in join},
+        dialled={address: dial(address, port) or "" for address in join},
         dns=next((url[len(UDP) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP)), ""),
         domain=(debug.get("DNSDomain") or "consul").strip("."),
         has_acls=debug.get("ACLsEnabled") is True,
@@ -261,8 +261,8 @@ def _or_none(api: API, read: Call[Any]) -> Any:
         return None
 
 
-def dial_member(address: str, port: int) -> str:
-    """Connect to `host` or `host:port`, and return the problem, or "" on success."""
+def dial_member(address: str, port: int) -> str | None:
+    """Connect to `host` or `host:port`, and return the problem, or None on success."""
     host, given = split(address, port)
     try:
         socket.create_connection((host, int(given)), DIAL_S).close()
@@ -272,7 +272,7 @@ def dial_member(address: str, port: int) -> str:
         return f"no response from port {given}: is the host up, and is a firewall blocking the port?"
     except (OSError, ValueError) as error:
         return f"port {given}: {getattr(error, 'strerror', None) or error}".lower()
-    return ""
+    return None
 
 
 def dns_fault(seen: Seen) -> str | None:
@@ -313,7 +313,7 @@ class Outcome(Record):
         return bool(self.faults) or any(each["Severity"] == CRITICAL for each in self.findings)
 
 
-def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
+def examine(apis: Iterable[API], dial: Callable[[str, int], str | None]) -> Outcome:
     """Examine the agent, using the first API client whose token the agent accepts."""
     faults: list[str] = []
     for api in apis:

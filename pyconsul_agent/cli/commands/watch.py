@@ -122,7 +122,7 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
     context.complain(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
 
 
-def _handle(context: Context, words: Sequence[str], news: News) -> str:
+def _handle(context: Context, words: Sequence[str], news: News) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
     arguments = children.arguments_of(words, shell=context.on("shell"), environ=context.environ)
     surroundings = environment(context.environ, news.index)
@@ -138,7 +138,7 @@ def _handle(context: Context, words: Sequence[str], news: News) -> str:
         process.wait()
         raise
     ended = children.outcome(process.returncode)
-    return f"Error executing handler: {ended}" if ended else ""
+    return f"Error executing handler: {ended}" if ended else None
 
 
 WATCH = Command(

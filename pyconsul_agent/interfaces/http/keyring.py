@@ -102,15 +102,15 @@ def _local_only(request: Request, operation: str) -> bool:
     return wanted
 
 
-def _problems(answers: Sequence[KeyringResponse]) -> str:
-    """Return the failures of all pools as one message, or "" if there are none."""
+def _problems(answers: Sequence[KeyringResponse]) -> str | None:
+    """Return the failures of all pools as one message, or None if there are none."""
     lines = []
     for each in answers:
         if each.error:
             pool = "WAN" if each.wan else f"{each.datacenter} (LAN)"
             lines.append(f"{pool} error: {each.error}")
             lines += [f"{node}: {text}" for node, text in (each.messages or {}).items()]
-    return multi_error(lines)
+    return multi_error(lines) if lines else None
 
 
 def _shown(response: KeyringResponse) -> Ordered:

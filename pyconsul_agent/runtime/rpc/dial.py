@@ -75,20 +75,20 @@ class ServerDialer:
         streams[1].write(bytes([protocol]))
         return streams
 
-    async def refusal(self, host: str, port: int, datacenter: str) -> str:
+    async def refusal(self, host: str, port: int, datacenter: str) -> str | None:
         """Connect once to learn why a server rejects this agent's certificate. Raises NetError.
 
-        Returns "" if no alert arrives promptly. In TLS 1.3, the alert follows the handshake, so a call only sees its
+        Returns None if no alert arrives promptly. In TLS 1.3, the alert follows the handshake, so a call only sees its
         connection close.
         """
         if self._tls.now.rpc_calls is None:
-            return ""
+            return None
         reader, writer = await self.open(FirstByte.CONSUL, host, port, datacenter=datacenter)
         try:
             async with timeout(REFUSAL_S):
                 await reader.read(1)
         except OSError as error:
-            return reason if (reason := tls_reason(error)).startswith("remote error") else ""
+            return reason if (reason := tls_reason(error)).startswith("remote error") else None
         finally:
             writer.transport.abort()
-        return ""
+        return None

@@ -89,7 +89,7 @@ class Keyrings(Family):
             keys=outcome.keys,
             primary_keys=outcome.primary_keys,
             num_nodes=outcome.nodes,
-            error=outcome.error,
+            error=outcome.error or "",
         )
 
     async def _ask(self, datacenter: str, request: KeyringRequest) -> KeyringResponses:

@@ -72,13 +72,13 @@ class BackupCopies:
         self._has_verified = False
 
     @property
-    def problem(self) -> str:
-        """A description of why uploads are failing or overdue, and how to fix it. Empty if they are up to date."""
+    def problem(self) -> str | None:
+        """A description of why uploads are failing or overdue, and how to fix it. None if they are up to date."""
         if self._failure or self._waiting_since is None:
             return self._failure
         if self._core.env.clock.monotonic() - self._waiting_since > self._overdue_s:
             return f"a copy is overdue by more than {self._overdue_s:.0f}s: check the network and the store"
-        return ""
+        return None
 
     def request(self) -> None:
         """Request an upload round, because there is a local backup that may not be in the bucket yet."""

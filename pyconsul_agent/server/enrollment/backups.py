@@ -84,7 +84,7 @@ class Backups:
             age_s=age_s,
             is_overdue=is_overdue,
             failure=self._failure or self.keys.failure,
-            copy_problem=self._copies.problem if self._copies else "",
+            copy_problem=(self._copies and self._copies.problem) or "",
         )
 
     async def run(self) -> None:

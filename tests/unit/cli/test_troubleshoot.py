@@ -76,9 +76,9 @@ def test_an_address_is_dialled_with_its_own_port_or_the_pools():
         port = listener.getsockname()[1]
         assert dial_member(f"127.0.0.1:{port}", 1) == f"port {port}: connection refused"
         listener.listen()
-        assert dial_member("127.0.0.1", port) == ""
-        assert dial_member(f"127.0.0.1:{port}", 1) == ""
-        assert dial_member(f"[127.0.0.1]:{port}", 1) == ""
+        assert dial_member("127.0.0.1", port) is None
+        assert dial_member(f"127.0.0.1:{port}", 1) is None
+        assert dial_member(f"[127.0.0.1]:{port}", 1) is None
 
 
 def agent(answers):

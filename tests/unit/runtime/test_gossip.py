@@ -273,11 +273,11 @@ def test_key_operations_reach_every_member_and_count_its_answer():
         pool = cluster.pools["a"]
         outcome = await pool.key_operation("install-key", OTHER_KEY)
         assert (outcome.error, outcome.answers, outcome.nodes) == ("", 3, 3)
-        assert (await pool.key_operation("use-key", OTHER_KEY)).error == ""
+        assert (await pool.key_operation("use-key", OTHER_KEY)).error is None
         outcome = await pool.key_operation("list-keys")
         assert outcome.keys == {key_text(KEY): 3, key_text(OTHER_KEY): 3}
         assert outcome.primary_keys == {key_text(OTHER_KEY): 3}
-        assert (await pool.key_operation("remove-key", KEY)).error == ""
+        assert (await pool.key_operation("remove-key", KEY)).error is None
         await asyncio.sleep(40)
         assert [pool.keyring.keys for pool in cluster.pools.values()] == [(OTHER_KEY,)] * 3
         assert kept[-1].keys == (OTHER_KEY,)
