@@ -12,8 +12,10 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.raft.types import Refusal
 from pyconsul_agent.record import Record, field, replace
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.directory import ALIVE, address_of, servers_by_id
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.raft import Configuration, LogState, Server, Suffrage
@@ -43,9 +45,10 @@ class DiagnosisInputs(Record, kw_only=True):
     has_lost_log: bool = False
 
 
-def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> DiagnosisInputs:
+def facts_of(
+    raft: RaftNode, lan: GossipPool, config: ServerConfig, expect: int, remembered: Mapping[str, str]
+) -> DiagnosisInputs:
     """Collect the current state of raft and gossip. See `DiagnosisInputs` for `expect` and `remembered`."""
-    raft, config = core.raft, core.config
     return DiagnosisInputs(
         own_id=config.node_id,
         leader=raft.leader_address,
@@ -53,7 +56,7 @@ def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Diagnosi
         term=raft.term,
         last_index=raft.last_index,
         configuration=raft.configuration()[0],
-        known=servers_by_id(core.lan.members(), config.datacenter),
+        known=servers_by_id(lan.members(), config.datacenter),
         expect=expect,
         refusals=raft.refusals,
         dial_errors=raft.dial_errors,

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
@@ -30,9 +32,9 @@ class StateWatch:
     here. Those agents then switch to another server.
     """
 
-    def __init__(self, core: Core, cut_callers: Callable[[], None]) -> None:
-        self._raft = core.raft
-        self._log = core.log
+    def __init__(self, raft: RaftNode, log: Log, cut_callers: Callable[[], None]) -> None:
+        self._raft = raft
+        self._log = log
         self._cut_callers = cut_callers
         self._is_stalled = False
 

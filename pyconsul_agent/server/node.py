@@ -96,7 +96,7 @@ class ServerNode(ServerDelegate):
         self._tasks = TaskOwner(log)
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
-        self._state_watch = state_watch = StateWatch(core, lambda: self._rpc.cut_callers())
+        self._state_watch = state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.cut_callers())
         timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
         self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.crossed)
@@ -176,7 +176,10 @@ class ServerNode(ServerDelegate):
                 more=self.peering.gauges,
             ),
             LeaderWatch(
-                lambda: facts_of(core, self._bootstrapper.expect, self._search.names()), env.clock, log, diverging
+                lambda: facts_of(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
+                env.clock,
+                log,
+                diverging,
             ),
             access.tokens,
         )

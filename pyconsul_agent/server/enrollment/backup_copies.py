@@ -13,12 +13,14 @@ from contextlib import suppress
 from functools import partial
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.s3_bucket import S3Bucket
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError, reason_of
 from pyconsul_agent.record import Record
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
 from pyconsul_agent.server.enrollment.backup_retention import Retention, oldest_first
 
@@ -46,7 +48,9 @@ class BackupCopies:
 
     def __init__(
         self,
-        core: Core,
+        env: Env,
+        agreed_time: AgreedTime,
+        log: Log,
         destination: Destination,
         *,
         owner: str,
@@ -54,15 +58,16 @@ class BackupCopies:
         before_restore: Series,
         is_intact: Callable[[str], Awaitable[bool]],
     ) -> None:
-        self._core = core
+        self._env = env
+        self._agreed_time = agreed_time
         self._bucket = destination.bucket
         self._prunes = destination.prunes
         self._owner = owner
         self._regular = regular
         self._before_restore = before_restore
         self._is_intact = is_intact
-        self._log = core.log.named("backup")
-        self._worker = core.env.blocking.worker("backup-copies")
+        self._log = log.named("backup")
+        self._worker = env.blocking.worker("backup-copies")
         self._overdue_s = min(max(regular.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
         self._saves = Notifier()
         self._waiting_since: float | None = None
@@ -76,14 +81,14 @@ class BackupCopies:
         """A description of why uploads are failing or overdue, and how to fix it. None if they are up to date."""
         if self._failure or self._waiting_since is None:
             return self._failure
-        if self._core.env.clock.monotonic() - self._waiting_since > self._overdue_s:
+        if self._env.clock.monotonic() - self._waiting_since > self._overdue_s:
             return f"a copy is overdue by more than {self._overdue_s:.0f}s: check the network and the store"
         return None
 
     def request(self) -> None:
         """Request an upload round, because there is a local backup that may not be in the bucket yet."""
         if self._waiting_since is None:
-            self._waiting_since = self._core.env.clock.monotonic()
+            self._waiting_since = self._env.clock.monotonic()
         self._saves.notify()
 
     async def run(self) -> None:
@@ -106,11 +111,11 @@ class BackupCopies:
             else:
                 copied, failures, self._failure = requested, 0, ""
                 is_current = copied == self._saves.version
-                self._waiting_since = None if is_current else self._core.env.clock.monotonic()
+                self._waiting_since = None if is_current else self._env.clock.monotonic()
 
     async def _round(self) -> None:
         """Upload the backups that are missing from the bucket, and only then delete expired copies."""
-        now = self._core.agreed_time.estimate_s()
+        now = self._agreed_time.estimate_s()
         both = (self._regular, self._before_restore)
         local = [await self._worker(partial(self._local_sizes, series.folder, now)) for series in both]
         wanted = [name for sizes in local for name in sizes]
@@ -158,5 +163,5 @@ class BackupCopies:
         sizes = {}
         for time in folder.times(now):
             with suppress(FileNotFoundError):  # the writer may have pruned the file since it was listed
-                sizes[folder.name_at(time)] = self._core.env.files.size(folder.path_at(time))
+                sizes[folder.name_at(time)] = self._env.files.size(folder.path_at(time))
         return sizes

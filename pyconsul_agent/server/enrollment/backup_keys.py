@@ -10,16 +10,19 @@ import hmac
 from collections.abc import Callable
 from functools import partial
 
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, reason_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server import metadata_tables
-from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.metadata import CachedReader
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY, BackupKey
 from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.wire import backup
@@ -34,16 +37,20 @@ POLL_S = 1.0
 class BackupKeys:
     """Tracks the current backup key on one server. `failure` holds the error if the key files cannot be written."""
 
-    def __init__(self, core: Core, identity_store: IdentityStore) -> None:
+    def __init__(
+        self, env: Env, store: Store, raft: RaftNode, log: Log, identity_store: IdentityStore, data_dir: str
+    ) -> None:
         self.failure = ""
-        self._core = core
-        self._files = core.env.files
-        self._log = core.log.named("backup")
+        self._env = env
+        self._raft = raft
+        self._files = env.files
+        self._data_dir = data_dir
+        self._log = log.named("backup")
         self._identity_store = identity_store
         self._cluster = identity_store.trust.cluster
-        self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
+        self._rows = Rows(store, raft, lambda: identity_store.trust)
         self._newest = self._read_record()
-        self._stored_key = CachedReader(metadata_tables.BACKUP_KEY, core.store)
+        self._stored_key = CachedReader(metadata_tables.BACKUP_KEY, store)
         self._derived: tuple[str, BackupKey] = "", BackupKey()
 
     def current(self) -> BackupKey | None:
@@ -51,12 +58,12 @@ class BackupKeys:
         in_state = self._in_state()
         # While raft is not settled, the state may come from a restore that is later undone. Its key must not be
         # adopted.
-        if in_state.version >= self._newest.version and self._core.raft.settled:
+        if in_state.version >= self._newest.version and self._raft.settled:
             self._newest = in_state
         if self._newest.version:
             return self._newest
         own = self._identity_store
-        has_caught_up = self._core.raft.settled and self._rows.trust().generation >= own.trust.generation
+        has_caught_up = self._raft.settled and self._rows.trust().generation >= own.trust.generation
         if own.identity.founding or has_caught_up:
             return self._derived_from(own.trust.seeds[-1])
         return None
@@ -68,7 +75,7 @@ class BackupKeys:
             return
         if not key.version:
             try:
-                earlier = await self._core.env.blocking(partial(self._read_keys, backup.KEY_FILE))
+                earlier = await self._env.blocking(partial(self._read_keys, backup.KEY_FILE))
             except (OSError, DecodeError):  # `follow` reports the error and preserves a damaged file
                 earlier = []
             keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), earlier)
@@ -91,7 +98,7 @@ class BackupKeys:
         while True:
             if (key := self.current()) is not None and key != stored:
                 try:
-                    await self._core.env.blocking(partial(self._store, key))
+                    await self._env.blocking(partial(self._store, key))
                 except OSError as error:
                     if reason_of(error) != self.failure:
                         self._log.error("cannot store the backup key, trying again", error=reason_of(error))
@@ -119,11 +126,11 @@ class BackupKeys:
         return key if key is not None and key.cluster == self._cluster else BackupKey()
 
     async def _publish(self, key: BackupKey) -> None:
-        await metadata_tables.BACKUP_KEY.put(self._core.raft, key)
+        await metadata_tables.BACKUP_KEY.put(self._raft, key)
         self._newest = key
 
     def _path(self, name: str) -> str:
-        return f"{self._core.config.data_dir}/{name}"
+        return f"{self._data_dir}/{name}"
 
     def _read_record(self) -> BackupKey:
         path = self._path(RECORD_FILE)

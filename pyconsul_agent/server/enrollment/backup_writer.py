@@ -7,7 +7,10 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
-from pyconsul_agent.env.base import Files
+from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
 from pyconsul_agent.server.enrollment.backup_retention import Retention
@@ -21,12 +24,16 @@ BEFORE_RESTORE_RETENTION = Retention(retain=5)
 class BackupWriter:
     """Saves backups into one directory, one at a time."""
 
-    def __init__(self, core: Core, folder: BackupFolder, retention: Retention) -> None:
-        self._core = core
+    def __init__(
+        self, env: Env, raft: RaftNode, agreed_time: AgreedTime, log: Log, folder: BackupFolder, retention: Retention
+    ) -> None:
+        self._env = env
+        self._raft = raft
+        self._agreed_time = agreed_time
         self._folder = folder
         self._retention = retention
-        self._log = core.log.named("backup")
-        self._worker = core.env.blocking.worker("backups")
+        self._log = log.named("backup")
+        self._worker = env.blocking.worker("backups")
         self._state_bytes = 0
 
     async def save(self, public_key: bytes | None) -> str:
@@ -34,9 +41,9 @@ class BackupWriter:
 
         Without a key the file is an ordinary archive. Raises OSError and ConsulError.
         """
-        folder, token_bytes = self._folder, self._core.env.token_bytes
-        time = await self._worker(partial(folder.prepare, self._core.agreed_time.estimate_s(), self._state_bytes))
-        source = await self._core.raft.open_snapshot()
+        folder, token_bytes = self._folder, self._env.token_bytes
+        time = await self._worker(partial(folder.prepare, self._agreed_time.estimate_s(), self._state_bytes))
+        source = await self._raft.open_snapshot()
         try:
             self._state_bytes = size = source.meta.size
             content: Iterable[bytes] = write_archive(source.meta, source.chunks(), time)
@@ -68,7 +75,9 @@ async def save_before_restore(core: Core, directory: str, owner: str, *, public_
     disk's reserve, since a restore is often urgent.
     """
     folder = before_restore_folder(core.env.files, directory, owner, "snap" if public_key is None else "backup")
-    return await BackupWriter(core, folder, BEFORE_RESTORE_RETENTION).save(public_key)
+    return await BackupWriter(core.env, core.raft, core.agreed_time, core.log, folder, BEFORE_RESTORE_RETENTION).save(
+        public_key
+    )
 
 
 def before_restore_folder(files: Files, directory: str, owner: str, extension: str) -> BackupFolder:

@@ -45,7 +45,7 @@ class Backups:
         destination: Destination | None,
     ) -> None:
         env, trust = core.env, identity_store.trust
-        self.keys = BackupKeys(core, identity_store)
+        self.keys = BackupKeys(env, core.store, core.raft, core.log, identity_store, core.config.data_dir)
         self._core = core
         self._identity_store = identity_store
         self._interval_s = retention.interval_s
@@ -57,7 +57,7 @@ class Backups:
         self._path = path
         self._owner = f"{identity_store.identity.name}-{lineage}"
         self._folder = BackupFolder(env.files, path, f"{self._owner}.backup")
-        self._writer = BackupWriter(core, self._folder, retention)
+        self._writer = BackupWriter(env, core.raft, core.agreed_time, core.log, self._folder, retention)
         self._began = self._now()
         self._saved_at: float | None = None
         self._generation = 0
@@ -67,7 +67,9 @@ class Backups:
         if destination is not None:
             before_restore = before_restore_folder(env.files, path, self._owner, "backup")
             self._copies = BackupCopies(
-                core,
+                env,
+                core.agreed_time,
+                core.log,
                 destination,
                 owner=self._owner,
                 regular=Series(self._folder, retention),

@@ -13,15 +13,16 @@ from pyconsul_agent.capabilities import (
     Capability,
     supports,
 )
-from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.base import Address, Env
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.exchange import WAIT_S
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.requests import RPCLimits, RPCService
-from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.admission import REMOVED, is_server_proof
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.protocols import Remote
@@ -79,7 +80,9 @@ class GrantService:
 
     def __init__(
         self,
-        core: Core,
+        env: Env,
+        raft: RaftNode,
+        lan: GossipPool,
         identity_store: IdentityStore,
         rows: Rows,
         remote: Remote,
@@ -89,7 +92,9 @@ class GrantService:
         https_names: Sequence[str],
         earlier: Callable[[], EarlierCluster],
     ) -> None:
-        self._core = core
+        self._env = env
+        self._raft = raft
+        self._lan = lan
         self._identity_store = identity_store
         self._rows = rows
         self._remote = remote
@@ -126,8 +131,8 @@ class GrantService:
             now=self._identity_store.now,
             begins=trust.begins,
             restored=trust.restored,
-            has_leader=bool(self._core.raft.leader_address),
-            nonce=self._nonces.put(peer, self._core.env.token_bytes(NONCE_BYTES).hex()),
+            has_leader=bool(self._raft.leader_address),
+            nonce=self._nonces.put(peer, self._env.token_bytes(NONCE_BYTES).hex()),
             takeover=replace(trust.takeover, earlier_servers=(), barred=()),
             has_followers=earlier.has_followers,
             leader_spans=earlier.leader_spans(),
@@ -180,7 +185,7 @@ class GrantService:
         """
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if request.wait_ms > 0:
-            deadline = self._core.env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
+            deadline = self._env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
             await own.changed.until(lambda: own.trust.generation > request.generation, deadline)
         # Check again after waiting. The generation that ended the wait may be this machine's own removal, and it must
         # not receive the secrets that replace the ones it knows.
@@ -212,7 +217,7 @@ class GrantService:
         machine = self._row_of(name, fingerprint)
         if machine is None or not machine.signs_nonce:
             return False
-        member = self._core.lan.member(machine.name)
+        member = self._lan.member(machine.name)
         if machine.role != CLIENT or member is None or member.status is not MemberStatus.ALIVE:
             return True
         return supports(member, Capability.SIGNED_NONCES) or GENERATION_TAG not in member.tags
@@ -233,7 +238,7 @@ class GrantService:
         Failures are ignored, because a renewal must work without a leader. The machine's next request tries again.
         """
         machine = self._row_of(admission.name, admission.fingerprint)
-        if machine is not None and not machine.signs_nonce and self._core.raft.leader_address:
+        if machine is not None and not machine.signs_nonce and self._raft.leader_address:
             with suppress(RPCError, RaftError, TimeoutError):
                 async with timeout(MARKING_S_MAX):
                     await self._remote(ADMIT, admission)

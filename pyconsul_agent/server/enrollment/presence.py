@@ -9,10 +9,12 @@ from pyconsul_agent.capabilities import (
     release_supports,
     supports,
 )
+from pyconsul_agent.env.base import Clock
 from pyconsul_agent.errors import LivenessUnknown, Unsupported
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs.enrollment import GENERATION_TAG, SERVER, UNDECIDED, Machine
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -40,10 +42,10 @@ class Presence:
     irrelevant, and a server that was cut off or stopped does not count that time against the machines.
     """
 
-    def __init__(self, core: Core, rows: Rows) -> None:
-        self._lan = core.lan
-        self._raft = core.raft
-        self._clock = core.env.clock
+    def __init__(self, lan: GossipPool, raft: RaftNode, clock: Clock, rows: Rows) -> None:
+        self._lan = lan
+        self._raft = raft
+        self._clock = clock
         self._rows = rows
         self._observed_at = self._clock.monotonic()
         self._sightings: dict[str, Sighting] = {}

@@ -11,10 +11,13 @@ from collections.abc import Callable
 from pyconsul_agent.capabilities import (
     Capability,
 )
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.proposals import acting_as
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.server.enrollment.machine_list import MachineList
@@ -37,17 +40,20 @@ class Retirement(Family):
 
     def __init__(
         self,
-        core: Core,
+        env: Env,
+        lan: GossipPool,
+        agreed_time: AgreedTime,
+        log: Log,
         rows: Rows,
         roll: MachineList,
         presence: Presence,
         rotation: Rotation,
         is_ready: Callable[[], bool],
     ) -> None:
-        self._env = core.env
-        self._lan = core.lan
-        self._agreed_time = core.agreed_time
-        self._log = core.log.named("enrollment")
+        self._env = env
+        self._lan = lan
+        self._agreed_time = agreed_time
+        self._log = log.named("enrollment")
         self._rows = rows
         self._roll = roll
         self._presence = presence

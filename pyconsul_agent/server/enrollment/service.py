@@ -83,7 +83,7 @@ class EnrollmentService:
             self._roster,
             self._log,
         )
-        self._presence = presence = Presence(core, rows)
+        self._presence = presence = Presence(core.lan, core.raft, env.clock, rows)
         self._admission = Admission(
             rows, self._roll, presence, self._log, now=core.agreed_time.majority_s, is_ready=is_ready
         )
@@ -97,7 +97,9 @@ class EnrollmentService:
             is_ready=is_ready,
         )
         self._rotation = Rotation(core, rows, self._roll, identity_store, presence, is_ready)
-        self._retirement = Retirement(core, rows, self._roll, presence, self._rotation, is_ready)
+        self._retirement = Retirement(
+            env, core.lan, core.agreed_time, core.log, rows, self._roll, presence, self._rotation, is_ready
+        )
         self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
@@ -160,7 +162,9 @@ class EnrollmentService:
     def anonymous(self, others: RPCService) -> RPCService:
         """Return the RPC service for callers without a certificate, which falls back to `others`."""
         return GrantService(
-            self._core,
+            self._core.env,
+            self._core.raft,
+            self._core.lan,
             self._identity_store,
             self._rows,
             self._remote,
