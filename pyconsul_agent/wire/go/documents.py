@@ -15,7 +15,7 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go import hcl
-from pyconsul_agent.wire.go.gojson_reader import Malformed, scan, shown
+from pyconsul_agent.wire.go.gojson_reader import Malformed, Truncated, scan, shown
 from pyconsul_agent.wire.go.gotypes import quote
 
 MARKS: Mapping[bytes, str] = {
@@ -134,9 +134,9 @@ def _json(text: str, repeated: list[str]) -> Any:
 
     try:
         return _first_readable(text, pairs)
+    except Truncated:
+        raise DecodeError("unexpected end of JSON input") from None
     except Malformed as error:
-        if str(error) in ("EOF", "unexpected EOF"):
-            raise DecodeError("unexpected end of JSON input") from None
         raise DecodeError(_placed(text, error.at, str(error))) from None
 
 

@@ -75,6 +75,10 @@ class Malformed(ValueError):
         self.at = at
 
 
+class Truncated(Malformed):
+    """The input ends before its JSON value does."""
+
+
 def _too_large(text: str) -> Malformed:
     return Malformed(f"json: cannot unmarshal number {text[:NUMBER_SHOWN_MAX]} into Go value of type float64")
 
@@ -119,9 +123,11 @@ class SyntaxErrorFinder:
         try:
             self._skip()
             if self._at >= len(self._text):
-                raise ValueError("EOF")
+                raise Truncated("EOF")
             self._value(0)
-            raise ValueError("unexpected EOF")
+            raise Truncated("unexpected EOF")
+        except Truncated as error:
+            raise Truncated(str(error), self._at) from None
         except ValueError as error:
             raise Malformed(str(error), self._at) from None
 
@@ -132,7 +138,7 @@ class SyntaxErrorFinder:
     def _peek(self) -> str:
         self._skip()
         if self._at >= len(self._text):
-            raise ValueError("unexpected EOF")
+            raise Truncated("unexpected EOF")
         return self._text[self._at]
 
     def _bad(self, context: str) -> NoReturn:
@@ -209,13 +215,13 @@ class SyntaxErrorFinder:
                 if self._at < len(self._text) and self._text[self._at] not in '"\\/bfnrtu':
                     self._bad("in string escape code")
             self._at += 1
-        raise ValueError("unexpected EOF")
+        raise Truncated("unexpected EOF")
 
     def _number(self) -> None:
         if self._text[self._at] == "-":
             self._at += 1
             if self._at >= len(self._text):
-                raise ValueError("unexpected EOF")
+                raise Truncated("unexpected EOF")
             if not self._text[self._at].isdigit():
                 self._bad("in numeric literal")
         while self._at < len(self._text) and self._text[self._at] in "0123456789+-.eE":
@@ -224,7 +230,7 @@ class SyntaxErrorFinder:
     def _literal(self, word: str) -> None:
         for position, wanted in enumerate(word):
             if self._at >= len(self._text):
-                raise ValueError("unexpected EOF")
+                raise Truncated("unexpected EOF")
             if self._text[self._at] != wanted:
                 self._bad(f"in literal {word} (expecting '{word[position]}')")
             self._at += 1
