@@ -105,7 +105,7 @@ def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
         return b"\x83\xa5Error\xa0%b%b" % (echoed, outcome)
     text = encode(bounded(str(outcome)) or "unknown error")
     if outcome.error_code:
-        return b"\x84\xa5Error%b%b\xa4Code%b%b" % (text, echoed, encode(outcome.error_code), EMPTY_BODY)
+        return b"\x84\xa4Code%b\xa5Error%b%b%b" % (encode(outcome.error_code), text, echoed, EMPTY_BODY)
     return b"\x83\xa5Error%b%b%b" % (text, echoed, EMPTY_BODY)
 
 
