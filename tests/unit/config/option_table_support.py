@@ -31,6 +31,7 @@ TABLE = {key: (kind, default) for key, kind, default in table()}
 
 TLS_BLOCKS = ("", "tls.defaults.", "tls.internal_rpc.", "tls.https.", "tls.grpc.")
 VALUES = {
+    "register_containers": "published",
     "limits.txn_max_req_len": 1 << 20,
     "history.max_value_bytes": 1 << 20,
     "acl.down_policy": "deny",
@@ -82,6 +83,9 @@ VALUES = {
     **dict.fromkeys(("advertise_addr_ipv6", "advertise_addr_wan_ipv6"), "fd00::9"),
 }
 NEEDS = {
+    **{key: {"backup": {"s3": {"bucket": "other"}}} for key in TABLE if key.startswith("backup.s3.")},
+    **{key: {"external_checks": {"enabled": True}} for key in TABLE if key.startswith("external_checks.")},
+    "external_checks.enabled": {},
     "connect.ca_provider": {"connect": {"enabled": True}},
     "connect.ca_config": {"connect": {"enabled": True}},
     "ui_config.content_path": {"ui_config": {"enabled": True}},

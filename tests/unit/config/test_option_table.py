@@ -1,34 +1,39 @@
 """The table of options, key by key: each is seen to change something, or docs/reference/differences.md says why not.
 
 *Seen* is a difference in what the parts of an agent are constructed with (`parts`), in what an agent holds (`inside`),
-or in what its process does (`process`), between a configuration with the key and one without. For the few keys that
-need more, a test elsewhere is named.
+or in what its process does (`process`), between a configuration with the key and one without. Keys of optional
+parts are seen in what those are constructed with (`optional_parts`), or in a server that founds a cluster.
 """
 
 import asyncio
 import contextlib
 import fnmatch
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
+from cryptography import x509
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.acl import own_tokens
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.joining import RetryRules
-from pyconsul_agent.app import compose, files
+from pyconsul_agent.app import compose, factories, files
 from pyconsul_agent.app import settings as made
+from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.process import INTERRUPT, TERMINATED, _until_told, log_stream
 from pyconsul_agent.config import build
 from pyconsul_agent.config.sources import parse_file
+from pyconsul_agent.env import issuing
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream
+from tests.sim.enrollment_support import simulate
 from tests.unit.config.option_table_support import (
     IP,
     NEEDS,
@@ -51,6 +56,7 @@ KEYS_OF_CONSUL = (ROOT / "conformance/golden/config/keys.txt").read_text().split
 
 
 NO_TOKENS = OwnTokens()
+UNUSED = MagicMock()
 
 
 def secrets(state):
@@ -169,33 +175,64 @@ def process(options):
         return logs.level, logs.format, sinks, [world.run(told(word)) for word in (INTERRUPT, TERMINATED)]
 
 
-ELSEWHERE = {
-    "enrollment.ca_copy": ("tests/sim/test_enrollment_ca_copy.py", "def test_the_copy_follows"),
-    "enrollment.https_names": ("tests/sim/test_enrollment_changes.py", "def test_the_servers_choose_the_extra_names"),
-    "backup.interval": ("tests/sim/test_backups.py", "def test_an_interval_of_0_switches_backups_off"),
-    "backup.path": ("tests/sim/test_backups.py", "def test_backups_go_to_the_folder_that_is_configured"),
-    "backup.retain": ("tests/sim/test_backups.py", "def test_a_failing_disk_is_named"),
-    **{
-        key: ("tests/integration/test_backup_s3.py", "def test_every_setting_reaches_the_store")
-        for key in TABLE
-        if key.startswith("backup.s3.")
-    },
-    "backup.s3.prune": ("tests/sim/test_backup_copies.py", "def test_without_pruning"),
-    "enrollment.certificate_ttl": ("tests/sim/test_enrollment_renewal.py", "def test_certificates_are_renewed"),
-    "external_checks.failures_before_critical": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
-    "external_checks.success_before_passing": ("tests/sim/test_external_checks.py", "def test_thresholds_hold"),
-    "external_checks.token": ("tests/sim/test_external_checks.py", "def test_the_documented_rights_suffice"),
-    "data_dir": ("tests/unit/agent/test_persist.py", "Persistence(files or RealFiles(), str(folder)"),
-    "notifications": ("tests/sim/test_notifications.py", "notifications=[block]"),
-    "peering.enabled": ("tests/sim/test_peering.py", "def test_a_configuration_that_forbids_peering"),
-    "pid_file": ("tests/unit/app/test_unsupported.py", "pid_file("),
-    "register_containers": ("tests/unit/agent/test_containers.py", "make_containers("),
-    "server": ("tests/sim/test_cluster.py", "Cluster"),
-    "disable_remote_exec": ("tests/unit/agent/test_remote_exec.py", "RemoteExec("),
-    "acl.enable_token_persistence": ("tests/unit/agent/test_tokens.py", "TokenFile("),
-    "raft_protocol": ("tests/unit/config/test_options.py", "raft_protocol"),
+def optional_parts(options):
+    """What the parts are constructed with that exist only if they are configured."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in (
+            "pyconsul_agent.agent.checks.external.ExternalChecks",
+            "pyconsul_agent.agent.containers.registration.Containers",
+            "pyconsul_agent.app.factories.TokenFile",
+            "pyconsul_agent.app.backups.Backups",
+            "pyconsul_agent.app.backups.S3Bucket",
+        ):
+            patch.setattr(name, lambda *arguments, **named: (arguments, named))
+        external = factories.make_external_checks(options, *[UNUSED] * 4, NO_TOKENS, UNUSED)
+        return (
+            external and (external[0][1], external[0][3]()),
+            factories.make_containers(options, UNUSED, UNUSED, NO_TOKENS, UNUSED, UNUSED) is None,
+            factories.make_token_file(options, UNUSED, NO_TOKENS),
+            make_backups(options, UNUSED, UNUSED),
+        )
+
+
+def founded(flags):
+    """What a server has after it founds an enrolled cluster."""
+
+    async def scenario(site):
+        server = await site.found(**flags)
+        await asyncio.sleep(6)
+        certificate = issuing.load_certificate(site.grant(server)["Certificate"])
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        seen["lifetime"] = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+        seen["names"] = names.get_values_for_type(x509.DNSName)
+        seen["has_copy"] = site.files(server).exists("/ca.pem")
+        seen["receivers"] = len(server.server.notifier._channels)
+
+    seen = {}
+    simulate(scenario)
+    return seen
+
+
+OF_A_FOUNDER = {
+    "enrollment.ca_copy": "/ca.pem",
+    "enrollment.certificate_ttl": "24h",
+    "enrollment.https_names": ["consul.example"],
+    "notifications": [{"url": "http://10.0.0.9/hook"}],
 }
-"""Keys whose effect another test sees: the file, and words in it."""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("key", OF_A_FOUNDER)
+def test_key_changes_a_founded_cluster(key):
+    assert founded(nested(key, OF_A_FOUNDER[key])) != founded({})
+
+
+def test_raft_protocol_other_than_3_is_refused():
+    with pytest.raises(ConfigError, match="raft_protocol version 2 is not supported"):
+        configured({"raft_protocol": 2})
+
+
+TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file"}  # the last needs a real process: test_dev_and_files.py
 
 
 def outcome(look, options):
@@ -206,15 +243,11 @@ def outcome(look, options):
         return str(error)
 
 
-@pytest.mark.parametrize("key", TABLE)
+@pytest.mark.parametrize("key", [key for key in TABLE if key not in TESTED_SEPARATELY])
 def test_a_key_has_an_effect_or_the_docs_say_why_not(key):
-    if key in ELSEWHERE:
-        path, words = ELSEWHERE[key]
-        assert words in (ROOT / path).read_text()
-        return
     needs = NEEDS.get(key, {})
     without, with_it = configured(needs), configured(needs, nested(key, value_of(key)))
-    changed = any(outcome(look, without) != outcome(look, with_it) for look in (parts, process, inside))
+    changed = any(outcome(look, without) != outcome(look, with_it) for look in (parts, optional_parts, process, inside))
     if is_listed(key):
         assert not changed, f"{key} has an effect: take it out of docs/reference/differences.md, 'Keys without effect'"
     else:
