@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from conformance.stack.machines import Lan, Machine
@@ -22,10 +23,10 @@ class EnrolledCluster:
     """The servers s1 to s3 at 10.0.0.1 to 10.0.0.3, and the client c1 at 10.0.0.11.
 
     `install` has completed on each machine. Call `until_well` to wait for the cluster to be healthy. `config` is
-    written to a configuration file for every agent.
+    written to a configuration file for every agent. `package` is the directory of another release to run.
     """
 
-    def __init__(self, lan: Lan, config: str = "", *, with_client: bool = True) -> None:
+    def __init__(self, lan: Lan, config: str = "", *, with_client: bool = True, package: Path | None = None) -> None:
         self.lan = lan
         self.production = Recipe("production")
         self.servers = [lan.add(f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
@@ -33,6 +34,9 @@ class EnrolledCluster:
         self.client = lan.add("c1", "10.0.0.11")
         for machine in lan.machines if config else ():
             machine.write("/etc/pyconsul.d/test.hcl", config)
+        if package is not None:
+            for machine in lan.machines:
+                machine.install(package)
         first, *others = self.servers
         self.production.run("install -init", first)
         joins = [(each, "server") for each in others]

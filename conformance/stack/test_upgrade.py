@@ -1,7 +1,9 @@
 """A secured cluster that runs an earlier release is upgraded as the manual says, while an application uses it."""
 
 import itertools
+import json
 import re
+import sys
 import tarfile
 import threading
 from contextlib import ExitStack, suppress
@@ -9,7 +11,9 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from conformance.stack.by_hand import set_up
+from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.recipes import Recipe, whole
+from conformance.stack.second_cluster import api, start_shop
 from pyconsul_agent import sync
 from pyconsul_agent.version import VERSION
 from tests.support import programs
@@ -18,7 +22,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d"}
+RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c"}
 """The commit of each release."""
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
@@ -215,3 +219,80 @@ def test_an_earlier_release_reads_the_log_and_the_snapshots_of_this_one(lan, rel
         )
         diagnosis = machine.call("GET /v1/status/diagnosis", token=admin).json()
         assert diagnosis.get("Release", "0.2.0") == release  # 0.2.0 does not report its release
+
+
+RECEIVER = """
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+class Receiver(BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers["Content-Length"])).decode().strip(), flush=True)
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+HTTPServer(("10.0.0.11", 9000), Receiver).serve_forever()
+"""
+NOTIFICATIONS = 'notifications = [{ url = "http://10.0.0.11:9000/", after = "1s", services = ["db"] }]'
+
+
+def set_database_status(cluster, status):
+    check = {"Name": "up", "ServiceID": "db", "Status": status}
+    node = {"Node": "db-host", "Address": "192.0.2.10"}
+    cluster.api("PUT /v1/catalog/register", {**node, "Service": {"Service": "db", "Port": 5432}, "Check": check})
+
+
+def peer_with_shop(office):
+    """Start a second cluster, export `db` to it, and return its server."""
+    shop, _ = start_shop(office)
+    token = office.api("POST /v1/peering/token", {"PeerName": "shop"})["PeeringToken"]
+    api(shop, "POST /v1/peering/establish", {"PeerName": "office", "PeeringToken": token})
+    exports = {"Services": [{"Name": "db", "Consumers": [{"Peer": "shop"}]}]}
+    office.api("PUT /v1/config", {"Kind": "exported-services", "Name": "default", **exports})
+    return shop
+
+
+@pytest.mark.parametrize("release", ["0.4.0"])
+def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
+    cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
+    client = cluster.client
+    client.start("receiver", sys.executable, "-c", RECEIVER)
+    cluster.until_well()
+    shop = peer_with_shop(cluster)
+
+    def messages():
+        bodies = map(json.loads, client.log("receiver").splitlines())
+        return [(body["Incident"], body["Status"]) for body in bodies if body["Name"] == "db"]
+
+    def status_at_shop():
+        instances = api(shop, "GET /v1/health/service/db?peer=office")
+        return [check["Status"] for instance in instances for check in instance["Checks"]]
+
+    set_database_status(cluster, "critical")
+    ((incident, _),) = wait_for(messages, "the incident opens")
+    wait_for(lambda: status_at_shop() == ["critical"], "the peer imports the service")
+    cluster.api("PUT /v1/kv-expiry/lease/long?expire-after=24h", "x")
+    cluster.api("PUT /v1/kv-expiry/lease/short?expire-after=40s", "x")
+
+    token = cluster.application_token()
+    acknowledged = []
+    with cluster.writes(token) as responses:
+        for machine in (*cluster.servers, client):
+            machine.install(ROOT)
+            machine.run("systemctl restart pyconsul")
+            cluster.until_well()
+            key = f"web/after-{machine}"
+            wait_for(lambda key=key: client.call(f"PUT /v1/kv/{key}", b"1", token=token).status == 200, "a write")
+            acknowledged.append(key)
+    assert responses["true"] > 0
+    assert set(acknowledged) <= set(cluster.api("GET /v1/kv/web/?keys"))
+
+    assert messages() == [(incident, "firing")]
+    set_database_status(cluster, "passing")
+    wait_for(lambda: messages()[1:], "the incident is resolved")
+    assert messages() == [(incident, "firing"), (incident, "resolved")]
+    wait_for(lambda: status_at_shop() == ["passing"], "the peering carries the change")
+    wait_for(lambda: cluster.api("GET /v1/kv/lease/?keys") == ["lease/long"], "the short lease expires", timeout_s=90)
+    assert [expiry["Key"] for expiry in cluster.api("GET /v1/kv-expiry/?recurse")] == ["lease/long"]
