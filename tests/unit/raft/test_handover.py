@@ -1,0 +1,102 @@
+"""When a leader hands over because of its disk or its port, decided from measurements alone."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.raft import handover
+from pyconsul_agent.raft.config import RaftConfig
+from pyconsul_agent.raft.state import Fitness
+
+STEP_S = 0.05
+
+
+@pytest.fixture
+def leader(monkeypatch):
+    """Return the parts of a leader's state that the rules read. `handovers` lists the times of the transfers."""
+    servers = [SimpleNamespace(id=name) for name in "abc"]
+    state = SimpleNamespace(
+        config=RaftConfig(),
+        fitness=Fitness(),
+        me=servers[0],
+        voting=lambda: servers,
+        peers={server.id: SimpleNamespace(server=server, cannot_connect=False) for server in servers[1:]},
+        log=SimpleNamespace(stable=0),
+        released=0,
+        commit_index=0,
+        transfer=None,
+        restoring=False,
+        event=lambda name, reason: None,
+        handovers=[],
+        silent=set(),
+        now=0.0,
+    )
+    monkeypatch.setattr(handover.transfer, "start", lambda state, target, now: state.handovers.append(now))
+    monkeypatch.setattr(handover.replication, "answers", lambda state, server_id, now: server_id not in state.silent)
+    return state
+
+
+def write(leader, *, own_s, quorum_s):
+    """Append an entry that is durable here after `own_s`, and on a quorum of the others after `quorum_s`."""
+    leader.released += 1
+    for step in range(round(max(own_s, quorum_s) / STEP_S) + 1):
+        if step * STEP_S >= own_s:
+            leader.log.stable = leader.released
+        if step * STEP_S >= quorum_s:
+            leader.commit_index = leader.released
+        handover.step(leader, leader.now)
+        leader.now += STEP_S
+
+
+@pytest.mark.parametrize(
+    ("own_s", "quorum_s", "hands_over"),
+    [
+        pytest.param(2.0, 0.1, True, id="only this disk is slow"),
+        pytest.param(2.0, 1.0, False, id="all disks are slow"),
+        pytest.param(0.9, 0.1, False, id="slower than the others, but fast enough"),
+        pytest.param(0.1, 2.0, False, id="only the others are slow"),
+    ],
+)
+def test_leader_hands_over_only_if_its_disk_is_much_slower(leader, own_s, quorum_s, hands_over):
+    for _ in range(10):
+        write(leader, own_s=own_s, quorum_s=quorum_s)
+    assert bool(leader.handovers) == hands_over
+
+
+def test_fast_write_resets_the_stall(leader):
+    for _ in range(5):
+        write(leader, own_s=3.0, quorum_s=0.1)
+        write(leader, own_s=0.1, quorum_s=0.1)
+    assert leader.handovers == []
+
+
+def complain(leader, *names):
+    leader.fitness.has_complaints = True
+    for name in names:
+        leader.peers[name].cannot_connect = True
+
+
+@pytest.mark.parametrize(
+    ("complaining", "silent", "hands_over"), [("bc", "", True), ("b", "", False), ("bc", "c", False)]
+)
+def test_unreachable_port_needs_current_complaints_from_a_quorum(leader, complaining, silent, hands_over):
+    complain(leader, *complaining)
+    leader.silent = set(silent)
+    handover.step(leader, 0.0)
+    assert bool(leader.handovers) == hands_over
+
+
+@pytest.mark.parametrize("activity", ["transfer", "restoring"])
+def test_no_handover_during_a_transfer_or_a_restore(leader, activity):
+    complain(leader, "b", "c")
+    setattr(leader, activity, True)
+    handover.step(leader, 0.0)
+    assert leader.handovers == []
+
+
+def test_failed_handover_is_retried_after_a_pause(leader):
+    complain(leader, "b", "c")
+    pause_s = leader.config.election_timeout_s + handover.RETRY_S
+    for now in (0.0, pause_s - 0.1, pause_s):
+        handover.step(leader, now)
+    assert leader.handovers == [0.0, pause_s]
