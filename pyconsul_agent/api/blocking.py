@@ -114,16 +114,25 @@ class Consul(BlockingClient):
 
         `target` is the path and query string. Raises NoAnswer if no response is received.
         """
+        token = checked_token(token)
         route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
         while True:
             transport = self._transports[route.position]
             try:
-                return route.note(
-                    transport.send(method, target, body, timeout=route.timeout, token=checked_token(token))
+                reply = transport.send(
+                    route.method,
+                    route.target,
+                    b"" if route.is_probe else body,
+                    timeout=route.timeout,
+                    token=token,
+                    patience_s=route.patience_s,
                 )
             except NoAnswer as error:
                 if not route.advance(error):
                     raise
+            else:
+                if route.is_final(reply):
+                    return reply
 
     def pick(
         self,
@@ -168,7 +177,8 @@ class Consul(BlockingClient):
     ) -> PydanticBaseSettingsSource:
         """Read the keys under `prefix` and return them as a source for pydantic's `settings_customise_sources`.
 
-        Logs a warning if the token is not allowed to read some of the keys. Raises ConsulError if the read fails.
+        Logs a warning if the token is not allowed to read some of the keys, or if there are none. Raises ConsulError
+        if the read fails.
         """
         from pyconsul_agent.api.for_settings import KVSettingsSource, SettingsKeys
 
@@ -180,6 +190,9 @@ class Consul(BlockingClient):
             finish(keys.check_access(self._caller, entries, reply.is_filtered, options))
         except PermissionDenied as error:
             LOG.warning("%s may be using defaults instead of values from Consul: %s", settings.__name__, error)
+        else:
+            if not keys.used(entries):
+                keys.warn_of_defaults()
         return KVSettingsSource(settings, keys.folder, entries)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:

@@ -123,10 +123,20 @@ class Consul(Client):
         while True:
             transport = transports[route.position]
             try:
-                return route.note(await transport.send(method, target, body, timeout=route.timeout, token=token))
+                reply = await transport.send(
+                    route.method,
+                    route.target,
+                    b"" if route.is_probe else body,
+                    timeout=route.timeout,
+                    token=token,
+                    patience_s=route.patience_s,
+                )
             except NoAnswer as error:
                 if not route.advance(error):
                     raise
+            else:
+                if route.is_final(reply):
+                    return reply
 
     async def pick(
         self,

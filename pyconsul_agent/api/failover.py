@@ -1,4 +1,8 @@
-"""Failover between agents for a client that has several addresses. This module does no I/O."""
+"""Failover between agents for a client that has several addresses. This module does no I/O.
+
+The first address is home. After a failover, requests take turns to probe it, and the client returns as soon as it knows
+a leader. The probe is a separate read, so that no write is ever sent to an agent that may still be frozen.
+"""
 
 from __future__ import annotations
 
@@ -10,79 +14,164 @@ from http import HTTPStatus
 
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import NoAnswer, NoLeader, refusal
+from pyconsul_agent.api.errors import NoAnswer, NoLeader, RequestTimeout, refusal
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.transport import Reply
+from pyconsul_agent.api.transport import Reply, blocked_s, shortened
 from pyconsul_agent.env import boot_clock
 
-_LOCAL_AGENT: ContextVar[int] = ContextVar("local_agent", default=0)
+HOME = 0
+"""The position of the client's own agent in its list of addresses."""
+LEADER_PATH = "/v1/status/leader"
+PROBE_S = 1.0
+"""The timeout of a probe. A probe also takes at most a quarter of the timeout of the request that it delays."""
+PROBE_INTERVAL_S = 5.0
+PATIENCE_S = 3.0
+"""How long an agent may be silent while there is another one to try."""
+PATIENCE_S_MIN = 0.5
+"""The lower limit for that time when a short timeout is divided among the agents."""
+
+_PINNED: ContextVar[int | None] = ContextVar("pinned_agent", default=None)
 
 
 @contextmanager
 def at_agent(position: int) -> Iterator[None]:
-    """Within the block, send `/v1/agent/` requests to the address at `position` instead of the first address."""
-    outer = _LOCAL_AGENT.set(position)
+    """Within the block, send requests only to the address at `position`."""
+    outer = _PINNED.set(position)
     try:
         yield
     finally:
         with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-            _LOCAL_AGENT.reset(outer)
+            _PINNED.reset(outer)
+
+
+def knows_leader(reply: Reply) -> bool:
+    """Return whether the response to a request for LEADER_PATH names a leader."""
+    return reply.status == HTTPStatus.OK and reply.body.strip() not in (b"", b'""')
 
 
 class Agents:
-    """A client's agent addresses. Requests use one address until it fails, and then move on to the next."""
+    """A client's agent addresses, and the one that is in use."""
 
     def __init__(self, connection: Connection) -> None:
         self.connections = (connection, *connection.fallbacks)
-        self.active = 0
+        self.active = HOME
+        self._probe_at = 0.0
 
     def note_failure(self, position: int, reason: object) -> None:
         """Fail over from the address at `position`, unless another request has already done so."""
         if self.active == position:
-            self.active = (position + 1) % len(self.connections)
-            LOG.info("switching to the agent at %s: %s", self.connections[self.active].url, reason)
+            self._probe_at = boot_clock.now() + PROBE_INTERVAL_S
+            self.use((position + 1) % len(self.connections), reason)
+
+    def use(self, position: int, reason: object) -> None:
+        """Send later requests to the address at `position`."""
+        if self.active != position:
+            self.active = position
+            LOG.info("switching to the agent at %s: %s", self.connections[position].url, reason)
+
+    def claim_probe(self) -> bool:
+        """Return whether the caller should probe the home agent now. At worst, two threads both do."""
+        if self.active == HOME or boot_clock.now() < self._probe_at:
+            return False
+        self._probe_at = boot_clock.now() + PROBE_INTERVAL_S
+        return True
 
 
 class Route:
-    """Tracks one request's attempts across the agents. `position` and `timeout` apply to the next attempt."""
+    """Tracks one request's attempts across the agents.
+
+    The client sends `method` and `target` to the address at `position`, with `timeout` and `patience_s`. It passes the
+    outcome to `is_final` or `advance`, which set up the next attempt.
+    """
 
     def __init__(self, agents: Agents, method: str, target: str, timeout: Duration | None) -> None:
         self._agents, self._method, self._target = agents, method, target
-        self._is_fixed = len(agents.connections) == 1 or _concerns_the_agent(target)
-        self._attempts_left = len(agents.connections)
+        self.method, self.target, self.timeout = method, target, timeout
+        self.patience_s: float | None = None
+        """How long the agent may be silent before the attempt is abandoned, or None for the transport's own limits."""
+        self.is_probe = False
+        count, pinned = len(agents.connections), _PINNED.get()
+        self.position = (pinned or HOME) % count
+        self._is_fixed = count == 1 or pinned is not None or _concerns_the_agent(target)
+        if self._is_fixed:
+            return
         self._began = boot_clock.now()
         self._limit_s = math.inf if timeout is None else seconds_of(timeout)
-        self.timeout = timeout
-        self.position = _LOCAL_AGENT.get() % len(agents.connections) if self._is_fixed else agents.active
+        self._untried: list[int] = []
+        self._slow: int | None = None
+        """The first agent that was abandoned for its silence. It gets the remaining time if all others fail."""
+        if agents.claim_probe():
+            self.is_probe, self.method, self.target = True, "GET", LEADER_PATH
+            self.timeout = min(PROBE_S, self._limit_s / 4)
+        else:
+            self._start(elapsed_s=0)
+
+    def _start(self, elapsed_s: float) -> None:
+        first, count = self._agents.active, len(self._agents.connections)
+        self._untried = [(first + step) % count for step in range(1, count)]
+        self._aim(first, elapsed_s)
+
+    def _aim(self, position: int, elapsed_s: float) -> None:
+        left_s = max(self._limit_s - elapsed_s, 0)
+        self.is_probe, self.position = False, position
+        self.method, self.target = self._method, shortened(self._target, elapsed_s)
+        self.timeout = None if left_s == math.inf else left_s
+        share_s = (left_s - blocked_s(self.target)) / (len(self._untried) + 1)
+        self.patience_s = min(max(share_s, PATIENCE_S_MIN), PATIENCE_S) if self._untried else None
 
     def advance(self, error: NoAnswer) -> bool:
-        """Switch to the next address.
+        """Set up the next attempt after one that got no response.
 
         Returns False if the addresses or the time have run out, or if a write may already have been applied.
         """
         if self._is_fixed:
             return False
+        elapsed_s = boot_clock.now() - self._began
+        if self.is_probe:
+            self._start(elapsed_s)
+            return True
         self._agents.note_failure(self.position, error)
-        self._attempts_left -= 1
-        left_s = self._began + self._limit_s - boot_clock.now()
-        if error.outcome_unknown or not self._attempts_left or left_s <= 0:
+        if error.outcome_unknown or elapsed_s >= self._limit_s:
             return False
-        self.position = (self.position + 1) % len(self._agents.connections)
-        self.timeout = None if self.timeout is None else left_s
+        is_late = isinstance(error, RequestTimeout)
+        if self._untried:
+            if is_late and self._slow is None:
+                self._slow = self.position
+            self._aim(self._untried.pop(0), elapsed_s)
+            return True
+        slow, self._slow = self._slow, None
+        if slow is None or is_late:
+            return False
+        self._aim(slow, elapsed_s)
         return True
 
-    def note(self, reply: Reply) -> Reply:
-        """Return the reply unchanged.
-
-        If it shows that the agent cannot reach a leader, fail over for later requests.
-        """
-        if not self._is_fixed and reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+    def is_final(self, reply: Reply) -> bool:
+        """Return whether the response is the request's result. If it is not, set up the next attempt."""
+        if self._is_fixed:
+            return True
+        elapsed_s = boot_clock.now() - self._began
+        if self.is_probe:
+            if knows_leader(reply):
+                self._agents.use(HOME, "it is available again")
+            self._start(elapsed_s)
+            return False
+        if reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             error = refusal(self._method, self._target, reply.status, reply.body)
             if isinstance(error, NoLeader):
                 self._agents.note_failure(self.position, error)
-        return reply
+        elif reply.status == HTTPStatus.FORBIDDEN and self.position != HOME and _creates_session(self._target):
+            # A session belongs to the node of the agent that creates it, and the token may be limited to its own node.
+            # The denied request had no effect. The home agent decides, so that a lock waits for it instead of failing.
+            self._untried, self._slow = [], None
+            self._aim(HOME, elapsed_s)
+            return False
+        return True
 
 
 def _concerns_the_agent(target: str) -> bool:
     """Return whether the request is specific to one agent. For example, `leave` must never stop a different machine."""
     return target.startswith("/v1/agent/") and not target.startswith("/v1/agent/connect/")
+
+
+def _creates_session(target: str) -> bool:
+    return target.partition("?")[0] == "/v1/session/create"

@@ -10,16 +10,17 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
-from pyconsul_agent.api.agent import check_update, registering, removal
+from pyconsul_agent.api.agent import check_update
 from pyconsul_agent.api.caller import Background, BlockingCaller, Caller, finish
 from pyconsul_agent.api.calls import escaped, reading
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import APIError, NoAnswer, NotFound, PermissionDenied, RequestFailed, is_passing
-from pyconsul_agent.api.failover import at_agent
+from pyconsul_agent.api.errors import APIError, NotFound, PermissionDenied, RequestFailed, is_passing
+from pyconsul_agent.api.failover import HOME, LEADER_PATH, at_agent
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.interrupts import uninterrupted
 from pyconsul_agent.api.log import LOG
+from pyconsul_agent.api.placement import Placement
 from pyconsul_agent.api.shared_status import SharedStatus
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, despite_interrupt, perform_idempotent, shielded
 from pyconsul_agent.errors import ConsulError
@@ -53,10 +54,9 @@ class _Registered:
         self._status = SharedStatus()
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
-        self._agent = 0
-        """The index, in the client's address list, of the agent that the service is registered with."""
+        self._placement = Placement(caller, definition)
         self._registered_with: object = None
-        """The agent and the credentials of the last successful registration."""
+        """The credentials of the last successful registration."""
         self._pid = 0
         """The ID of the process that maintains the registration, or 0 outside the `with` block."""
 
@@ -131,40 +131,22 @@ class _Registered:
 
     async def _has_leader(self) -> bool:
         try:
-            return await self._caller.perform(reading("/v1/status/leader", bool, {"timeout": START_S}))
+            return await self._caller.perform(reading(LEADER_PATH, bool, {"timeout": START_S}))
         except RequestFailed:
             return False
 
     async def _register(self, caller: Caller, timeout_s: float | None = None) -> None:
         """Register with the current agent, failing over to the client's other agents if it does not respond."""
-        body = {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
-        for others in reversed(range(self._agent_count)):
-            wanted = self._agent_and_token()
-            try:
-                with at_agent(self._agent):
-                    await caller.perform(registering({"timeout": timeout_s}, body))
-            except NoAnswer:
-                self._agent = (self._agent + 1) % self._agent_count
-                if not others:
-                    raise
-            else:
-                self._registered_with = wanted
-                return
+        credentials = self._credentials()
+        await self._placement.register(caller, self._body(), timeout_s)
+        self._registered_with = credentials
 
-    @property
-    def _agent_count(self) -> int:
-        """The number of agents that the service can be registered with.
+    def _body(self) -> dict[str, Any]:
+        return {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
 
-        A service without an explicit address cannot fail over, because it would inherit another host's address.
-        """
+    def _credentials(self) -> object:
         connection = self._caller.connection
-        if connection is None or not self._definition.get("Address"):
-            return 1
-        return 1 + len(connection.fallbacks)
-
-    def _agent_and_token(self) -> object:
-        connection = self._caller.connection
-        return self._agent, None if connection is None else connection.headers
+        return None if connection is None else connection.headers
 
     async def _renew(self, caller: Caller, timeout_s: float | None = None) -> None:
         """Send the current status.
@@ -177,7 +159,7 @@ class _Registered:
             status = self._status.get()
             update = check_update(self._check["CheckID"], *status, {"timeout": timeout_s})
             try:
-                with at_agent(self._agent):
+                with at_agent(self._placement.agent):
                     await perform_idempotent(caller, update)
             except APIError as error:  # an agent that has restarted without its data knows no such check
                 if self._pid in (0, os.getpid()):
@@ -200,9 +182,10 @@ class _Registered:
             await self._wait_for_renewal(caller)
             try:
                 # The agent writes the entry to the catalog with the token of its registration, which may expire.
-                if self._is_failing or self._registered_with != self._agent_and_token():
+                if self._is_failing or self._registered_with != self._credentials():
                     await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
                 await self._renew(caller, timeout_s)
+                await self._settle(caller, timeout_s)
             except ConsulError as error:
                 self._note_failure(error)
                 if isinstance(caller, BlockingCaller) and not isinstance(error, RequestFailed):
@@ -212,12 +195,31 @@ class _Registered:
                     LOG.info("%s is registered", self.id)
                 self._is_failing = False
 
+    async def _settle(self, caller: Caller, timeout_s: float) -> None:
+        """Move the service back to the home agent when possible, and remove its copies from other agents.
+
+        A copy is removed one round after the move, so that the service is never missing from the catalog in between.
+        """
+        await self._placement.remove_a_copy(caller, timeout_s)
+        if await self._placement.can_return(caller, timeout_s):
+            await shielded(caller, self._return_home(caller, timeout_s), IN_FLIGHT_S)
+            await self._renew(caller, timeout_s)  # a restarted agent has restored the check with its old status
+
+    async def _return_home(self, caller: Caller, timeout_s: float) -> None:
+        if not self._is_kept:
+            return
+        await self._placement.return_home(caller, self._body(), timeout_s)
+        if not self._is_kept:  # the deregistration may have arrived first
+            await self._deregister(self._caller)
+
     async def _wait_for_renewal(self, caller: Caller) -> None:
-        """Wait for one renewal interval, returning early after a failure or when the token file changes."""
+        """Wait for one renewal interval, returning early after a failure, a failover or a change of the token file."""
         polls = max(math.ceil(self._interval_s / POLL_S), 1)
         for _ in range(polls):
             await caller.pause(self._interval_s / polls)
-            if self._is_failing or self._registered_with != self._agent_and_token():
+            if self._is_failing or self._registered_with != self._credentials():
+                return
+            if self._placement.agent != HOME or self._placement.has_moved:
                 return
 
     def _note_failure(self, error: ConsulError) -> None:
@@ -236,8 +238,7 @@ class _Registered:
         try:
             with self._leaving() as is_last:
                 if is_last:
-                    with at_agent(self._agent):
-                        await perform_idempotent(caller, removal("service", self.id, {"timeout": timeout_s}))
+                    await self._placement.deregister(caller, timeout_s)
         except ConsulError as failure:  # the TTL will eventually mark the service critical
             LOG.log(level, "%s could not be deregistered: %r", self.id, failure)
 

@@ -118,9 +118,29 @@ def wait_s(target: str) -> float:
         return 0
 
 
+def blocked_s(target: str) -> float:
+    """Return the longest time for which Consul may hold a request back. It is 0 except for blocking queries."""
+    return wait_s(target) * JITTER if is_blocking(target) else 0
+
+
+def with_wait(target: str, seconds: float) -> str:
+    """Return a blocking query with another `wait`. The minimum is 1 ms, because 0 would mean five minutes."""
+    path, _, query = target.partition("?")
+    kept = [pair for pair in query.split("&") if not pair.startswith("wait=")]
+    return f"{path}?{'&'.join(kept)}&wait={max(round(seconds * 1000), 1)}ms"
+
+
+def shortened(target: str, elapsed_s: float) -> str:
+    """Return the target for sending a request again after `elapsed_s`.
+
+    A blocking query waits only for the rest of its time. Otherwise it would outlast its timeout at a healthy agent.
+    """
+    return with_wait(target, wait_s(target) - elapsed_s) if elapsed_s and blocked_s(target) else target
+
+
 def silence_s(target: str) -> float:
     """Return how long to wait for data from Consul, allowing for a blocking query's `wait`."""
-    return max(SILENCE_S, wait_s(target) * JITTER + CONNECT_S) if is_blocking(target) else SILENCE_S
+    return max(SILENCE_S, blocked_s(target) + CONNECT_S)
 
 
 def is_quiet(kept: socket.socket) -> bool:

@@ -18,7 +18,7 @@ from yarl import URL
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
-from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, is_quiet, reply_of, sendable
+from pyconsul_agent.api.transport import CLOSED, Reply, is_quiet, reply_of, sendable
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
 from pyconsul_agent.env.timeouts import sleep
@@ -122,12 +122,24 @@ class AiohttpTransport:
         self._is_closed = False
 
     async def send(
-        self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
+        self,
+        method: str,
+        target: str,
+        body: bytes,
+        *,
+        timeout: Duration | None = None,
+        token: str | None = None,
+        patience_s: float | None = None,
     ) -> Reply:
-        """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer."""
+        """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer.
+
+        See `Delivery` for `patience_s`.
+        """
         if asyncio.get_running_loop() is not self._loop:
             raise ConsulError("this Consul client is open in another event loop")
-        delivery = Delivery(self._connection, self._lanes, method.upper(), sendable(target, body), timeout, token)
+        delivery = Delivery(
+            self._connection, self._lanes, method.upper(), sendable(target, body), timeout, token, patience_s
+        )
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)
         lane, turn = delivery.lane, asyncio.Event()
@@ -165,7 +177,10 @@ class AiohttpTransport:
         outer = _ATTEMPT.set(attempt)
         try:
             limits = aiohttp.ClientTimeout(
-                total=delivery.left_s(), sock_connect=CONNECT_S, sock_read=delivery.silence_s, ceil_threshold=math.inf
+                total=delivery.left_s(),
+                sock_connect=delivery.connect_s,
+                sock_read=delivery.silence_s,
+                ceil_threshold=math.inf,
             )
             async with self._session(delivery.lane).request(
                 delivery.method,

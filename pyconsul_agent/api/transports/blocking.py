@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
-from pyconsul_agent.api.transport import CLOSED, CONNECT_S, Reply, is_quiet, reply_of, sendable
+from pyconsul_agent.api.transport import CLOSED, Reply, is_quiet, reply_of, sendable
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import IDLE_MAX, Lane, Limits, shared_lanes
 from pyconsul_agent.env import boot_clock
@@ -79,14 +79,15 @@ class _Link(http.client.HTTPConnection):
         """The current request, or None for a CLI request, which has no timeout."""
         self.idle_since = 0.0
 
-    def _limit_s(self, most_s: float = TIMEOUT_S_MAX) -> float | None:
+    def _limit_s(self, *, is_connecting: bool = False) -> float | None:
         """Return the timeout for the next socket operation. Raises TimeoutError if the deadline has passed."""
         if self.delivery is None:
             return None
-        return min(self.delivery.left_s() or self.delivery.silence_s or most_s, most_s)
+        step_s = self.delivery.connect_s if is_connecting else self.delivery.silence_s
+        return min(limit_s for limit_s in (self.delivery.left_s(), step_s, TIMEOUT_S_MAX) if limit_s is not None)
 
     def connect(self) -> None:
-        self.timeout = self._limit_s(CONNECT_S)
+        self.timeout = self._limit_s(is_connecting=True)
         if self._connection.unix_path:
             self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             self.sock.settimeout(self.timeout)
@@ -94,7 +95,7 @@ class _Link(http.client.HTTPConnection):
             return
         super().connect()
         if self._tls is not None:
-            self.sock.settimeout(self._limit_s(CONNECT_S))
+            self.sock.settimeout(self._limit_s(is_connecting=True))
             self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._connection.server_name or self.host)
 
     def send(self, data: Any) -> None:
@@ -171,11 +172,21 @@ class HTTPTransport:
         self.is_closed = False
 
     def send(
-        self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
+        self,
+        method: str,
+        target: str,
+        body: bytes = b"",
+        *,
+        timeout: Duration | None = None,
+        token: str | None = None,
+        patience_s: float | None = None,
     ) -> Reply:
-        """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer."""
+        """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer.
+
+        See `Delivery` for `patience_s`.
+        """
         self._forget_inherited()
-        delivery = Delivery(self._connection, self._lanes, method, sendable(target, body), timeout, token)
+        delivery = Delivery(self._connection, self._lanes, method, sendable(target, body), timeout, token, patience_s)
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
         lane, turn = delivery.lane, _Turn()

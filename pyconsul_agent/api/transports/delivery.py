@@ -11,7 +11,7 @@ from http import HTTPStatus
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import RequestTimeout, no_answer
-from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, silence_s, wait_s
+from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, blocked_s, shortened, silence_s, wait_s, with_wait
 from pyconsul_agent.api.transports.lanes import HALVED_S, Lanes
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
@@ -44,7 +44,13 @@ class Delivery:
         target: str,
         timeout: Duration | None,
         token: str | None = None,
+        patience_s: float | None = None,
     ) -> None:
+        """Start the request's clock.
+
+        `patience_s` is given if another agent could take the request. It limits the time to connect and, for a read,
+        the time in the queue and the agent's silence. A write that was sent keeps waiting, as it cannot be sent again.
+        """
         self._connection, self._url, self._lanes = connection, connection.url, lanes
         self.method, self.target = method, target
         self._own_headers = {} if token is None else {"X-Consul-Token": token}
@@ -55,6 +61,13 @@ class Delivery:
         self._began = boot_clock.now()
         self._end = None if timeout is None else self._began + max(seconds_of(timeout), TIMEOUT_S_MIN)
         self.silence_s = silence_s(target) if timeout is None else None
+        self.connect_s = CONNECT_S if patience_s is None else min(CONNECT_S, patience_s)
+        self._turn_end = self._end or self._began + TURN_S
+        if patience_s is not None and method == "GET":
+            self.silence_s = blocked_s(target) + patience_s
+            self._turn_end = min(self._turn_end, self._began + patience_s)
+        self._waiting_since = self._began
+        """The time from which the `wait` in `target` counts."""
         self._refusals = 0
         self._handshakes_end = 0.0
 
@@ -68,7 +81,7 @@ class Delivery:
 
     def turn_s(self) -> float:
         """Return how much longer the request may wait for a free connection. Raises RequestTimeout."""
-        left_s = (self._end or self._began + TURN_S) - boot_clock.now()
+        left_s = self._turn_end - boot_clock.now()
         if left_s <= 0:
             busy = f"all {self.lane.size} connections for this type of request were busy"
             error = RequestTimeout(f"{self._url} did not respond: timed out before sending because {busy}")
@@ -90,16 +103,14 @@ class Delivery:
                 self._url,
             )
         pause_s = min(POLL_S, wait_s(self.target), POLL_S if self._end is None else (self._end - self._began) / 2)
-        path, _, query = self.target.partition("?")
-        kept = [pair for pair in query.split("&") if not pair.startswith("wait=")]
-        self.target, self.lane = f"{path}?{'&'.join(kept)}&wait=1ms", lanes.calls
+        self.target, self.lane = with_wait(self.target, 0), lanes.calls
         return pause_s
 
     def pause_after(self, reply: Reply) -> float | None:
         """Return how long to wait before retrying the request, or None if this response is final."""
         if _is_denied(reply) and (headers := self._connection.headers | self._own_headers) != self.headers:
-            self.headers, self.was_sent = headers, False  # the token was replaced while the request was on its way
-            return 0
+            self.headers = headers  # the token was replaced while the request was on its way
+            return self._retry_after(0)
         if not _is_limited(reply):
             return None
         if b"concurrent connections" in reply.body:
@@ -115,7 +126,7 @@ class Delivery:
         if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_ENDED):
             self._make_room()
             now = boot_clock.now()
-            self._handshakes_end = self._handshakes_end or min(now + CONNECT_S, self._end or math.inf)
+            self._handshakes_end = self._handshakes_end or min(now + self.connect_s, self._end or math.inf)
             if (pause_s := self._pause(self._handshakes_end - now)) is not None:
                 return pause_s
         raise no_answer(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
@@ -134,8 +145,15 @@ class Delivery:
         if left_s <= LAST_ATTEMPT_S:
             return None
         pause_s = backoff_s(self._refusals, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1)  # noqa: S311
-        self.was_sent, self._refusals = False, self._refusals + 1
-        return min(pause_s, left_s - LAST_ATTEMPT_S)
+        self._refusals += 1
+        return self._retry_after(min(pause_s, left_s - LAST_ATTEMPT_S))
+
+    def _retry_after(self, pause_s: float) -> float:
+        """Prepare the next attempt, and return `pause_s`."""
+        resumed = boot_clock.now() + pause_s
+        self.target = shortened(self.target, resumed - self._waiting_since)
+        self.was_sent, self._waiting_since = False, resumed
+        return pause_s
 
 
 def _warn(text: str, *values: object) -> None:

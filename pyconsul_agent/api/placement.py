@@ -1,0 +1,123 @@
+"""`Placement`: which of a client's agents has a registration, and which ones may still have a copy of it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pyconsul_agent.api.agent import AGENT, registering, removal
+from pyconsul_agent.api.caller import Caller
+from pyconsul_agent.api.calls import MISSING, escaped, reading
+from pyconsul_agent.api.errors import NoAnswer, RequestFailed
+from pyconsul_agent.api.failover import HOME, LEADER_PATH, PATIENCE_S, PROBE_S, at_agent, knows_leader
+from pyconsul_agent.api.log import LOG
+from pyconsul_agent.api.shielding import perform_idempotent
+
+
+class Placement:
+    """Keeps a service at the home agent, and at another agent only while the home agent is unavailable.
+
+    A service without an explicit address never moves, because it would inherit another host's address.
+    """
+
+    def __init__(self, caller: Caller, definition: Mapping[str, Any]) -> None:
+        self._definition, self._id = definition, str(definition["ID"])
+        connection = caller.connection
+        self._count = 1 + len(connection.fallbacks) if connection is not None and definition.get("Address") else 1
+        self.agent = HOME
+        """The position, in the client's address list, of the agent that has the service."""
+        self.has_moved = False
+        """Whether the service has changed agents since the last attempt to remove a copy."""
+        self._copies = list(range(1, self._count))
+        """The agents other than home that may have the service. An earlier process may have left it at any of them."""
+
+    async def register(self, caller: Caller, body: Mapping[str, Any], timeout_s: float | None) -> None:
+        """Register with the current agent, or with the next one that responds. Raises RequestFailed."""
+        failures = []
+        positions = [(self.agent + step) % self._count for step in range(self._count)]
+        for position in positions:
+            # Registering is idempotent, so a silent agent is abandoned early while there is another one to try.
+            limit_s = PATIENCE_S if timeout_s is None and position != positions[-1] else timeout_s
+            try:
+                if await self._register_at(caller, position, body, limit_s):
+                    return
+            except NoAnswer as error:
+                failures.append(error)
+        raise failures[0]  # the home agent is never skipped, so at least one attempt has failed
+
+    async def _register_at(
+        self, caller: Caller, position: int, body: Mapping[str, Any], timeout_s: float | None
+    ) -> bool:
+        """Register with one agent. Returns False if it is not home and another instance has the same ID there."""
+        with at_agent(position):
+            if position != HOME:
+                if await self._is_own(caller, timeout_s) is False:
+                    return False
+                self._copies = [position, *(other for other in self._copies if other != position)]
+            await caller.perform(registering({"timeout": timeout_s}, body))
+        if position != self.agent:
+            self.agent, self.has_moved = position, True
+        return True
+
+    async def _is_own(self, caller: Caller, timeout_s: float | None) -> bool | None:
+        """Return whether the agent's service with this ID is this instance, or None if it has no such service."""
+
+        def compare(service: Mapping[str, Any] | None) -> bool | None:
+            if service is None:
+                return None
+            return all((service.get(key) or 0) == (self._definition.get(key) or 0) for key in ("Address", "Port"))
+
+        call = reading(f"{AGENT}/service/{escaped(self._id)}", compare, {"timeout": timeout_s}, accepted=MISSING)
+        return await caller.perform(call)
+
+    async def can_return(self, caller: Caller, timeout_s: float) -> bool:
+        """Return whether the service is away although the home agent could write it to the catalog again."""
+        if self.agent == HOME:
+            return False
+        try:
+            with at_agent(HOME):
+                return knows_leader(await caller.send("GET", LEADER_PATH, b"", min(timeout_s, PROBE_S)))
+        except NoAnswer:
+            return False
+
+    async def return_home(self, caller: Caller, body: Mapping[str, Any], timeout_s: float) -> None:
+        """Register with the home agent. If that fails, the service stays where it is."""
+        try:
+            await self._register_at(caller, HOME, body, timeout_s)
+        except RequestFailed as error:
+            LOG.debug("%s cannot return to its own agent yet: %r", self._id, error)
+
+    async def remove_a_copy(self, caller: Caller, timeout_s: float) -> None:
+        """Remove the service from one of the other agents. Only one is tried, so that heartbeats stay on time."""
+        self.has_moved = False
+        position = next((position for position in self._copies if position != self.agent), None)
+        if position is not None:
+            is_removed = await self._remove_copy(caller, position, timeout_s)
+            others = [other for other in self._copies if other != position]
+            self._copies = others if is_removed else [*others, position]
+
+    async def _remove_copy(self, caller: Caller, position: int, timeout_s: float) -> bool:
+        timeout_s = min(timeout_s, PROBE_S)
+        try:
+            with at_agent(position):
+                if position == HOME or await self._is_own(caller, timeout_s):
+                    await caller.perform(removal("service", self._id, {"timeout": timeout_s}))
+        except RequestFailed as error:
+            LOG.debug("a copy of %s may remain at another agent: %r", self._id, error)
+            return False
+        return True
+
+    async def deregister(self, caller: Caller, timeout_s: float) -> None:
+        """Remove the service from every agent that may have it. Raises ConsulError if the current agent fails."""
+        current = self.agent
+        failure = None
+        try:
+            with at_agent(current):
+                await perform_idempotent(caller, removal("service", self._id, {"timeout": timeout_s}))
+        except RequestFailed as error:
+            failure = error
+        for position in (HOME, *self._copies):
+            if position != current:
+                await self._remove_copy(caller, position, timeout_s)
+        if failure is not None:
+            raise failure

@@ -1,0 +1,90 @@
+"""A client with several agents avoids a frozen one, returns to its own, and leaves no registration behind."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent import Cluster, Consul, LockTimeout, NoAnswer, sync
+from pyconsul_agent.api import failover, registration
+from tests.support.waiting import PATIENCE_S, eventually
+
+pytestmark = pytest.mark.heavy
+
+ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN}}
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    monkeypatch.setattr(registration, "POLL_S", 0.02)
+    monkeypatch.setattr(failover, "PROBE_INTERVAL_S", 0.05)
+
+
+@pytest.fixture
+async def agents():
+    async with Cluster(servers=1, clients=1, acl=ACL) as cluster:
+        yield cluster.clients[0], cluster.servers[0]
+
+
+def client_of(agents, token=ROOT_TOKEN, kind=Consul):
+    return kind([agent.url for agent in agents], token=token)
+
+
+async def has_no_services(agent):
+    return not await agent.client.agent.services()
+
+
+async def test_both_clients_read_from_the_next_agent_while_the_first_is_frozen(agents, monkeypatch):
+    monkeypatch.setattr(failover, "PATIENCE_S", 0.2)
+    home, other = agents
+    await other.kv.put("color", "blue")
+    await home.hang()
+    async with client_of(agents) as client:
+        assert await client.kv.get("color", timeout=PATIENCE_S) == "blue"
+    with client_of(agents, kind=sync.Consul) as blocking:
+        assert await asyncio.to_thread(blocking.kv.get, "color", timeout=PATIENCE_S) == "blue"
+    await home.heal()
+
+
+async def test_a_registration_returns_home_and_its_copy_is_removed(agents):
+    home, other = agents
+    async with client_of(agents) as client, client.registered("web", address="10.0.0.1", port=80, ttl=3):
+        await home.kill()
+        assert await eventually(other.client.agent.services)
+        await home.restart()
+        assert await eventually(lambda: has_no_services(other))
+        assert (await home.client.agent.health("web-10.0.0.1-80")).status == "passing"
+    assert await has_no_services(home)
+
+
+async def test_a_copy_that_an_earlier_process_left_is_removed(agents):
+    _, other = agents
+    await other.service("web", id="web", address="10.0.0.1", port=80)
+    async with client_of(agents) as client, client.registered("web", id="web", address="10.0.0.1", port=80, ttl=3):
+        assert await eventually(lambda: has_no_services(other))
+
+
+async def test_another_hosts_instance_with_the_same_id_is_neither_replaced_nor_removed(agents):
+    home, other = agents
+    await other.service("web", id="web", address="10.0.0.2", port=80)
+    async with client_of(agents) as client:
+        async with client.registered("web", id="web", address="10.0.0.1", port=80):
+            pass
+        await home.kill()
+        with pytest.raises(NoAnswer):
+            await client.registered("web", id="web", address="10.0.0.1", port=80).__aenter__()
+    assert (await other.client.agent.services())["web"].address == "10.0.0.2"
+
+
+async def test_a_lock_waits_for_the_only_node_on_which_its_token_may_create_sessions(agents):
+    home, other = agents
+    rules = f'key "job" {{ policy = "write" }} session "{home.name}" {{ policy = "write" }}'
+    await other.client.acl.create_policy("job", rules)
+    token = await other.client.acl.create_token(policies=["job"])
+    async with client_of(agents, token.secret) as client:
+        await home.kill()
+        with pytest.raises(LockTimeout):
+            await client.lock("job", timeout=0).acquire()
+        await home.restart()
+        async with client.lock("job", timeout=PATIENCE_S):
+            assert [session.node for session in await other.client.sessions.all()] == [home.name]

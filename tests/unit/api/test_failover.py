@@ -1,0 +1,91 @@
+"""The order, timeouts and targets of a request's attempts, in virtual time."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.api.connection import with_fallbacks
+from pyconsul_agent.api.errors import no_answer
+from pyconsul_agent.api.failover import HOME, LEADER_PATH, PATIENCE_S, PROBE_INTERVAL_S, Agents, Route
+from pyconsul_agent.api.transport import Reply
+from pyconsul_agent.api.transports.delivery import Delivery
+from pyconsul_agent.api.transports.lanes import Lanes, Limits
+from pyconsul_agent.env import boot_clock
+
+KEY = "/v1/kv/a"
+WATCH = f"{KEY}?index=7&wait=10s"
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=100.0)
+    monkeypatch.setattr(boot_clock, "now", lambda: clock.now)
+    return clock
+
+
+@pytest.fixture
+def agents():
+    return Agents(with_fallbacks({}, ["home", "other"]))
+
+
+def timed_out(method="GET"):
+    return no_answer("agent", method, KEY, TimeoutError())
+
+
+def refused():
+    return no_answer("agent", "GET", KEY, ConnectionRefusedError(), was_sent=False)
+
+
+@pytest.mark.parametrize(("timeout", "patience_s", "left_s"), [(None, PATIENCE_S, None), (60, 3, 57), (5, 2.5, 2.5)])
+def test_a_silent_agent_leaves_time_for_the_next(agents, clock, timeout, patience_s, left_s):
+    route = Route(agents, "GET", KEY, timeout)
+    assert route.patience_s == patience_s
+    clock.now += patience_s
+    assert route.advance(timed_out())
+    assert (route.position, route.timeout, route.patience_s) == (1, left_s, None)
+
+
+def test_a_slow_agent_gets_the_remaining_time_if_the_others_are_down(agents):
+    route = Route(agents, "GET", KEY, None)
+    assert route.advance(timed_out()) and route.advance(refused())
+    assert (route.position, route.patience_s) == (HOME, None)
+    assert not route.advance(timed_out())
+
+
+@pytest.mark.parametrize(("leader", "position"), [(b'"10.0.0.1:8300"', HOME), (b'""\n', 1), (None, 1)])
+def test_a_write_goes_home_only_after_a_probe_has_found_a_leader(agents, clock, leader, position):
+    agents.note_failure(HOME, "down")
+    assert not Route(agents, "PUT", KEY, None).is_probe
+    clock.now += PROBE_INTERVAL_S
+    route = Route(agents, "PUT", KEY, 2)
+    assert (route.position, route.method, route.target, route.timeout) == (HOME, "GET", LEADER_PATH, 0.5)
+    assert not Route(agents, "PUT", KEY, None).is_probe
+    assert route.advance(timed_out()) if leader is None else not route.is_final(Reply(200, 0, leader))
+    assert (route.position, route.method, route.target, agents.active) == (position, "PUT", KEY, position)
+    assert not route.advance(timed_out("PUT"))
+
+
+def test_a_session_that_another_agent_denies_is_requested_at_home(agents):
+    denied = Reply(403, 0, b"Permission denied")
+    agents.note_failure(HOME, "down")
+    assert Route(agents, "PUT", KEY, None).is_final(denied)
+    route = Route(agents, "PUT", "/v1/session/create", None)
+    assert not route.is_final(denied) and route.position == HOME
+    assert route.is_final(denied) and not route.advance(refused())
+
+
+def test_a_blocking_query_waits_only_for_its_remaining_time_at_the_next_agent(agents, clock):
+    route = Route(agents, "GET", WATCH, 15)
+    clock.now += 8
+    assert route.advance(refused())
+    assert (route.target, route.timeout) == (f"{KEY}?index=7&wait=2000ms", 7)
+
+
+def test_a_blocking_query_waits_only_for_its_remaining_time_with_a_new_token(clock, tmp_path):
+    (tmp_path / "token").write_text("old")
+    connection = with_fallbacks({"CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}, "home")
+    delivery = Delivery(connection, Lanes(Limits()), "GET", WATCH, 15)
+    (tmp_path / "token").write_text("new")
+    clock.now += 10.5
+    assert delivery.pause_after(Reply(403, 0, b"ACL not found")) == 0
+    assert delivery.target == f"{KEY}?index=7&wait=1ms"
