@@ -9,11 +9,13 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.api.calls import Call, Query, body_of, target_of
 from pyconsul_agent.api.errors import TokenNotFound, refusal
+from pyconsul_agent.api.hidden_results import HiddenResults
 from pyconsul_agent.api.peer_reads import NODES, SERVICE_NAMES, peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Transport
 from pyconsul_agent.env import boot_clock
@@ -70,7 +72,7 @@ class Caller:
             call = self._rest_of(call, began)
         began = self.now()
         reply = await self.send_call(call, call.target(), call.timeout_s)
-        may_ask_again = call.is_acl_lookup or call.path == SERVICE_NAMES
+        may_ask_again = call.is_acl_lookup or call.path == SERVICE_NAMES or reply.is_filtered is None
         return await self.result(self._rest_of(call, began) if may_ask_again else call, reply)
 
     def _rest_of(self, call: Call[T], began: float) -> Call[T]:
@@ -90,7 +92,13 @@ class Caller:
             return call.read(None)
         if found and call.path == SERVICE_NAMES and call.query.get("peer") and not await self._has_imports(call):
             return call.read(None)
+        if reply.is_filtered is not False and call.method == "GET" and call.warns_if_hidden:
+            await self._hidden.check(self.send_call, call, reply, found)
         return found
+
+    @cached_property
+    def _hidden(self) -> HiddenResults:
+        return HiddenResults()
 
     async def _has_imports(self, call: Call[Any]) -> bool:
         """Return whether any nodes were imported from the call's peer. Raises APIError if the agent ignores `peer`."""

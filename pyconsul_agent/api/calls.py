@@ -82,6 +82,8 @@ class Call(Generic[T]):
     """Extracts the part of a result that a watch compares to detect changes. Defaults to the whole result."""
     token: str | None = field(default=None, repr=False)
     """The ACL token for this call, or None to use the client's token."""
+    warns_if_hidden: bool = True
+    """False if the code that makes the call finds out for itself whether ACLs have hidden part of the result."""
 
     def target(self, **more: str | int) -> str:
         """Return the path and query string for the request line."""

@@ -1,4 +1,4 @@
-"""API calls that are used only by the CLI and are not exposed on the client."""
+"""API calls that the client does not expose. Nearly all of them are used only by the CLI."""
 
 from __future__ import annotations
 
