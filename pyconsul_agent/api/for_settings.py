@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
 from http import HTTPStatus
-from itertools import islice
-from typing import Any, Generic, TypeGuard, TypeVar, get_args, get_origin
+from types import UnionType
+from typing import Annotated, Any, Generic, Literal, TypeGuard, TypeVar, Union, get_args, get_origin
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.errors import PermissionDenied, TokenNotFound
 from pyconsul_agent.api.extras import extra
 from pyconsul_agent.api.kv_calls import Entry, fits_a_path, read_key
+from pyconsul_agent.api.log import LOG
 from pyconsul_agent.errors import ConfigError
 
 with extra("settings", "pydantic_settings"):
     from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
-from pydantic import BaseModel, ValidationError
+from pydantic import AliasChoices, AliasPath, BaseModel, RootModel, ValidationError
+from pydantic.fields import FieldInfo
 
 S = TypeVar("S", bound=BaseModel)
 
@@ -51,18 +54,38 @@ class SettingsKeys(Generic[S]):
         except Exception as error:  # pydantic propagates validator exceptions other than ValueError
             raise ConfigError(f"invalid settings in {self.folder}: a validator raised {error!r}") from error
 
+    def used(self, entries: Sequence[Entry]) -> list[str]:
+        """Return the keys that provide a value for a field."""
+        return [entry.key for entry in entries if _is_setting(self._model, entry.key.removeprefix(self.folder))]
+
+    def warn_of_defaults(self) -> None:
+        """Log that Consul has no value for any field."""
+        LOG.warning("no key under %s matches a field of %s, so it uses its defaults", self.folder, self._model.__name__)
+
     async def check_access(
-        self, caller: Caller, entries: Sequence[Entry], is_filtered: bool | None, options: ReadOptions
+        self,
+        caller: Caller,
+        entries: Sequence[Entry],
+        is_filtered: bool | None,
+        options: ReadOptions,
+        earlier: Sequence[str] = (),
     ) -> None:
         """Raise PermissionDenied if a field might fall back to its default because the token cannot read its key.
 
-        Consul silently omits such keys from a listing, and only newer versions report that they did. All versions deny
-        a direct read, so this method reads each missing field's key individually.
+        Consul silently omits such keys from a listing. Newer versions report that they did, but not whether the keys
+        were settings. All versions deny a direct read, so this method reads each missing field's key individually, and
+        each key that has disappeared since the `earlier` listing.
         """
-        if is_filtered:
-            raise PermissionDenied(f"the token may not read all keys below {self.folder}", HTTPStatus.FORBIDDEN)
+        if is_filtered and _has_free_keys(self._model):
+            raise self._partly_hidden()
+        present = {entry.key for entry in entries}
         listed = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
-        for key in islice(_missing_keys(self._model, self.folder, listed), PROBES_MAX):
+        vanished = [key for key in earlier if key not in present and fits_a_path(key)]
+        missing = _missing_keys(self._model, self.folder, listed, is_thorough=bool(is_filtered))
+        keys = list(dict.fromkeys([*missing, *vanished]))
+        if is_filtered and len(keys) > PROBES_MAX:
+            raise self._partly_hidden()
+        for key in keys[:PROBES_MAX]:
             try:
                 await caller.perform(read_key(key, options))
             except TokenNotFound:
@@ -70,21 +93,94 @@ class SettingsKeys(Generic[S]):
             except PermissionDenied as error:
                 raise PermissionDenied(f"the token may not read the setting {key}", error.status) from None
 
+    def _partly_hidden(self) -> PermissionDenied:
+        return PermissionDenied(f"the token may not read all keys below {self.folder}", HTTPStatus.FORBIDDEN)
 
-def _missing_keys(model: type[BaseModel], folder: str, listed: set[str]) -> Iterator[str]:
-    """Yield the keys of fields that have no value, descending into partially populated nested models."""
+
+def _missing_keys(
+    model: type[BaseModel],
+    folder: str,
+    listed: set[str],
+    parents: tuple[type[BaseModel], ...] = (),
+    *,
+    is_thorough: bool,
+) -> Iterator[str]:
+    """Yield the keys of fields that have no value, including those of nested models.
+
+    A nested model can be stored as JSON, as separate keys, or as both. With `is_thorough`, a listed key of one form
+    does not rule out hidden keys of the other.
+    """
     for name, field in model.model_fields.items():
-        key = folder + (field.validation_alias if isinstance(field.validation_alias, str) else name)
-        if key.lower() in listed or not fits_a_path(key):
-            continue
-        if not any(each.startswith(f"{key.lower()}/") for each in listed):
-            yield key
-            if _is_nested(field.annotation):
-                yield f"{key}/"
-            continue
-        for kind in (field.annotation, *get_args(field.annotation)):
-            if _is_model(kind) and get_origin(field.annotation) is not dict:
-                yield from _missing_keys(kind, f"{key}/", listed)
+        for key in (folder + alias for alias in _aliases(field) or [name]):
+            if not fits_a_path(key):
+                continue
+            is_listed = key.lower() in listed
+            is_folder = any(other.startswith(f"{key.lower()}/") for other in listed)
+            if not is_listed and (is_thorough or not is_folder):
+                yield key
+                if _is_nested(field.annotation):
+                    yield f"{key}/"
+            if is_listed and not is_thorough:
+                continue
+            for kind in filter(_is_model, _alternatives(field.annotation)):
+                if is_folder or kind not in (*parents, model):  # a recursive model has no last key
+                    yield from _missing_keys(kind, f"{key}/", listed, (*parents, model), is_thorough=is_thorough)
+
+
+def _aliases(field: FieldInfo) -> list[str]:
+    """Return the names, other than its own, under which a field is looked up."""
+    alias = field.validation_alias
+    choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
+    return [str(choice.path[0]) if isinstance(choice, AliasPath) else choice for choice in choices if choice]
+
+
+def _alternatives(annotation: Any) -> list[Any]:
+    """Return the members of a union, or the type itself, without `Annotated`."""
+    if get_origin(annotation) is Annotated:
+        return _alternatives(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, UnionType):
+        return [kind for member in get_args(annotation) for kind in _alternatives(member)]
+    return [annotation]
+
+
+def _takes_any_key(kind: Any) -> bool:
+    """Return whether the names of the keys below a value of this type cannot be derived from a model's fields."""
+    if _is_model(kind):
+        return kind.model_config.get("extra") == "allow" or issubclass(kind, RootModel)
+    origin = get_origin(kind) or kind
+    if not isinstance(origin, type):
+        return origin is not Literal
+    return origin in (Any, object) or issubclass(origin, Mapping) or is_dataclass(origin)
+
+
+def _has_free_keys(model: type[BaseModel], parents: tuple[type[BaseModel], ...] = ()) -> bool:
+    """Return whether the keys that the model could read cannot be listed, as for a dict or a recursive model."""
+    kinds = [kind for field in model.model_fields.values() for kind in _alternatives(field.annotation)]
+    return model in parents or any(
+        _takes_any_key(kind) or (_is_model(kind) and _has_free_keys(kind, (*parents, model))) for kind in kinds
+    )
+
+
+def _is_setting(model: type[BaseModel], name: str) -> bool:
+    """Return whether the key `name`, relative to the prefix, provides a value for one of the model's fields."""
+    fold = str if model.model_config.get("case_sensitive") else str.lower
+    return not name.endswith("/") and _matches_a_field(model, fold(name), fold)
+
+
+def _matches_a_field(model: type[BaseModel], name: str, fold: Callable[[str], str]) -> bool:
+    for field_name, field in model.model_fields.items():
+        for key in map(fold, (field_name, *_aliases(field))):
+            if name == key:
+                return True
+            if not name.startswith(f"{key}/"):
+                continue
+            if field.validation_alias is not None and not isinstance(field.validation_alias, str):
+                return True  # an alias path can lead into nested keys, whatever the field's type
+            rest = name.removeprefix(f"{key}/")
+            for kind in _alternatives(field.annotation):
+                if _takes_any_key(kind) or (_is_model(kind) and _matches_a_field(kind, rest, fold)):
+                    return True
+    return False
 
 
 def _is_model(kind: Any) -> TypeGuard[type[BaseModel]]:
@@ -110,11 +206,15 @@ class KVSettingsSource(EnvSettingsSource):
     def _load_env_vars(self) -> Mapping[str, str | None]:
         keys: dict[str, str] = {}
         values: dict[str, str | None] = {}
+        names = []
         for entry in self._entries:
             if entry.key.endswith("/") or (self.env_ignore_empty and not entry.value):
                 continue
             name = entry.key.removeprefix(self._folder)
             name = name if self.case_sensitive else name.lower()
+            names.append(name)
+            if not _is_setting(self.settings_cls, name):
+                continue
             if keys.setdefault(name, entry.key) != entry.key:
                 raise ConfigError(f"the keys {keys[name]} and {entry.key} are the same setting")
             try:
@@ -123,7 +223,7 @@ class KVSettingsSource(EnvSettingsSource):
                 raise ConfigError(f"the value of {entry.key} is not UTF-8") from None
             line = text.removesuffix("\n").removesuffix("\r")  # drop the newline that `echo` and editors append
             values[name] = text if "\n" in line else line
-        folders = {name[:end] for name in values for end, letter in enumerate(name) if letter == "/"}
+        folders = {name[:end] for name in names for end, letter in enumerate(name) if letter == "/"}
         return {name: value for name, value in values.items() if value or name not in folders}
 
     def __call__(self) -> dict[str, object]:

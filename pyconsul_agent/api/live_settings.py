@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from pyconsul_agent.api.caller import Caller, finish
@@ -52,13 +53,16 @@ class _LiveSettings(Generic[S]):
         self._copy = None if local_copy is None else LocalCopy(local_copy, is_durable=True)
         self._on_change = check_callback("on_change", on_change, caller)
         self._value: S | None = None
+        self._used_keys: list[str] = []
+        """The keys that `_value` was built from. If there are none, it has only the model's defaults."""
         self._error: ConsulError | None = None
+        self._has_warned_of_defaults = False
         self._saved: dict[str, str] | None = None
         self._job: Job | None = None
         self._is_closed = False
         self._reporter: Job | None = None
         self._unreported: Newest[S] = Newest()
-        self._unsaved: Newest[dict[str, str]] = Newest()
+        self._unsaved: Newest[tuple[dict[str, str], bool]] = Newest()
 
     def __repr__(self) -> str:
         return f"<LiveSettings {self._keys.folder!r}>"
@@ -75,7 +79,7 @@ class _LiveSettings(Generic[S]):
 
     @property
     def error(self) -> ConsulError | None:
-        """The reason the keys in Consul were rejected or could not be read at startup.
+        """The reason the keys in Consul were rejected, have all disappeared, or could not be read.
 
         This is None if `value` reflects those keys.
         """
@@ -84,17 +88,15 @@ class _LiveSettings(Generic[S]):
     async def _load(self) -> None:
         """Load the initial value from the leader, falling back to the local copy and then to any server.
 
-        The local copy is also used if the keys are invalid, so that a bad edit does not prevent new workers from
-        starting.
+        The local copy is used after any failure, so that neither a bad edit nor an expired token prevents new workers
+        from starting.
         """
         try:
             await self._read({"timeout": START_S})
         except (RequestFailed, ConfigError) as error:
-            if isinstance(error, RequestFailed) and not is_passing(error):
-                raise
             if self._load_copy():
                 self._note(error)
-            elif isinstance(error, ConfigError):
+            elif isinstance(error, ConfigError) or not is_passing(error):
                 raise
             else:
                 await self._read({"timeout": START_S, "stale": True})
@@ -108,8 +110,17 @@ class _LiveSettings(Generic[S]):
         self, caller: Caller, entries: list[Entry], is_filtered: bool | None, options: ReadOptions
     ) -> bool:
         """Validate and apply new entries, and return whether the value changed. Raises ConsulError."""
-        await self._keys.check_access(caller, entries, is_filtered, options)
-        value = self._keys.validated(entries)
+        used_keys = self._keys.used(entries)
+        earlier = self._used_keys if is_filtered is not False else ()
+        await self._keys.check_access(caller, entries, is_filtered, options, earlier)
+        if not used_keys and self._value is None:
+            self._load_copy()
+        if not used_keys and self._used_keys:
+            raise ConfigError(f"all settings under {self._keys.folder} have disappeared from Consul")
+        value, self._used_keys = self._keys.validated(entries), used_keys
+        if not used_keys and not self._has_warned_of_defaults:
+            self._has_warned_of_defaults = True
+            self._keys.warn_of_defaults()
         has_changed = value != self._value
         if has_changed:
             self._value = value
@@ -119,18 +130,22 @@ class _LiveSettings(Generic[S]):
         texts = {entry.key: entry.value.decode(errors="surrogateescape") for entry in entries}
         if self._copy is not None and texts != self._saved:
             self._saved = texts
-            await self._save(caller, self._copy, texts)
+            await self._save(caller, self._copy, texts, replaces=bool(used_keys))
         return has_changed
 
-    async def _save(self, caller: Caller, copy: LocalCopy, texts: dict[str, str]) -> None:
-        """Write the local copy in a thread, so that a hung disk stops neither the reloads nor the event loop."""
+    async def _save(self, caller: Caller, copy: LocalCopy, texts: dict[str, str], *, replaces: bool) -> None:
+        """Write the local copy in a thread, so that a hung disk stops neither the reloads nor the event loop.
+
+        Without `replaces`, an existing file is kept. It may have settings that only another process has seen.
+        """
         unsaved = self._unsaved
 
         def save_all() -> None:
-            for each in unsaved:
-                copy.save({"prefix": self._keys.folder, "keys": each})
+            for keys, may_replace in unsaved:
+                if may_replace or not os.path.exists(copy.path):
+                    copy.save({"prefix": self._keys.folder, "keys": keys})
 
-        if not unsaved.put(texts):
+        if not unsaved.put((texts, replaces)):
             return
         threading.Thread(target=save_all, name=f"settings {self._keys.folder}: local copy", daemon=True).start()
         end = caller.now() + SAVE_S
@@ -149,7 +164,7 @@ class _LiveSettings(Generic[S]):
             if document["prefix"] != self._keys.folder:
                 raise ValueError(f"the file was saved for the prefix {document['prefix']}")
             entries = [Entry(key, text.encode(errors="surrogateescape"), 0) for key, text in document["keys"].items()]
-            self._value = self._keys.validated(entries)
+            self._value, self._used_keys = self._keys.validated(entries), self._keys.used(entries)
         except (ConfigError, *MALFORMED) as error:
             LOG.warning("cannot use the local copy %s: %s", self._copy.path, error)
             return False
@@ -162,7 +177,7 @@ class _LiveSettings(Generic[S]):
 
     async def _follow(self, caller: Caller) -> None:
         """Apply each change until the client is closed, retrying during outages."""
-        call, watch = read_tree(self._keys.folder, {}), None
+        call, watch = replace(read_tree(self._keys.folder, {}), warns_if_hidden=False), None
         while True:
             watch = watch or Watch(caller, call)
             try:

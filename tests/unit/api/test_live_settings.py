@@ -7,7 +7,7 @@ import sys
 import threading
 
 import pytest
-from pydantic import BaseModel
+from pydantic import AliasChoices, BaseModel, Field
 from pydantic_settings import BaseSettings
 
 from pyconsul_agent import ConfigError, Consul, ConsulError, NoAnswer, PermissionDenied, sync
@@ -195,3 +195,76 @@ async def test_a_hung_disk_stops_neither_the_reloads_nor_the_event_loop(consul, 
     disk_works.set()
     assert [saved.get(timeout=PATIENCE_S) for _ in range(2)] == [(True, {}), (True, {"shop/capacity": "3"})]
     assert caplog.text.count("has not been saved") == 1
+
+
+@pytest.mark.parametrize("remaining", [None, "shop/", "shop/locks/nightly", "shop/database/notes"])
+def test_settings_and_their_copy_survive_the_deletion_of_all_keys(client, tmp_path, caplog, remaining):
+    copy = tmp_path / "copy"
+    if remaining is not None:
+        client.kv.put(remaining, "")
+    client.kv.put("shop/capacity", "2")
+    with client.live_settings(Shop, "shop", local_copy=copy) as running:
+        client.kv.delete("shop/capacity")
+        assert "disappeared" in str(wait_for(lambda: running.error, "the error"))
+        assert len(caplog.messages) == 1
+        with client.live_settings(Shop, "shop", local_copy=copy) as new:
+            assert running.value.capacity == new.value.capacity == 2 and "disappeared" in str(new.error)
+            client.kv.put("shop/database/host", "db")
+            wait_for(lambda: running.error is None and new.error is None, "the recovery")
+            assert running.value == new.value == Shop(database=Database(host="db"))
+
+
+def test_an_empty_prefix_gives_the_defaults_with_a_warning_and_keeps_another_copy(client, tmp_path, caplog):
+    copy = tmp_path / "copy"
+    client.kv.put("shop/capacity", "2")
+    client.live_settings(Shop, "shop", local_copy=copy).close()
+    with client.live_settings(Shop, "shpo", local_copy=copy) as settings:
+        assert (settings.value, settings.error) == (Shop(), None)
+    assert caplog.text.count("no key under shpo/ matches a field of Shop") == 1
+    assert "shop/capacity" in copy.read_text()
+
+
+def test_keys_that_match_no_field_are_not_decoded_or_compared(client):
+    class Aliased(Shop):
+        color: str = Field("blue", validation_alias=AliasChoices("colour", "theme/color"))
+        limits: dict[str, int] = Field(default_factory=dict)
+
+    for key in ("logo", "LOGO", "database/client.p12", "capacity/chart"):
+        client.kv.put(f"shop/{key}", b"\xff\xfe")
+    for key, value in {"capacity": "2", "theme/color": "red", "limits/a": "3"}.items():
+        client.kv.put(f"shop/{key}", value)
+    with client.live_settings(Aliased, "shop") as settings:
+        assert (settings.value.capacity, settings.value.color, settings.value.limits) == (2, "red", {"a": 3})
+
+
+@pytest.mark.consul(acl=ACL, present_version="1.16.4")
+def test_a_hidden_key_is_an_error_only_if_it_could_be_a_setting(consul):
+    class Limits(BaseModel):
+        limits: dict[str, int] = Field(default_factory=dict)
+
+    class Secrets(BaseModel):
+        secrets: Database = Database()
+
+    consul.kv.put("shop/secrets/password", "secret")
+    token = token_with(consul, READ + 'key "shop/secrets/password" { policy = "deny" }')
+    with sync.Consul(consul.url, token=token.secret) as client, client.live_settings(Shop, "shop") as settings:
+        consul.kv.put("shop/capacity", "2")
+        wait_for(lambda: settings.value.capacity == 2, "the new value")
+        for model in (Limits, Secrets):
+            with pytest.raises(PermissionDenied):
+                client.live_settings(model, "shop")
+
+
+@pytest.mark.consul(acl=ACL)
+def test_a_process_with_a_copy_starts_with_an_unknown_token_and_recovers(consul, tmp_path, monkeypatch):
+    consul.kv.put("shop/capacity", "2")
+    consul.client.live_settings(Shop, "shop", local_copy=tmp_path / "copy").close()
+    (tmp_path / "token").write_text("00000000-1111-2222-3333-444444444444")
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", str(tmp_path / "token"))
+    with (
+        sync.Consul(consul.url) as client,
+        client.live_settings(Shop, "shop", local_copy=tmp_path / "copy") as settings,
+    ):
+        assert settings.value.capacity == 2 and isinstance(settings.error, PermissionDenied)
+        (tmp_path / "token").write_text(ROOT_TOKEN)
+        wait_for(lambda: settings.error is None, "the recovery")
