@@ -18,7 +18,7 @@ from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.elections import BlockingElection, Election
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.api.health import Health, Instance, read_instances
-from pyconsul_agent.api.holds import LockHold, Terms
+from pyconsul_agent.api.holds import GRACE_S, LockHold, Terms
 from pyconsul_agent.api.kv import KV, BlockingKV
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry
 from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings, S
@@ -204,6 +204,7 @@ class Client(AwaitedCalls):
         interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
+        grace: Duration = GRACE_S,
     ) -> Lock:
         """Return a distributed lock on `key`. Use as `async with consul.lock(...)`.
 
@@ -211,8 +212,9 @@ class Client(AwaitedCalls):
         Acquiring raises LockTimeout after `timeout`; a timeout of 0 tries only once. If the lock is lost, `on_lost` is
         called, and the block is cancelled unless `interrupt` is False. With `delete_key`, the key is deleted when its
         last holder releases it.
+        `grace` is how long the block may keep running after SIGTERM.
         """
-        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
+        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key, grace))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def semaphore(
@@ -226,9 +228,12 @@ class Client(AwaitedCalls):
         interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
+        grace: Duration = GRACE_S,
     ) -> Lock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
-        hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
+        hold = SemaphoreHold(
+            self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key, grace)
+        )
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def leading(
@@ -241,6 +246,7 @@ class Client(AwaitedCalls):
         interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
+        grace: Duration = GRACE_S,
     ) -> Lock:
         """Wait to be elected leader, and hold leadership for the duration of an `async with` block.
 
@@ -254,6 +260,7 @@ class Client(AwaitedCalls):
             interrupt=interrupt,
             on_lost=on_lost,
             delete_key=delete_key,
+            grace=grace,
         )
 
     def election(
@@ -264,13 +271,15 @@ class Client(AwaitedCalls):
         ttl: Duration = 15.0,
         on_elected: Callable[[], object] | None = None,
         on_lost: Callable[[], object] | None = None,
+        grace: Duration = GRACE_S,
     ) -> Election:
         """Take part in a leader election in the background. Use as `async with consul.election("reports") as election`.
 
         `leader(name)` returns `candidate` while this process is the leader; it defaults to the host name and process
         ID. `on_elected` and `on_lost` are called at the start and end of each term, and may be coroutine functions.
+        `grace` is how long the leader may take to finish its work after SIGTERM.
         """
-        return Election(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost)
+        return Election(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost, grace)
 
     def live_settings(
         self,
@@ -283,8 +292,8 @@ class Client(AwaitedCalls):
         """Keep a pydantic model in sync with the keys under `prefix`. Use as `async with consul.live_settings(...)`.
 
         `local_copy` is a file that caches the last valid keys, so that the program can start while Consul is
-        unavailable. `on_change` is called with each new value. Entering the block can raise PermissionDenied or, if
-        there is no local copy, ConfigError or RequestFailed.
+        unavailable. `on_change` is called with each new value. If there is no local copy, entering the block can raise
+        ConfigError or RequestFailed.
         """
         return LiveSettings(self._caller, model, prefix, local_copy, on_change)
 
@@ -334,14 +343,16 @@ class BlockingClient(BlockingCalls, blocking=True):
         interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
+        grace: Duration = GRACE_S,
     ) -> BlockingLock:
         """Return a distributed lock on `key`. Use as `with consul.lock(...)`.
 
         Acquiring raises LockTimeout after `timeout`. If the lock is lost, `on_lost` is called in another thread, and
         the block is interrupted unless `interrupt` is False. Omitting `interrupt` is deprecated, and is the same as
         passing True. With `delete_key`, the key is deleted when its last holder releases it.
+        `grace` is how long the block may keep running after SIGTERM.
         """
-        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
+        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key, grace))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
     def semaphore(
@@ -355,9 +366,12 @@ class BlockingClient(BlockingCalls, blocking=True):
         interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
+        grace: Duration = GRACE_S,
     ) -> BlockingLock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
-        hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
+        hold = SemaphoreHold(
+            self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key, grace)
+        )
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
     def leading(
@@ -370,6 +384,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         interrupt: bool | None = None,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
+        grace: Duration = GRACE_S,
     ) -> BlockingLock:
         """Wait to be elected leader, and hold leadership for the duration of a `with` block.
 
@@ -383,6 +398,7 @@ class BlockingClient(BlockingCalls, blocking=True):
             interrupt=_interrupt(interrupt),
             on_lost=on_lost,
             delete_key=delete_key,
+            grace=grace,
         )
 
     def election(
@@ -393,12 +409,14 @@ class BlockingClient(BlockingCalls, blocking=True):
         ttl: Duration = 15.0,
         on_elected: Callable[[], object] | None = None,
         on_lost: Callable[[], object] | None = None,
+        grace: Duration = GRACE_S,
     ) -> BlockingElection:
         """Take part in a leader election in the background. Use as `with consul.election("reports") as election`.
 
         `on_elected` and `on_lost` are called in the election's thread at the start and end of each term.
+        `grace` is how long the leader may take to finish its work after SIGTERM.
         """
-        return BlockingElection(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost)
+        return BlockingElection(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost, grace)
 
     def live_settings(
         self,
@@ -410,7 +428,7 @@ class BlockingClient(BlockingCalls, blocking=True):
     ) -> BlockingLiveSettings[S]:
         """Load the keys under `prefix` into a pydantic model, and keep it up to date from a background thread.
 
-        The initial load can raise PermissionDenied or, if there is no `local_copy`, ConfigError or RequestFailed.
+        If there is no local copy, the initial load can raise ConfigError or RequestFailed.
         """
         return BlockingLiveSettings(self._caller, model, prefix, local_copy, on_change)
 
@@ -458,9 +476,17 @@ def _interrupt(given: bool | None) -> bool:
     return given
 
 
-def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool) -> Terms:
+def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool, grace: Duration) -> Terms:
     timeout_s = None if timeout is None else seconds_of(timeout)
-    return Terms(name, seconds_of(ttl), timeout_s, deletes_key=deletes_key, marks_session=True, retries_release=True)
+    return Terms(
+        name,
+        seconds_of(ttl),
+        timeout_s,
+        deletes_key=deletes_key,
+        marks_session=True,
+        retries_release=True,
+        grace_s=seconds_of(grace),
+    )
 
 
 def _candidate(rows: Any) -> str | None:

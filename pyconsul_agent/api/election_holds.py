@@ -13,6 +13,10 @@ A snapshot restore or a `kv delete` can remove the mark while the leader is stil
 mark and then finds the key missing or older therefore also waits for the delay. The old leader does not wait: once it
 has stopped working, it campaigns again with a new ElectionHold.
 
+A restore can also bring back an earlier term together with its session, which no process renews any more. A candidate
+that sees the key go back to such a term takes the key from that session, but leaves the mark. This has the same effect
+as the session's expiry, so it is safe even if that leader is in fact working: everyone else still waits for the delay.
+
 `Lock` would not observe the delay, so it rejects a marked key, as it does any key with unknown flags.
 """
 
@@ -37,6 +41,7 @@ MARK = 0x1E1
 
 They are followed by 8 bits for the delay in seconds and 32 random bits. The whole value fits in a double.
 """
+OWN_MARKS_MAX = 64
 NO_LOCK_DELAY_S = 0.001
 """A negligible lock delay. It is not 0, because some Consul versions replace 0 with their default."""
 
@@ -44,7 +49,10 @@ NO_LOCK_DELAY_S = 0.001
 class ElectionHold(LockHold):
     """The lock that one candidate holds for one term."""
 
-    def __init__(self, caller: Caller, key: str, value: bytes, terms: Terms) -> None:
+    def __init__(
+        self, caller: Caller, key: str, value: bytes, terms: Terms, previous: ElectionHold | None = None
+    ) -> None:
+        """`previous` is the same candidate's last lock, under which it has stopped working."""
         super().__init__(caller, key, value, terms)
         delay_s = math.ceil(super()._lock_delay_s())
         self.flags = MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
@@ -54,12 +62,23 @@ class ElectionHold(LockHold):
         """The key's entry from the last read, if its flags contained an election mark."""
         self._rewound_until = -math.inf
         """The time until which a previous leader may still be working, if its mark disappeared without a release."""
+        self._revived: Entry | None = None
+        """The key's entry, if it has gone back to an earlier term that still has its session."""
+        self._own_marks: tuple[int, ...] = (self.flags,)
+        """The marks of this term and of the candidate's earlier terms. It never has to wait for those."""
+        if previous is not None:
+            self._marked, self._revived = previous._marked, previous._revived
+            self._rewound_until = previous._rewound_until
+            self._own_marks += previous._own_marks[:OWN_MARKS_MAX]
 
     async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
         entries = await super()._look(caller, wait_s, late_s)
         before, entry = self._marked, next(iter(entries), None)
         if before is not None and (entry is None or entry.index < before.index):
-            self._rewound_until = max(self._rewound_until, caller.now() + _delay_s(before))
+            if before.flags not in self._own_marks:
+                self._rewound_until = max(self._rewound_until, caller.now() + _delay_s(before))
+            if entry is not None and entry.session and _delay_s(entry) and entry.flags != before.flags:
+                self._revived = entry
         self._marked = entry if entry is not None and _delay_s(entry) else None
         return entries
 
@@ -77,7 +96,7 @@ class ElectionHold(LockHold):
 
     def _delay_left_s(self, entry: Entry) -> float:
         """Return how much longer a leader whose session was invalidated may still be working."""
-        if entry.flags == self.flags or not _delay_s(entry):
+        if entry.flags in self._own_marks or not _delay_s(entry):
             return 0
         index, since = self._abandoned
         if index != entry.index:
@@ -87,21 +106,35 @@ class ElectionHold(LockHold):
 
     async def _try(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
+        if entry is not None and entry == self._revived:
+            await self._unlock(entry)
+            return True
         if not self._has_room(entries):
             return entry is None or not entry.session  # the key does not change when the delay expires
         unchanged = {"Verb": "check-not-exists"} if entry is None else {"Verb": "check-index", "Index": entry.index}
         lock = {"Verb": "lock", "Session": self.session, "Flags": self.flags, "Value": b64encode(self._value).decode()}
-        steps = [{"KV": {**step, "Key": self.key}} for step in (unchanged, lock)]
-        call = writing("PUT", TXN, _failure, {"timeout": self._limit_s()}, steps)
         began = self._caller.now()
-        failure = await self._caller.perform(replace(call, accepted=(HTTPStatus.CONFLICT,)))
-        if "Permission denied" in failure:
-            raise PermissionDenied(failure, HTTPStatus.FORBIDDEN)
+        failure = await self._transact([{"KV": {**step, "Key": self.key}} for step in (unchanged, lock)])
         if "invalid session" in failure:
             self._renew_at = -math.inf  # the next attempt will find the session gone and create a new one
         elif failure:
             self._contention.note_lost_race(self._caller.now() - began)
         return True
+
+    async def _unlock(self, entry: Entry) -> None:
+        """Take the key from its session and keep its mark, unless the key has changed since it was read."""
+        check = {"Verb": "check-index", "Key": self.key, "Index": entry.index}
+        kept = {"Flags": entry.flags, "Value": b64encode(entry.value).decode()}
+        unlock = {"Verb": "unlock", "Key": self.key, "Session": entry.session, **kept}
+        await self._transact([{"KV": check}, {"KV": unlock}])
+
+    async def _transact(self, steps: list[dict[str, Any]]) -> str:
+        """Run a transaction and return its error messages. Raises PermissionDenied."""
+        call = writing("PUT", TXN, _failure, {"timeout": self._limit_s()}, steps)
+        failure = await self._caller.perform(replace(call, accepted=(HTTPStatus.CONFLICT,)))
+        if "Permission denied" in failure:
+            raise PermissionDenied(failure, HTTPStatus.FORBIDDEN)
+        return failure
 
     def blocks(self, entries: list[Entry]) -> bool:
         """Return whether the key still has this term's mark, which blocks other candidates."""

@@ -16,7 +16,7 @@ from pyconsul_agent.api.calls import encoded
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.election_holds import ElectionHold
 from pyconsul_agent.api.errors import LockConflict, RequestFailed
-from pyconsul_agent.api.holds import Terms
+from pyconsul_agent.api.holds import GRACE_S, Terms
 from pyconsul_agent.api.jobs import Job, call_back, check_callback
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, shielded
@@ -42,14 +42,15 @@ class _Election:
         ttl: Duration,
         on_elected: Callback | None,
         on_lost: Callback | None,
+        grace: Duration = GRACE_S,
     ) -> None:
         self.key = key
         self._caller = caller
         self._candidate = candidate
-        self._terms = Terms(key, seconds_of(ttl), marks_session=True, retries_release=True)
+        self._terms = Terms(key, seconds_of(ttl), marks_session=True, retries_release=True, grace_s=seconds_of(grace))
         self._on_elected = check_callback("on_elected", on_elected, caller)
         self._on_lost = check_callback("on_lost", on_lost, caller)
-        self._hold = self._new_hold(caller)
+        self._hold = self._new_hold(caller, None)
         self._job: Job | None = None
         self._pid = 0
         self._switching = threading.Lock()
@@ -74,9 +75,9 @@ class _Election:
             return 0
         return term.fencing_token
 
-    def _new_hold(self, caller: Caller) -> ElectionHold:
+    def _new_hold(self, caller: Caller, previous: ElectionHold | None) -> ElectionHold:
         candidate = self._candidate or f"{socket.gethostname()}:{os.getpid()}"
-        return ElectionHold(caller, self.key, encoded(candidate), self._terms)
+        return ElectionHold(caller, self.key, encoded(candidate), self._terms, previous)
 
     def _start(self) -> None:
         if self._pid:
@@ -87,7 +88,7 @@ class _Election:
     async def _campaign(self, caller: Caller) -> None:
         last_refusal = ""
         while not self._is_stopping:
-            hold = self._hold = self._new_hold(caller)
+            hold = self._hold = self._new_hold(caller, self._hold)
             try:
                 await hold.acquire()
             except (RequestFailed, LockConflict) as error:  # the token or the key may be fixed while we run
@@ -175,7 +176,7 @@ class Election(_Election):
 
     async def __aenter__(self) -> Self:
         self._start()
-        AT_SIGTERM.enter(self, asyncio.current_task())
+        AT_SIGTERM.enter(self, self._caller, lambda: self._hold, asyncio.current_task())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -202,7 +203,7 @@ class BlockingElection(_Election):
     def __enter__(self) -> Self:
         self._start()
         atexit.register(self.__exit__)  # in case a module entered the election on a global `ExitStack`
-        AT_SIGTERM.enter(self)
+        AT_SIGTERM.enter(self, self._caller, lambda: self._hold)
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -51,6 +51,7 @@ RENEWALS = 3
 REQUEST_S = 10.0
 """The request timeout while acquiring. Consul waits 7 s for a leader before it reports that there is none."""
 GOODBYE_S = 5.0
+GRACE_S = 5.0
 LATE_S = 2.0
 """How long a blocking query may overrun its wait time while the lock is held.
 
@@ -85,6 +86,8 @@ class Terms:
     """Whether to add a random suffix to the session name, so that it can be found if the create response is lost."""
     retries_release: bool = False
     """Whether a release that cannot reach Consul is retried later (see `releases.py`)."""
+    grace_s: float = GRACE_S
+    """How long the holder may keep working after SIGTERM (see `termination.py`)."""
 
     def __post_init__(self) -> None:
         if self.ttl_s < TTL_S_MIN:
@@ -136,6 +139,15 @@ class Hold(ABC):
     def deadline(self) -> float:
         """The time, on the caller's clock, at which another client could get the lock unless the session is renewed."""
         return self._renewed + self._certain_s
+
+    @property
+    def grace_s(self) -> float:
+        """How long the holder may keep working after SIGTERM."""
+        return self._terms.grace_s
+
+    def revoke(self, why: str) -> None:
+        """Make the holder see the lock as lost, without releasing it. This is safe in any thread."""
+        self._lose(why)
 
     def _lose(self, why: str) -> None:
         self._lost = self._lost or why

@@ -140,7 +140,7 @@ class Lock(_Lock):
         block = TaskBlock(sys._getframe().f_back) if self._interrupt else None
         await self.acquire()
         self._block = block
-        AT_SIGTERM.enter(self, asyncio.current_task())
+        AT_SIGTERM.enter(self, self._caller, lambda: self._hold, asyncio.current_task())
         return self
 
     async def __aexit__(
@@ -221,7 +221,7 @@ class BlockingLock(_Lock):
 
     def __enter__(self) -> Self:
         self._begin(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
-        AT_SIGTERM.enter(self)
+        AT_SIGTERM.enter(self, self._caller, lambda: self._hold)
         return self
 
     @uninterrupted

@@ -3,6 +3,9 @@
 Such a program would exit immediately, leaving its locks held until their sessions expire. Releasing them in the signal
 handler would be unsafe, because the work that they protect may still be running. Instead, the handler interrupts the
 `with` blocks as Ctrl-C would, and the process is killed once the last block has exited.
+
+If a block is still running when its grace period ends, the process releases the locks from another thread and is then
+killed at once. The release has to come first, because nothing runs after the kill.
 """
 
 from __future__ import annotations
@@ -13,37 +16,58 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
-GRACE_S = 5.0
-"""How long to wait for lock blocks to exit after SIGTERM before killing the process anyway."""
+from pyconsul_agent.api.caller import BlockingCaller, Caller, finish
+from pyconsul_agent.api.holds import Hold
+from pyconsul_agent.api.log import LOG
+from pyconsul_agent.api.transports.blocking import HTTPTransport
+from pyconsul_agent.errors import ConsulError
+
+REQUEST_S = 1.0
+RELEASE_S = 3.0
+"""How long the releases at the end of the grace period may delay the kill."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    """A `with` block of a lock or an election. `task` is set for `async with`."""
+
+    caller: Caller
+    hold: Callable[[], Hold]
+    """Returns the current lock. An election has a new one for each term."""
+    task: asyncio.Task[Any] | None
 
 
 class _Blocks:
-    """Tracks the lock blocks that the main thread is in, along with the task for each `async with` block."""
+    """Tracks the lock blocks that the main thread is in."""
 
     def __init__(self) -> None:
-        self._tasks: dict[object, asyncio.Task[Any] | None] = {}
+        self._blocks: dict[object, _Block] = {}
         self._pid = 0
         self._is_terminating = False
 
-    def enter(self, block: object, task: asyncio.Task[Any] | None = None) -> None:
+    def enter(
+        self, block: object, caller: Caller, hold: Callable[[], Hold], task: asyncio.Task[Any] | None = None
+    ) -> None:
         """Handle SIGTERM until `leave`. Does nothing in other threads, or if the program has its own handler."""
         if threading.current_thread() is not threading.main_thread():
             return
         if self._pid != os.getpid():
-            self._tasks, self._pid, self._is_terminating = {}, os.getpid(), False
+            self._blocks, self._pid, self._is_terminating = {}, os.getpid(), False
         if not self._is_terminating and signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, self._handle):
-            self._tasks[block] = task
+            self._blocks[block] = _Block(caller, hold, task)
             signal.signal(signal.SIGTERM, self._handle)
 
     def leave(self, block: object) -> None:
         """Record that a block has released its lock. After SIGTERM, the last block to exit kills the process."""
-        if self._pid != os.getpid() or block not in self._tasks:
+        if self._pid != os.getpid() or block not in self._blocks:
             return
-        del self._tasks[block]
-        if self._tasks:
+        del self._blocks[block]
+        if self._blocks:
             return
         if self._is_terminating:
             os.kill(self._pid, signal.SIGTERM)
@@ -52,22 +76,50 @@ class _Blocks:
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         signal.signal(number, signal.SIG_DFL)
-        tasks = set(self._tasks.values())
+        tasks = {block.task for block in self._blocks.values()}
         if self._pid != os.getpid() or not tasks:
             signal.raise_signal(number)
             return
         self._is_terminating = True
-        _thread.start_new_thread(_kill_after_grace, ())  # `threading` takes locks that the interrupted code may hold
+        grace_s = max(block.hold().grace_s for block in self._blocks.values())
+        # `threading` takes locks that the interrupted code may hold.
+        _thread.start_new_thread(self._release_and_kill, (grace_s,))
+        _thread.start_new_thread(_kill_after, (grace_s + RELEASE_S,))
         for task in tasks:
             if task is not None and not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
         if None in tasks:
             raise SystemExit(128 + number)
 
+    def _release_and_kill(self, grace_s: float) -> None:
+        time.sleep(grace_s)
+        try:
+            LOG.warning("still running %g s after SIGTERM: releasing the locks and exiting", grace_s)
+            for block in list(self._blocks.values()):
+                _release(block)
+        finally:
+            _kill_after(0)
 
-def _kill_after_grace() -> None:
-    time.sleep(GRACE_S)
+
+def _release(block: _Block) -> None:
+    """Release a block's lock over new connections, because its own thread or event loop may be stuck."""
+    hold, connection = block.hold(), block.caller.connection
+    if connection is None:  # an embedded agent ends with the process
+        return
+    hold.revoke("the grace period after SIGTERM has ended")
+    for agent in (connection, *connection.fallbacks):
+        try:
+            finish(hold.release_through(BlockingCaller(HTTPTransport(agent)), REQUEST_S))
+        except ConsulError as error:
+            LOG.warning("the lock %s could not be released: %r", hold.key, error)
+        else:
+            return
+
+
+def _kill_after(seconds: float) -> NoReturn:
+    time.sleep(seconds)
     os.kill(os.getpid(), signal.SIGTERM)
+    os._exit(128 + signal.SIGTERM)  # the first process of a container ignores a signal that has no handler
 
 
 AT_SIGTERM = _Blocks()

@@ -245,3 +245,61 @@ def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client
     with pytest.raises(SystemExit):
         asyncio.run(main())
     assert client.kv.entry(KEY).flags == holds.LOCK_FLAGS
+
+
+@pytest.mark.parametrize("is_own_term", [False, True])
+def test_a_term_that_a_restore_brings_back_costs_at_most_the_lock_delay(consul, client, is_own_term):
+    caller = Clocked(consul)
+    earlier = ElectionHold(caller, KEY, b"", Terms("earlier"))
+    finish(earlier.acquire())
+    snapshot = client.send("GET", "/v1/snapshot").body
+    finish(earlier.release())
+    old = ElectionHold(caller, KEY, b"", Terms("old"), earlier if is_own_term else None)
+    finish(old.acquire())
+    assert client.send("PUT", "/v1/snapshot", snapshot).status == 200
+    new = ElectionHold(caller, KEY, b"", Terms("new"), old)
+    assert not try_once(caller, new)
+    if not is_own_term:
+        for caller.time in (0, 14.9):
+            assert not try_once(caller, new)
+        caller.time = 15
+    assert try_once(caller, new) and new.fencing_token > old.fencing_token
+
+
+SLOW_JOB = """
+import signal, sys, time
+from pyconsul_agent import sync
+def finish_job():
+    time.sleep({job_s})
+    print("finished", flush=True)
+with sync.Consul(sys.argv[1]).election("jobs", on_lost=finish_job, grace={grace_s}) as election:
+    election.wait_elected()
+    signal.raise_signal(signal.SIGTERM)
+"""
+BLOCKED_LOOP = """
+import asyncio, signal, sys, time
+from pyconsul_agent import Consul
+async def main():
+    async with Consul(sys.argv[1]) as consul, consul.leading("jobs", "me", grace=0.1):
+        signal.raise_signal(signal.SIGTERM)
+        time.sleep(4)
+        print("finished", flush=True)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("program", "output"),
+    [
+        (SLOW_JOB.format(job_s=4, grace_s=0.1), ""),
+        (BLOCKED_LOOP, ""),
+        (SLOW_JOB.format(job_s=5.5, grace_s=30), "finished\n"),
+    ],
+    ids=["job too slow", "event loop blocked", "longer than the default"],
+)
+def test_the_key_is_released_no_later_than_the_end_of_the_grace_period(consul, program, output):
+    done = subprocess.run([sys.executable, "-c", program, consul.url], capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.returncode) == (output, -signal.SIGTERM), done.stderr
+    entry = consul.kv.entry(KEY)
+    assert (entry.flags, entry.session, consul.client.sessions.all()) == (holds.LOCK_FLAGS, "", [])
