@@ -34,6 +34,7 @@ class ErrorCode(enum.StrEnum):
     BOOTSTRAP_OVER = enum.auto()
     CONNECT_DISABLED = enum.auto()
     DELETED_OBJECT_MISSING = enum.auto()
+    INVALID_SESSION = enum.auto()
     LEADER_BUSY = enum.auto()
     LEADERSHIP_LOST = enum.auto()
     LEGACY_ID_REFUSED = enum.auto()
@@ -43,9 +44,11 @@ class ErrorCode(enum.StrEnum):
     PEERING_DISABLED = enum.auto()
     PEERING_TOKEN_REFUSED = enum.auto()
     PERMISSION_DENIED = enum.auto()
+    RATE_LIMITED = enum.auto()
     RECHUNKING = enum.auto()
     RPC_RATE_LIMITED = enum.auto()
     SIGNING_RATE_LIMITED = enum.auto()
+    TOO_MANY_CONNECTIONS = enum.auto()
     UNKNOWN_ACCESS_LEVEL = enum.auto()
     UNKNOWN_ENTRY_KIND = enum.auto()
     UNKNOWN_METHOD = enum.auto()
@@ -78,6 +81,7 @@ _MESSAGES = {
     ErrorCode.BOOTSTRAP_OVER: "ACL bootstrap no longer allowed",
     ErrorCode.CONNECT_DISABLED: "Connect must be enabled",
     ErrorCode.DELETED_OBJECT_MISSING: r" does not exist: ACL not found\Z",
+    ErrorCode.INVALID_SESSION: "invalid session",
     ErrorCode.LEADER_BUSY: "rate limit exceeded for operation that can only be performed by the leader",
     ErrorCode.LEADERSHIP_LOST: "leadership lost while committing log",
     ErrorCode.LEGACY_ID_REFUSED: r"\.LegacyID: cannot set this field",
@@ -87,9 +91,11 @@ _MESSAGES = {
     ErrorCode.PEERING_DISABLED: "peering must be enabled to use this endpoint",
     ErrorCode.PEERING_TOKEN_REFUSED: "a new peering token must be generated",
     ErrorCode.PERMISSION_DENIED: "Permission denied",
+    ErrorCode.RATE_LIMITED: "(?i)rate limit",
     ErrorCode.RECHUNKING: "please resubmit call for rechunking",
     ErrorCode.RPC_RATE_LIMITED: "RPC rate limit exceeded|rate limit exceeded, try again with a different server",
     ErrorCode.SIGNING_RATE_LIMITED: "Rate limit reached, try again later",
+    ErrorCode.TOO_MANY_CONNECTIONS: "concurrent connections",
     ErrorCode.UNKNOWN_ACCESS_LEVEL: "Invalid access level",
     ErrorCode.UNKNOWN_ENTRY_KIND: "invalid config entry kind",
     ErrorCode.UNKNOWN_METHOD: "rpc: can't find",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import random
-import re
 import ssl
 from http import HTTPStatus
 
@@ -15,6 +14,7 @@ from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, blocked_s,
 from pyconsul_agent.api.transports.lanes import HALVED_S, Lanes
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
+from pyconsul_agent.error_codes import ErrorCode, find_code
 
 TIMEOUT_S_MIN = 0.001
 """The minimum timeout. A timeout of 0 would disable it in aiohttp, and would make a socket non-blocking."""
@@ -113,7 +113,7 @@ class Delivery:
             return self._retry_after(0)
         if not _is_limited(reply):
             return None
-        if b"concurrent connections" in reply.body:
+        if _reports(reply, ErrorCode.TOO_MANY_CONNECTIONS):
             self._make_room()
         return self._pause((self._end or self._began + LIMITED_S) - boot_clock.now())
 
@@ -162,10 +162,14 @@ def _warn(text: str, *values: object) -> None:
     LOG.warning(text, *values)
 
 
+def _reports(reply: Reply, code: ErrorCode) -> bool:
+    return find_code(reply.body.decode(errors="replace"), code) is not None
+
+
 def _is_denied(reply: Reply) -> bool:
     """Return whether the token was rejected, in which case the request had no effect."""
     if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-        return b"ACL not found" in reply.body
+        return _reports(reply, ErrorCode.UNKNOWN_TOKEN)
     return reply.status == HTTPStatus.FORBIDDEN
 
 
@@ -174,5 +178,5 @@ def _is_limited(reply: Reply) -> bool:
     return (
         reply.status == HTTPStatus.TOO_MANY_REQUESTS
         and not reply.body.lstrip().startswith((b"{", b"["))
-        and re.search(rb"(?i)rate limit", reply.body) is not None
+        and _reports(reply, ErrorCode.RATE_LIMITED)
     )
