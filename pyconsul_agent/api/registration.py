@@ -229,6 +229,10 @@ class _Registered:
 
     async def _set_status(self, status: Status, output: str) -> None:
         self._status.set(status, output)
+        if self._pid == os.getpid() and self._registered_with != self._credentials():
+            # Otherwise the agent would write the status to the catalog with the old token. If that token has been
+            # deleted, Consul does not try again until its next full sync, a minute or more later.
+            await shielded(self._caller, self._register_again(self._caller, None), IN_FLIGHT_S)
         await self._renew(self._caller)
 
     async def _deregister(self, caller: Caller, timeout_s: float = GOODBYE_S, level: int = logging.WARNING) -> None:
