@@ -56,6 +56,15 @@ class ErrorCode(enum.StrEnum):
     UNKNOWN_RPC_SERVICE = enum.auto()
     UNKNOWN_TOKEN = enum.auto()
 
+    # groups of errors that the Python client reports with one exception class
+    DATACENTER_UNREACHABLE = enum.auto()
+    EVENT_TOO_LARGE = enum.auto()
+    INVALID_REQUEST = enum.auto()
+    LEADER_LOST_DURING_CALL = enum.auto()
+    LEADER_NOT_REACHED = enum.auto()
+    """The request has had no effect."""
+    OBJECT_NOT_FOUND = enum.auto()
+
     # connections
     CALL_NOT_SENT = enum.auto()
     CONNECTION_CLOSED = enum.auto()
@@ -102,6 +111,27 @@ _MESSAGES = {
     ErrorCode.UNKNOWN_QUERY: "Query not found",
     ErrorCode.UNKNOWN_RPC_SERVICE: "can't find service",
     ErrorCode.UNKNOWN_TOKEN: "ACL not found",
+    ErrorCode.DATACENTER_UNREACHABLE: "No path to datacenter|Remote DC has no server currently reachable",
+    ErrorCode.EVENT_TOO_LARGE: "user event exceeds",
+    ErrorCode.INVALID_REQUEST: (
+        "boolean expression|[Ss]elector|error finding value|Invalid (?!session )|Bad request|[Mm]ust "
+        "|parse ACL rules|invalid config entry kind|aliases an existing|ExpirationTime cannot|Scripts are dis"
+    ),
+    ErrorCode.LEADER_LOST_DURING_CALL: (
+        "leadership (lost|transfer)|raft is already shutdown|rpc error setting read deadline"
+        "|(^|rpc error making call: |failed to decode response: )((unexpected )?EOF$|i/o deadline reached|stream closed"
+        "|connection reset|session shutdown|keepalive timeout|connection write timeout|(read|write|dial) tcp)"
+        "|error reading from server|connection error: desc|transport is closing"  # from the stream of a health watch
+    ),
+    ErrorCode.LEADER_NOT_REACHED: (
+        "No cluster leader|No known Consul servers|node is not the leader|leadership transfer in progress"
+        "|Raft leader not found|Not ready to serve consistent reads|rpc error getting client"
+    ),
+    ErrorCode.OBJECT_NOT_FOUND: (
+        "Unknown (check|service)|does not have associated TTL|[Qq]uery not found|Cannot find"
+        "|cannot find (policy|role|binding|auth)|non-existent prepared query|No such ACL|No node found"
+        "|^ServiceID .* does not exist|not found in the Raft configuration"
+    ),
     ErrorCode.CALL_NOT_SENT: r"\Arpc error getting client: ",
     ErrorCode.CONNECTION_CLOSED: "connection reset by peer|broken pipe|EOF",
     ErrorCode.IO_TIMEOUT: r"i/o timeout\Z",

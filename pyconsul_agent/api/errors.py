@@ -8,6 +8,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from urllib.parse import unquote
 
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import ConsulError, one_line
 
 TEXT_CHARACTERS_MAX = 2000
@@ -161,30 +162,15 @@ _BY_STATUS: dict[int, type[APIError]] = {
     429: RateLimited,
     431: TooLarge,
 }
-_NO_LEADER_REACHED = (
-    "No cluster leader|No known Consul servers|node is not the leader|leadership transfer in progress"
-    "|Raft leader not found|Not ready to serve consistent reads|rpc error getting client"
-)
-"""Matches errors that are returned before the request has had any effect."""
-_LEADER_LOST = (
-    "leadership (lost|transfer)|raft is already shutdown|rpc error setting read deadline"
-    "|(^|rpc error making call: |failed to decode response: )((unexpected )?EOF$|i/o deadline reached|stream closed"
-    "|connection reset|session shutdown|keepalive timeout|connection write timeout|(read|write|dial) tcp)"
-    "|error reading from server|connection error: desc|transport is closing"  # from the stream behind a health watch
-)
-"""Matches errors that mean the leader or the connection to a server was lost during the request."""
-_BY_TEXT: tuple[tuple[str, type[APIError]], ...] = (
-    ("ACL support disabled", ACLDisabled),
-    ("No path to datacenter|Remote DC has no server currently reachable", UnknownDatacenter),
-    ("rate limit", RateLimited),
-    ("Unknown (check|service)|does not have associated TTL|[Qq]uery not found|Cannot find", NotFound),
-    ("cannot find (policy|role|binding|auth)|non-existent prepared query|No such ACL|No node found", NotFound),
-    ("^ServiceID .* does not exist|not found in the Raft configuration", NotFound),
-    ("boolean expression|[Ss]elector|error finding value|Invalid (?!session )|Bad request|[Mm]ust ", BadRequest),
-    ("parse ACL rules|invalid config entry kind|aliases an existing|ExpirationTime cannot|Scripts are dis", BadRequest),
-    ("user event exceeds", TooLarge),
-)
-"""Exception classes by message pattern. This is needed because RPC errors always have status 500."""
+_BY_CODE: dict[ErrorCode, type[APIError]] = {
+    ErrorCode.ACLS_DISABLED: ACLDisabled,
+    ErrorCode.DATACENTER_UNREACHABLE: UnknownDatacenter,
+    ErrorCode.RATE_LIMITED: RateLimited,
+    ErrorCode.OBJECT_NOT_FOUND: NotFound,
+    ErrorCode.INVALID_REQUEST: BadRequest,
+    ErrorCode.EVENT_TOO_LARGE: TooLarge,
+}
+"""Exception classes by the cause that a message indicates. This is needed because RPC errors always have status 500."""
 _GO_TYPES = (
     (r"u?int", "an integer"),
     ("float", "a number"),
@@ -228,17 +214,20 @@ def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
         gone.method, gone.target, gone.body = method, target, body
         return gone
     text = _explained(method, unquote(target.partition("?")[0]), status, body)
-    kind = _BY_STATUS.get(status) or next((kind for words, kind in _BY_TEXT if re.search(words, text)), APIError)
+    kind = _BY_STATUS.get(status) or next((kind for code, kind in _BY_CODE.items() if find_code(text, code)), APIError)
     said = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
-    if status >= 500 and re.search(f"{_NO_LEADER_REACHED}|{_LEADER_LOST}", said):
+    had_no_effect = find_code(said, ErrorCode.LEADER_NOT_REACHED)
+    if status >= 500 and (had_no_effect or find_code(said, ErrorCode.LEADER_LOST_DURING_CALL)):
         kind = NoLeader
-    elif status in (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR) and "ACL not found" in text:
+    elif status in (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR) and find_code(
+        text, ErrorCode.UNKNOWN_TOKEN
+    ):
         kind = TokenNotFound
     elif kind is APIError and body.startswith(b"Bad request"):
         kind = BadRequest
     error = kind(text, status)
     error.method, error.target, error.body = method, target, body
-    is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not re.search(_NO_LEADER_REACHED, said)
+    is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not had_no_effect
     error.outcome_unknown = is_doubtful and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED
     return error
 
