@@ -90,10 +90,10 @@ class MeshGatewayWatch:
             names = ", ".join(each.resolved.chain.service_name for each in needing_leaf)
             if answer.is_denied:
                 self._report(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
-            elif leaf is None and not answer.is_pending:
-                self._report(f"peers cannot call {names}: the CA has not signed the gateway's certificate")
-            if leaf is None:
                 exports = [each for each in exports if each.resolved.chain.protocol not in HTTP]
+            elif leaf is None and not answer.is_pending:
+                # The exports stay, because a running Envoy still has the certificate from before the agent restarted.
+                self._report(f"the CA has not signed the gateway's certificate, which peers need to call {names}")
         if services is None or known is None:
             return None
         return replace(base, leaf=leaf, mesh_routes=replace(routes, exports=exports))

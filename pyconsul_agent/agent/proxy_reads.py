@@ -16,7 +16,17 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, Forbidden, NoServers, UnknownToken
+from pyconsul_agent.errors import (
+    ConsulError,
+    Disconnected,
+    Forbidden,
+    NetError,
+    NoServers,
+    NotLeader,
+    Retryable,
+    UnknownToken,
+    Unsent,
+)
 from pyconsul_agent.record import MutableRecord, replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
@@ -30,6 +40,8 @@ SMALL_ROUND_READS = 50
 REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
 FAILURES_MAX = 3
 """How many times the first read may fail before the snapshot is built without it."""
+OUTAGES = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError)
+"""The errors that say nothing about the requested data, only that no server could respond."""
 FORWARDED = "rpc error making call: "
 """The prefix that each hop adds to an error, which makes the same cause read differently on different servers."""
 
@@ -44,13 +56,18 @@ class Answer(MutableRecord, Generic[T]):
     value: T | None = None
     failures: int = 0
     is_denied: bool = False
+    is_in_outage: bool = False
+    """Whether the last failure was an outage of this datacenter's servers."""
     what: str = ""
     error: str = ""
 
     @property
     def is_pending(self) -> bool:
         """Whether the read is still waiting for its first value."""
-        return self.value is None and self.failures < FAILURES_MAX
+        # Suppose that the agent restarts during an election. All reads fail, and each backs off on its own. When a
+        # leader exists again, the leaf may arrive seconds before the trust bundles. A snapshot without them would
+        # change the listener, and Envoy would close its connections. So an outage never ends the wait.
+        return self.value is None and (self.failures < FAILURES_MAX or self.is_in_outage)
 
 
 class ProxyReads:
@@ -60,8 +77,9 @@ class ProxyReads:
     round, the agent would do nothing else, so changes are batched for a while after a large round.
     """
 
-    def __init__(self, cache: Cache, proxy_id: str, changed: Callable[[], None], log: Log) -> None:
+    def __init__(self, cache: Cache, datacenter: str, proxy_id: str, changed: Callable[[], None], log: Log) -> None:
         self._cache = cache
+        self._datacenter = datacenter
         self._proxy_id = proxy_id
         self._notify = changed
         self._rest: asyncio.TimerHandle | None = None
@@ -122,7 +140,7 @@ class ProxyReads:
             index = 0 if last is None else max(last.index, 1)
             return (await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=WAIT))).value
 
-        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed)
+        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
 
     def polled(self, what: str, kind: Kind[RequestT, T], asked: RequestT, *, is_needed: bool = True) -> Answer[T]:
         """Return the latest reply to a request that cannot block, and so is repeated at intervals."""
@@ -132,23 +150,38 @@ class ProxyReads:
                 await sleep(QUERY_POLL_S)
             return (await self._cache.get(kind, replace(asked, max_query_time=WAIT))).value
 
-        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed)
+        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
+
+    def _is_local(self, asked: QueryOptions) -> bool:
+        return getattr(asked, "datacenter", "") in ("", self._datacenter)
 
     def follow(
-        self, key: Hashable, what: str, after: Callable[[T | None], Awaitable[T]], *, is_needed: bool = True
+        self,
+        key: Hashable,
+        what: str,
+        after: Callable[[T | None], Awaitable[T]],
+        *,
+        is_needed: bool = True,
+        is_local: bool = True,
     ) -> Answer[T]:
-        """Return the latest result of `after`, which is called repeatedly with its previous result."""
+        """Return the latest result of `after`, which is called repeatedly with its previous result.
+
+        `is_local` says that the data is in this datacenter. The outage of another one must not hold up the proxy.
+        """
         self._asked[key] = is_needed or self._asked.get(key, False)
         if key not in self._watches:
             answer: Answer[T] = Answer(what=what)
-            task = self._tasks.start_task(self._run(answer, what, after), f"proxy {self._proxy_id}: {what}")
+            reading = self._run(answer, what, after, is_local=is_local)
+            task = self._tasks.start_task(reading, f"proxy {self._proxy_id}: {what}")
             self._watches[key] = answer, task
         answer, task = self._watches[key]
         if task.done():
             task.result()  # propagate bugs, so that the stream ends instead of serving stale data
         return answer
 
-    async def _run(self, answer: Answer[T], what: str, after: Callable[[T | None], Awaitable[T]]) -> None:
+    async def _run(
+        self, answer: Answer[T], what: str, after: Callable[[T | None], Awaitable[T]], *, is_local: bool
+    ) -> None:
         logged = ""
         while True:
             try:
@@ -162,6 +195,7 @@ class ProxyReads:
                 answer.failures += 1
                 answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
+                answer.is_in_outage = is_local and isinstance(error, OUTAGES)
                 if cause != logged or answer.failures == FAILURES_MAX:
                     self._changed()
                 logged = cause

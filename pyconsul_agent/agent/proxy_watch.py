@@ -79,7 +79,7 @@ class ProxyWatch:
         self._sources = sources
         self._here = sources.datacenter
         self._token = token
-        self._reads = ProxyReads(sources.cache, proxy_id, changed, log)
+        self._reads = ProxyReads(sources.cache, self._here, proxy_id, changed, log)
         self._problems: list[str] = []
         self._sites = SiteReads(self._reads, sources.call_peering, self._here, token, self._report)
         self._gateway_mode = MeshGatewayConfig()

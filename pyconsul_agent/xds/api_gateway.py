@@ -27,7 +27,6 @@ from pyconsul_agent.structs.config_entry import GatewayTLSConfig, UpstreamLimits
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import api_routes, elements, listeners, outbound, tls
 from pyconsul_agent.xds.ingress import LIMITS
-from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import APIGateway, ProxySnapshot
 
 
@@ -188,17 +187,12 @@ def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Doc
         raise ValueError("listeners on the same port must agree on TLS use, TLS versions and cipher suites")
     if not config.enabled:
         return None
-    context: Document = {
+    names = [secret["name"] for secret in secrets] or [tls.OWN_LEAF]
+    context = {
         "tls_params": tls.parameters(config),
         "alpn_protocols": tls.application_protocols(port.protocol),
+        **tls.presenting(snapshot, *names),
     }
-    if secrets:
-        source = elements.by_ads(Settings(snapshot.service.proxy.config))
-        named = [{"name": each["name"], "sds_config": source} for each in secrets]
-        context["tls_certificate_sds_secret_configs"] = named
-    else:
-        assert snapshot.leaf is not None
-        context["tls_certificates"] = [tls.certificate(snapshot.leaf)]
     return elements.server_tls(context, is_mutual=False)
 
 

@@ -1,9 +1,9 @@
 """Incremental xDS for one stream: what Envoy has, what it should have, and which responses are due.
 
-Each type has at most one response in flight. Clusters and endpoints go before the listeners and routes that use them,
-filters go before the routes that need their results, and clusters are removed last. A rejected response is sent again
-resource by resource, so that one bad resource does not block the others. A listener is removed when Envoy rejects every
-form of it that has the current intentions.
+Each type has at most one response in flight. Clusters, endpoints and secrets go before the listeners and routes that
+use them, filters go before the routes that need their results, and clusters are removed last. A rejected response is
+sent again resource by resource, so that one bad resource does not block the others. A listener is removed when Envoy
+rejects every form of it that has the current intentions.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class Delta:
     def take(self) -> list[DeltaResponse]:
         """Return the responses that are ready to send, in order."""
         due = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
-        if self._is_idle(CLUSTERS, ENDPOINTS):
+        if self._is_idle(CLUSTERS, ENDPOINTS, SECRETS):
             due += self._respond(LISTENERS, removing=True) + self._respond(FILTERS) + self._respond(ROUTES)
         if LISTENERS in self._subscriptions and self._is_idle(*self._subscriptions):
             # A rejected resource stays active in its old form, which may need the old clusters.

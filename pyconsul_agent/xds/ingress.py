@@ -142,7 +142,6 @@ def _listener_tls(
 ) -> Document | None:
     """Return a listener's TLS socket, using an SDS certificate or else the gateway's leaf, or None without TLS."""
     assert snapshot.ingress is not None
-    assert snapshot.leaf is not None
     configs = (given.tls or GatewayTLSConfig(), snapshot.ingress.tls)
     sources = [each for each in (own, *(config.sds for config in configs)) if each is not None]
     cluster = next((each.cluster_name for each in sources if each.cluster_name), "")
@@ -155,7 +154,7 @@ def _listener_tls(
     elif cluster or resource:
         raise ValueError("SDS needs both ClusterName and CertResource")
     elif any(config.enabled for config in configs):
-        context = {"tls_certificates": [tls.certificate(snapshot.leaf)]}
+        context = tls.presenting(snapshot, tls.OWN_LEAF)
     else:
         return None
     context |= {"tls_params": tls.parameters(*configs), "alpn_protocols": tls.application_protocols(given.protocol)}

@@ -25,6 +25,7 @@ from pyconsul_agent.xds import (
     mesh_gateway,
     outbound,
     terminating,
+    tls,
     transparent,
 )
 from pyconsul_agent.xds.settings import HTTP, Settings
@@ -40,7 +41,7 @@ class ProxyResources:
 
     def __init__(self, snapshot: ProxySnapshot) -> None:
         self.resources: dict[str, dict[str, Resource]] = {
-            kind: {} for kind in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES)
+            kind: {} for kind in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS)
         }
         self.problems = list(snapshot.problems)
         self.absent: set[str] = set()
@@ -60,6 +61,8 @@ class ProxyResources:
             INGRESS_GATEWAY: self._add_ingress,
             TERMINATING_GATEWAY: self._add_terminating,
         }
+        for secret in tls.secrets(self._snapshot):
+            self._add(SECRETS, secret)
         with self._part(snapshot.service.kind):
             kinds.get(snapshot.service.kind, self._add_sidecar)()
         for destination in self._snapshot.destinations:
@@ -197,7 +200,6 @@ class ProxyResources:
     def _add_api_gateway(self) -> None:
         snapshot = self._snapshot
         assert snapshot.api_gateway is not None
-        self.resources[SECRETS] = {}
         for resolved in snapshot.upstreams:
             with self._part(f"service {resolved.upstream.destination_name}"):
                 self._add_clusters(resolved)

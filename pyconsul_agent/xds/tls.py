@@ -1,21 +1,28 @@
 """Builds Envoy's TLS settings for mesh traffic, including the versions and cipher suites from config entries.
 
+Leaf certificates and roots are separate resources (SDS), to which listeners and clusters refer by name. Envoy closes a
+listener's connections when the listener changes, but not when one of its secrets does. A renewal, a CA rotation or an
+agent restart therefore leaves connections open. The identities that may connect stay in the listener, so that they
+change together with its intentions.
+
 The builders raise ValueError for invalid configuration.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import hashlib
+from collections.abc import Iterator, Sequence
 
 from pyconsul_agent.structs.config_entry import GatewayTLSConfig
 from pyconsul_agent.structs.config_options import CIPHER_SUITES, MeshDirectionalTLSConfig
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
-from pyconsul_agent.xds.settings import HTTP, HTTP2
+from pyconsul_agent.xds.settings import HTTP, HTTP2, Settings
 from pyconsul_agent.xds.snapshot import Destination, PeerTrust, ProxySnapshot
 
 VERSIONS = ("TLS_AUTO", "TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
+OWN_LEAF, OWN_ROOTS = "leaf", "roots"
 
 
 def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> Document:
@@ -39,9 +46,28 @@ def application_protocols(protocol: str) -> list[str]:
     return ["h2", "http/1.1"] if protocol in HTTP2 else ["http/1.1"] if protocol in HTTP else []
 
 
-def certificate(leaf: IssuedCert) -> Document:
-    """Return a leaf certificate and its key in Envoy's format."""
-    return {"certificate_chain": _pem(leaf.cert_pem), "private_key": _pem(leaf.private_key_pem)}
+def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
+    """Yield every secret that the proxy's transport sockets may refer to. Envoy receives only those that it uses."""
+    own = _own(snapshot)
+    yield {"name": OWN_ROOTS, "validation_context": {"trusted_ca": _pem(*own.roots)}}
+    if snapshot.leaf is not None:
+        yield _leaf_secret(OWN_LEAF, snapshot.leaf)
+    for destination in snapshot.destinations:
+        if destination.external is not None:
+            yield _leaf_secret(_leaf_name(destination), destination.leaf)
+        if destination.peers is not None:
+            yield _trust_domains_secret([own, *destination.peers.trusts])
+    inferred = [upstream.resolved for upstream in snapshot.transparent.upstreams] if snapshot.transparent else []
+    for trust in {trust for resolved in (*snapshot.upstreams, *inferred) for trust in resolved.trusts.values()}:
+        yield {"name": _peer_roots_name(trust), "validation_context": {"trusted_ca": _pem(*trust.roots)}}
+    exports = snapshot.mesh_routes.exports if snapshot.mesh_routes else ()
+    for trust in {trust for exported in exports for trust in exported.peers.values()}:
+        yield _trust_domains_secret([trust])
+
+
+def presenting(snapshot: ProxySnapshot, *names: str) -> Document:
+    """Return the field of a TLS context that presents the certificates in these secrets."""
+    return {"tls_certificate_sds_secret_configs": [_reference(snapshot, name) for name in names]}
 
 
 def inbound(snapshot: ProxySnapshot, destination: Destination) -> Document:
@@ -53,58 +79,92 @@ def inbound(snapshot: ProxySnapshot, destination: Destination) -> Document:
     own, callers = _own(snapshot), destination.peers
     services = [{"prefix": own.service_prefix}]
     if callers is None:
-        validation = _by_roots(own, services)
+        validation = _validation(snapshot, OWN_ROOTS, services)
     elif destination.protocol in HTTP:
-        validation = _by_roots(own, [*services, {"exact": callers.gateway}])
+        validation = _validation(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
     else:
-        validation = _by_trust_domain([own, *callers.trusts])
-    return _server(snapshot, destination.leaf, validation, destination.protocol)
+        validation = _by_trust_domain(snapshot, [own, *callers.trusts])
+    return _server(snapshot, _leaf_name(destination), validation, destination.protocol)
 
 
 def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
     """Return the transport socket with which a mesh gateway admits the services of one peer."""
-    assert snapshot.leaf is not None
-    return _server(snapshot, snapshot.leaf, _by_trust_domain([trust]), protocol)
+    return _server(snapshot, OWN_LEAF, _by_trust_domain(snapshot, [trust]), protocol)
 
 
 def outbound(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
     """Return a transport socket that connects only to the given identities, which are local or belong to `trust`."""
-    assert snapshot.leaf is not None
-    validation = _by_roots(trust or _own(snapshot), [{"exact": uri} for uri in uris])
+    roots = OWN_ROOTS if trust is None else _peer_roots_name(trust)
+    validation = _validation(snapshot, roots, [{"exact": uri} for uri in uris])
     config = snapshot.mesh.tls.outgoing if snapshot.mesh.tls else None
-    return elements.client_tls(_mutual(snapshot.leaf, validation, config), sni)
+    return elements.client_tls(_mutual(snapshot, OWN_LEAF, validation, config), sni)
 
 
 def _own(snapshot: ProxySnapshot) -> PeerTrust:
     return PeerTrust((), snapshot.roots.trust_domain, tuple(root.root_cert for root in snapshot.roots.roots or ()))
 
 
-def _server(snapshot: ProxySnapshot, leaf: IssuedCert, validation: Document, protocol: str) -> Document:
-    context = _mutual(leaf, validation, snapshot.mesh.tls.incoming if snapshot.mesh.tls else None)
+def _server(snapshot: ProxySnapshot, leaf: str, validation: Document, protocol: str) -> Document:
+    context = _mutual(snapshot, leaf, validation, snapshot.mesh.tls.incoming if snapshot.mesh.tls else None)
     context["alpn_protocols"] = application_protocols(protocol)
     return elements.server_tls(context, is_mutual=True)
 
 
-def _mutual(leaf: IssuedCert, validation: Document, config: MeshDirectionalTLSConfig | None) -> Document:
-    return {"tls_params": parameters(config), "tls_certificates": [certificate(leaf)], "validation_context": validation}
+def _mutual(
+    snapshot: ProxySnapshot, leaf: str, validation: Document, config: MeshDirectionalTLSConfig | None
+) -> Document:
+    return {"tls_params": parameters(config), **presenting(snapshot, leaf), "combined_validation_context": validation}
 
 
-def _by_roots(trust: PeerTrust, matchers: Sequence[Document]) -> Document:
-    """Accept a certificate from these roots whose URI matches one of the string matchers."""
-    return {"trusted_ca": _pem(*trust.roots), **_with_uri(matchers)}
+def _validation(snapshot: ProxySnapshot, roots: str, matchers: Sequence[Document]) -> Document:
+    """Accept a certificate that the secret `roots` verifies, and whose URI matches one of the string matchers."""
+    assert matchers, "without a matcher Envoy would accept any name"
+    names = [{"san_type": "URI", "matcher": matcher} for matcher in matchers]
+    return {
+        "default_validation_context": {"match_typed_subject_alt_names": names},
+        "validation_context_sds_secret_config": _reference(snapshot, roots),
+    }
 
 
-def _by_trust_domain(trusts: Sequence[PeerTrust]) -> Document:
+def _by_trust_domain(snapshot: ProxySnapshot, trusts: Sequence[PeerTrust]) -> Document:
     """Accept a service from these trust domains, if the roots of its own domain have signed its certificate."""
-    domains = [{"name": each.trust_domain, "trust_bundle": _pem(*each.roots)} for each in trusts]
+    return _validation(snapshot, _trust_domains_name(trusts), [{"prefix": trust.service_prefix} for trust in trusts])
+
+
+# --- secrets --------------------------------------------------------------------------------------------------
+
+
+def _reference(snapshot: ProxySnapshot, name: str) -> Document:
+    return {"name": name, "sds_config": elements.by_ads(Settings(snapshot.service.proxy.config))}
+
+
+def _leaf_name(destination: Destination) -> str:
+    return OWN_LEAF if destination.external is None else f"{OWN_LEAF}/{destination.name}"
+
+
+def _peer_roots_name(trust: PeerTrust) -> str:
+    return f"peer-roots/{_digest([trust])}"
+
+
+def _trust_domains_name(trusts: Sequence[PeerTrust]) -> str:
+    return f"trust-domains/{_digest(trusts)}"
+
+
+def _digest(trusts: Sequence[PeerTrust]) -> str:
+    """Identify trust domains without dots, at which Envoy would split the names of the secret's metrics."""
+    return hashlib.sha256(" ".join(trust.trust_domain for trust in trusts).encode()).hexdigest()[:32]
+
+
+def _leaf_secret(name: str, leaf: IssuedCert) -> Document:
+    pair = {"certificate_chain": _pem(leaf.cert_pem), "private_key": _pem(leaf.private_key_pem)}
+    return {"name": name, "tls_certificate": pair}
+
+
+def _trust_domains_secret(trusts: Sequence[PeerTrust]) -> Document:
+    domains = [{"name": trust.trust_domain, "trust_bundle": _pem(*trust.roots)} for trust in trusts]
     message = "envoy.extensions.transport_sockets.tls.v3.SPIFFECertValidatorConfig"
     validator = elements.extension("envoy.tls.cert_validator.spiffe", message, {"trust_domains": domains})
-    return {"custom_validator_config": validator, **_with_uri([{"prefix": each.service_prefix} for each in trusts])}
-
-
-def _with_uri(matchers: Sequence[Document]) -> Document:
-    assert matchers, "without a matcher Envoy would accept any name"
-    return {"match_typed_subject_alt_names": [{"san_type": "URI", "matcher": each} for each in matchers]}
+    return {"name": _trust_domains_name(trusts), "validation_context": {"custom_validator_config": validator}}
 
 
 def _pem(*blocks: str) -> Document:

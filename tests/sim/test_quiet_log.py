@@ -74,7 +74,7 @@ def test_a_proxys_failing_read_is_named_once_whichever_server_forwards_it():
             hops.append(1 + len(hops) % 2)
             raise RPCError("rpc error making call: " * hops[-1] + "Vault is sealed")
 
-        reads = ProxyReads(Mock(), "web", lambda: None, log)
+        reads = ProxyReads(Mock(), "dc1", "web", lambda: None, log)
         reads.follow("leaf", "leaf", fail)
         await asyncio.sleep(60)
         await reads.close()
