@@ -32,12 +32,6 @@ service "gateway" { policy = "write" }
 service_prefix "" { policy = "read" }
 node_prefix "" { policy = "read" }
 """
-NO_EJECTION = {
-    "layered_runtime": {
-        "layers": [{"name": "test", "static_layer": {"outlier_detection.enforcing_consecutive_5xx": 0}}]
-    }
-}
-"""Disables outlier ejection. Tests call before everything is up, and five failures would eject an endpoint for 30 s."""
 
 
 @dataclass
@@ -176,7 +170,7 @@ class Site:
         wait_for(lambda: agent.request("GET", "/v1/acl/token/self", Authorization=f"Bearer {token}").status == 200)
         environ = {"CONSUL_HTTP_ADDR": f"{agent.ip}:{agent.http_port}", "CONSUL_HTTP_TOKEN": token}
         flags = [flag, f"-grpc-addr={agent.ip}:8502", f"-admin-bind={host}:{ADMIN_PORT}", f"-envoy-binary={lab.envoy}"]
-        of_envoy = ["--concurrency", "1", "-l", "warn", "--drain-time-s", "1", "--config-yaml", json.dumps(NO_EJECTION)]
+        of_envoy = ["--concurrency", "1", "-l", "warn"]
         words = [
             *self._program,
             "connect",

@@ -58,7 +58,8 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     check = {
         "Name": f"{kind} listening",
         "TCP": local_address(context),
-        "Interval": "10s",
+        # Other sites avoid a mesh gateway until its check passes again, so a long interval would prolong a restart.
+        "Interval": "2s" if kind == "mesh-gateway" else "10s",
         "DeregisterCriticalServiceAfter": context.text("deregister-after-critical"),
     }
     tagged = {tag: each for tag, each in (("lan", lan), ("wan", wan)) if each["Address"]}

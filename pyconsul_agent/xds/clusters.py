@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Weights
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, Disco
 from pyconsul_agent.structs.health import CheckServiceNode, best_address
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, Document
-from pyconsul_agent.xds import elements, peers, tls
+from pyconsul_agent.xds import ejection, elements, peers, tls
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 
@@ -90,16 +90,18 @@ def of_resolver(
     """
     name, targets, here = cluster_name(resolved.chain, node), _targets(resolved.chain, node), snapshot.datacenter
     groups = {name: targets}
-    if len(targets) > 1 and any(each.peer or gateway_datacenter(each, here) for each in targets):
+    if len(targets) > 1 and any(_is_behind_gateways(target, here) for target in targets):
         groups = {f"failover-target~{place}~{name}": [each] for place, each in enumerate(targets)}
+    endpoints = {target.id: _of(resolved, target, here, report) for target in targets}
     parts = []
     for member, group in groups.items():
-        socket = _socket(snapshot, resolved, group) if has_tls else None
-        built = {"name": member, **_cluster(snapshot, resolved, node), "transport_socket": socket}
-        rows = [
-            {"priority": priority, "lb_endpoints": _of(resolved, target, here, report)}
-            for priority, target in enumerate(group)
-        ]
+        built = {
+            "name": member,
+            **_cluster(snapshot, resolved, node),
+            "outlier_detection": _outlier_detection(resolved, group[0], endpoints, here),
+            "transport_socket": _socket(snapshot, resolved, group) if has_tls else None,
+        }
+        rows = [{"priority": priority, "lb_endpoints": endpoints[target.id]} for priority, target in enumerate(group)]
         policy = {"overprovisioning_factor": OVERPROVISIONING} if len(targets) > 1 else None
         parts += with_endpoints(built, {"cluster_name": member, "endpoints": rows, "policy": policy})
     if name not in groups:
@@ -135,16 +137,26 @@ def _socket(snapshot: ProxySnapshot, resolved: ResolvedUpstream, targets: Sequen
     return tls.outbound(snapshot, meta.spiffe_id, meta.sni[0], trust)
 
 
+def _outlier_detection(
+    resolved: ResolvedUpstream, target: DiscoveryTarget, endpoints: Mapping[str, Sequence[Document]], here: str
+) -> Document:
+    """Return the outlier detection of a target's cluster. `endpoints` has all targets' endpoints, in failover order."""
+    passive = Settings(resolved.upstream.config).block("passive_health_check")
+    if not _is_behind_gateways(target, here):
+        return ejection.of_instances(passive)
+    order = list(endpoints)
+    can_fail_over = any(_is_any_healthy(endpoints[key]) for key in order[order.index(target.id) + 1 :])
+    return ejection.of_gateways(passive, endpoints[target.id], can_fail_over=can_fail_over)
+
+
+def _is_behind_gateways(target: DiscoveryTarget, here: str) -> bool:
+    return bool(target.peer or gateway_datacenter(target, here))
+
+
 def _cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
     """Return the fields that all clusters of a resolver share."""
     assert node.resolver is not None
-    settings = Settings(resolved.upstream.config)
-    limits, passive = settings.block("limits"), settings.block("passive_health_check")
-    most_ejected = passive.number("max_ejection_percent", 100)
-    if most_ejected is None and resolved.upstream.destination_peer:
-        most_ejected = (
-            100  # a peer reports the health of its gateways only, so failed calls are the only other evidence
-        )
+    limits = Settings(resolved.upstream.config).block("limits")
     thresholds = {
         "max_connections": limits.number("max_connections"),
         "max_pending_requests": limits.number("max_pending_requests"),
@@ -155,13 +167,6 @@ def _cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: Discover
         "connect_timeout": node.resolver.connect_timeout or elements.CONNECT_TIMEOUT_NS,
         "common_lb_config": NO_PANIC,
         "circuit_breakers": {"thresholds": [thresholds]},
-        "outlier_detection": {
-            "interval": passive.duration_ns("interval") or None,
-            "consecutive_5xx": passive.number("max_failures") or None,
-            "enforcing_consecutive_5xx": passive.number("enforcing_consecutive_5xx", 100),
-            "max_ejection_percent": most_ejected,
-            "base_ejection_time": passive.duration_ns("base_ejection_time") or None,
-        },
         **elements.protocol_options(resolved.chain.protocol),
         **balancing(node.load_balancer or LoadBalancer()),
     }

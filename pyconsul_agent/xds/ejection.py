@@ -1,0 +1,46 @@
+"""Decides when Envoy ejects an endpoint after failed calls (outlier detection).
+
+The endpoints of a target at another site are mesh gateways, and each stands for the whole service. Ejecting one helps
+only if another gateway or a failover target can take over. Otherwise it turns a few errors into an outage.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds.settings import Settings
+
+GATEWAY_EJECTION_MAX_NS = 30_000_000_000
+"""The longest ejection of a gateway, unless the upstream sets `BaseEjectionTime`. Envoy's default is five minutes."""
+
+
+def of_instances(passive: Settings) -> Document:
+    """Return the outlier detection that an upstream's `passive_health_check` configures. Raises ValueError."""
+    return {
+        "interval": passive.duration_ns("interval") or None,
+        "consecutive_5xx": passive.number("max_failures") or None,
+        "enforcing_consecutive_5xx": passive.number("enforcing_consecutive_5xx", 100),
+        "max_ejection_percent": passive.number("max_ejection_percent", 100),
+        "base_ejection_time": passive.duration_ns("base_ejection_time") or None,
+    }
+
+
+def of_gateways(passive: Settings, gateways: Sequence[Document], *, can_fail_over: bool) -> Document:
+    """Return the outlier detection for endpoints that are mesh gateways. Explicit settings win. Raises ValueError."""
+    detection = of_instances(passive)
+    if detection["max_ejection_percent"] is None:
+        detection["max_ejection_percent"] = 100 if can_fail_over else _all_but_one_percent(gateways)
+    if detection["consecutive_5xx"] is None and detection["enforcing_consecutive_5xx"] is None:
+        # A 500 comes from the application, so the path works. Count only 502, 503, 504 and failed connections.
+        detection |= {"enforcing_consecutive_5xx": 0, "enforcing_consecutive_gateway_failure": 100}
+    if detection["base_ejection_time"] is None:
+        detection["max_ejection_time"] = GATEWAY_EJECTION_MAX_NS
+    return detection
+
+
+def _all_but_one_percent(gateways: Sequence[Document]) -> int:
+    """Return the share that leaves one healthy gateway. Envoy counts unhealthy endpoints in the total."""
+    spare = sum(gateway["health_status"] == "HEALTHY" for gateway in gateways) - 1
+    return math.ceil(100 * spare / len(gateways)) if spare > 0 else 0
