@@ -25,6 +25,8 @@ from pyconsul_agent.xds.settings import Settings
 
 HOT_RESTART = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
 """The Envoy flags that indicate that the user has configured hot restarts explicitly."""
+MESH_GATEWAY_DRAIN_S = 30
+"""How long a peer's connections outlive their export or peering. Envoy's default is ten minutes."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -33,12 +35,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         if context.text("node-name"):
             raise ValueError("-node-name is not supported: a proxy must be registered with the agent that serves it")
-        text = json.dumps(_bootstrap(context, api, _proxy_id(context, api)), indent=2)
+        service = _proxy(api, _proxy_id(context, api))
+        text = json.dumps(_bootstrap(context, api, service), indent=2)
     except (ConfigError, ValueError) as error:
         return context.complain(str(error))
     if context.on("bootstrap"):
         context.say(text)
         return 0
+    if service["Kind"] == "mesh-gateway" and not any(word.startswith("--drain-time-s") for word in arguments):
+        arguments = ["--drain-time-s", str(MESH_GATEWAY_DRAIN_S), *arguments]
     return _execute(context, text, arguments)
 
 
@@ -55,20 +60,25 @@ def _proxy_id(context: Context, api: API) -> str:
     return proxy_id or (sidecar_of(api, parent) if parent else gateways.only_one(api, kind, context.text("service")))
 
 
-def _bootstrap(context: Context, api: API, proxy_id: str) -> dict[str, Any]:
-    admin = resolved("admin-bind", context.text("admin-bind"))
+def _proxy(api: API, proxy_id: str) -> dict[str, Any]:
+    """Return the proxy's registration. Raises ValueError unless it is a proxy that the agent can serve."""
     try:
-        service = api.json(call(LocalAgent.service, proxy_id))
+        service: dict[str, Any] = api.json(call(LocalAgent.service, proxy_id))
     except APIError as error:
         raise ValueError(f"failed fetch proxy config from local agent: {error}") from None
     if not (kind := service.get("Kind")):
         raise ValueError(f'Service "{proxy_id}" is not a proxy; -sidecar-for takes the ID of the service itself')
     if kind not in ("connect-proxy", *gateways.SERVED):
         raise ValueError(Unsupported.GATEWAY_KIND.refusal(kind))
+    return service
+
+
+def _bootstrap(context: Context, api: API, service: dict[str, Any]) -> dict[str, Any]:
+    admin = resolved("admin-bind", context.text("admin-bind"))
     proxy = service.get("Proxy") or {}
     agent, tls = agent_of(context, api)
     given = Bootstrap(
-        proxy_id=proxy_id,
+        proxy_id=service["ID"],
         service=proxy.get("DestinationServiceName") or service["Service"],
         datacenter=service.get("Datacenter", ""),
         token=api.connection.token,
