@@ -81,8 +81,11 @@ def reads_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
 
 
 def sees_intention(authorizer: Authorizer, intention: Intention) -> bool:
-    """Return whether an intention is visible, which requires read access to its source or destination."""
-    ends = (intention.source_name, intention.destination_name)
+    """Return whether an intention is visible, which requires read access to its source or destination.
+
+    A source at a peer is not the local service of that name, so it gives no access.
+    """
+    ends = ("" if intention.source_peer else intention.source_name, intention.destination_name)
     return any(end and authorizer.intention_read(end) for end in ends)
 
 

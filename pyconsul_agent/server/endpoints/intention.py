@@ -106,14 +106,16 @@ class Intentions(StoreFamily):
         exact = request.exact
         if exact is not None:
             # Authorize before the lookup, so that only callers who may read the intention learn whether it exists.
-            _allow_read(who, exact.source_name, exact.destination_name)
-        if exact is not None:
+            named = Intention(
+                source_name=exact.source_name, source_peer=exact.source_peer, destination_name=exact.destination_name
+            )
+            allow(sees_intention(who.authorizer, named))
             index, row = intention.get_exact(store, watch, exact.source_name, exact.destination_name, exact.source_peer)
         else:
             index, row = intention.get(store, watch, request.intention_id)
         if row is None:
             raise RPCError(NOT_FOUND)
-        _allow_read(who, row.source_name, row.destination_name)
+        allow(sees_intention(who.authorizer, row))
         return IndexedIntentions(index=index, intentions=(row,))
 
     @queries(methods.INTENTION_LIST)
@@ -293,11 +295,6 @@ class Intentions(StoreFamily):
         if known is None:
             raise RPCError(f"Cannot delete non-existent intention: '{row.id}'")
         return IntentionMutation(id=row.id)
-
-
-def _allow_read(who: ResolvedToken, source: str, destination: str) -> None:
-    """Require read access to either the source or the destination."""
-    allow(who.authorizer.intention_read(source) or who.authorizer.intention_read(destination))
 
 
 def _checked(row: Intention) -> Intention:
