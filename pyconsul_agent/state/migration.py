@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, product
 from typing import Any
 
-from pyconsul_agent.state import api_gateway, dropped_data
+from pyconsul_agent.state import api_gateway, dropped_data, intention
 from pyconsul_agent.state.config_entry import protocol_of
 from pyconsul_agent.state.discovery_chain import is_http_like
 from pyconsul_agent.state.store import Store, Tables, is_template
 from pyconsul_agent.state.table import fold
+from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import unsupported
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceDefinition
 from pyconsul_agent.structs.config_api_gateway import Route
@@ -26,6 +27,14 @@ from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
 REFUSED_ROUTES = "routes to a service with a different protocol, or with a rule that Envoy rejects: they are not served"
 GATEWAY_ROUTING = (
     "API gateways apply a service's own router and the TLS versions of their listeners, which Consul 1.16 skips."
+)
+CATALOG_SYNC = (
+    "Kubernetes catalog sync: consul-k8s 1.0 and later need gRPC services that pyconsul servers do not have, so these "
+    "services are no longer updated"
+)
+OTHER_PRECEDENCE = (
+    "calls that match both `source => *` and `* => destination`: the second intention decides, whereas Consul's Envoy "
+    "may follow the first, so denied calls can become allowed. Add an intention for each pair"
 )
 RIGHTS = (
     "Some writes need more permissions: session:write for an unnamed prepared query, node:write for registering a "
@@ -43,6 +52,9 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
             found.setdefault(line, {})[_name(entry)] = None
         if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
             found.setdefault(REFUSED_ROUTES, {})[_name(entry)] = None
+    for line, names in ((CATALOG_SYNC, _synced_from_kubernetes(tables)), (OTHER_PRECEDENCE, _ambiguous_calls(store))):
+        for name in names:
+            found.setdefault(line, {})[name] = None
     for row, name in chain(_of_rows(tables), *map(_of_definition, defined)):
         if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
             found.setdefault(row.effect, {})[name] = None
@@ -64,6 +76,26 @@ def unknowns(store: Store) -> list[str]:
 
 def _name(entry: ConfigEntry) -> str:
     return f"{kind_of(entry)}/{name_of(entry)}"
+
+
+def _synced_from_kubernetes(tables: Tables) -> Iterator[str]:
+    """Yield the services that the catalog sync of consul-k8s has registered."""
+    for row in tables.services.scan():
+        if (row.service.meta or {}).get("external-source") == "kubernetes":
+            yield row.service.service
+
+
+def _ambiguous_calls(store: Store) -> Iterator[str]:
+    """Yield each call for which only two wildcard intentions exist, and these disagree."""
+    rows = intention.list_all(store, WatchSet())[1]
+    by_ends = {(row.source_peer, row.source_name, row.destination_name): row for row in rows}
+    to_all = [row for row in rows if row.destination_name == WILDCARD and row.source_name != WILDCARD]
+    from_all = [row for row in rows if row.source_name == WILDCARD and row.destination_name != WILDCARD]
+    for of_source, of_destination in product(to_all, from_all):
+        peer, source, destination = of_source.source_peer, of_source.source_name, of_destination.destination_name
+        is_decided = (peer, source, destination) in by_ends
+        if peer == of_destination.source_peer and of_source.action != of_destination.action and not is_decided:
+            yield f"{source} => {destination}"
 
 
 def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
