@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.agent.proxy_reads import Answer
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.api_gateway_rules import names_listener
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayConfigEntry,
@@ -43,13 +44,21 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
     references = {each.name: each.routes or () for each in binding.listeners or ()}
     routes: dict[str, list[Route]] = {}
     certificates: dict[ResourceReference, Certificate] = {}
+    served = []
     for listener in entry.listeners or ():
         found = map(referenced, references.get(listener.name, ()))
         routes[listener.name] = [each for each in found if isinstance(each, Route) and _fits(each, entry, listener)]
+        missing = []
         for reference in listener.tls.certificates or ():
             if isinstance(certificate := referenced(reference), Certificate):
                 certificates[reference] = certificate
-    return APIGateway(entry, routes, certificates)
+            elif read(reference.kind, reference.name).value is not None:
+                missing.append(f"{reference.kind} {reference.name}")
+        if missing:
+            report(f"listener {listener.name} is closed, because the {missing[0]} does not exist")
+        else:
+            served.append(listener)
+    return APIGateway(replace(entry, listeners=tuple(served)), routes, certificates)
 
 
 def _fits(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayListener) -> bool:

@@ -32,7 +32,7 @@ from pyconsul_agent.structs.config_api_gateway import (
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE, ConfigEntry
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.structs.slices import Steps
-from pyconsul_agent.wire.envoy_routes import route_problems
+from pyconsul_agent.wire import envoy_routes
 from pyconsul_agent.wire.go.gotypes import quote
 
 SET_STATUS, UPSERT, DELETE = "upsert-with-status-cas", "upsert-cas", "delete-cas"
@@ -67,7 +67,7 @@ def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> 
     for count, route in enumerate(routes, 1):
         acceptance = _acceptance(route, tables, chains)
         if acceptance.status == "True" and isinstance(route, HTTPRouteConfigEntry):
-            acceptance = _with_closed_rules(acceptance, route, chains, rule_problems)
+            acceptance = _with_closed_rules(acceptance, route, tables, chains, rule_problems)
         acceptances.append(acceptance)
         for parent in route.parents or ():
             if parent.name in gateways:
@@ -103,24 +103,36 @@ def _reference(route: Route) -> ResourceReference:
 
 
 def is_newly_refused(route: Route, tables: Tables) -> bool:
-    """Return whether the stored status accepts a route that a pyconsul leader would reject."""
+    """Return whether the stored status accepts a route that pyconsul would not serve, or only in part."""
     stored = any(each.type == "Accepted" and each.status == "True" for each in route.status.conditions or ())
-    return stored and _acceptance(route, tables, {}).status != "True"
+    rules = route.rules if isinstance(route, HTTPRouteConfigEntry) else None
+    has_closed_rule = any(_rule_refusal(rule, tables, {}) for rule in rules or ())
+    return stored and (has_closed_rule or _acceptance(route, tables, {}).status != "True")
 
 
 def _acceptance(route: Route, tables: Tables, chains: Chains) -> Condition:
-    """Return a route's `Accepted` condition, regardless of its gateways. `chains` caches the discovery chains."""
+    """Return a route's `Accepted` condition, regardless of its gateways. `chains` caches the discovery chains.
+
+    An HTTP route is accepted if at least one of its rules is valid.
+    """
     names = [service.name for service in services_of(route)]
     if not names:
         message = "route must target at least one upstream service"
         return _condition("Accepted", False, "NoUpstreamServicesTargeted", message)
-    if problem := next(_route_problems(route, names, tables, chains), None):
+    if isinstance(route, HTTPRouteConfigEntry):
+        problem = next(envoy_routes.host_problems(route), None)
+        refusals = [_rule_refusal(rule, tables, chains) for rule in route.rules or () if rule.services]
+        if problem is None and all(refusals):
+            problem = refusals[0]
+    else:
+        problem = next(_service_problems(route.PROTOCOL, names, tables, chains), None)
+    if problem is not None:
         return _condition("Accepted", False, "InvalidDiscoveryChain", problem)
     return _condition("Accepted", True, "Accepted", "route is valid")
 
 
 def _with_closed_rules(
-    acceptance: Condition, route: HTTPRouteConfigEntry, chains: Chains, rule_problems: RuleProblems
+    acceptance: Condition, route: HTTPRouteConfigEntry, tables: Tables, chains: Chains, rule_problems: RuleProblems
 ) -> Condition:
     """Add the rules that respond with 503 to the condition's message.
 
@@ -128,24 +140,31 @@ def _with_closed_rules(
 
     Refusing it would also pass the requests of such a rule to another route with a shorter prefix.
     """
-    closed = [
-        f"Rule[{place}] responds with 503: {problem}"
-        for place, rule in enumerate(route.rules or ())
-        if rule.filters.url_rewrite or any(each.filters.url_rewrite for each in rule.services or ())
-        for problem in rule_problems(rule, chains)
-    ]
+    closed = []
+    for place, rule in enumerate(route.rules or ()):
+        problems = []
+        if refusal := _rule_refusal(rule, tables, chains):
+            problems = [refusal]
+        elif rule.filters.url_rewrite or any(service.filters.url_rewrite for service in rule.services or ()):
+            problems = rule_problems(rule, chains)
+        closed += [f"Rule[{place}] responds with 503: {problem}" for problem in problems]
     if not closed:
         return acceptance
     return replace(acceptance, message=f"{acceptance.message}, but {'; '.join(closed)}")
 
 
-def _route_problems(route: Route, names: Sequence[str], tables: Tables, chains: Chains) -> Iterator[str]:
-    """Yield the reasons why a route is invalid.
+def _rule_refusal(rule: HTTPRouteRule, tables: Tables, chains: Chains) -> str | None:
+    """Return the first reason why a rule of an HTTP route is invalid, or None."""
+    names = [service.name for service in rule.services or ()]
+    of_services = _service_problems(HTTPRouteConfigEntry.PROTOCOL, names, tables, chains)
+    return next(envoy_routes.rule_problems(rule), None) or next(of_services, None)
+
+
+def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chains: Chains) -> Iterator[str]:
+    """Yield the reasons why a route cannot target these services.
 
     compat: every service is validated, whereas Consul uses only the last one.
     """
-    if isinstance(route, HTTPRouteConfigEntry):
-        yield from route_problems(route)
     for name in names:
         if name not in chains:
             asked = Evaluation(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
@@ -154,7 +173,7 @@ def _route_problems(route: Route, names: Sequence[str], tables: Tables, chains: 
             except RPCError as error:
                 yield str(error)
                 continue
-        if chains[name].protocol != route.PROTOCOL:
+        if chains[name].protocol != protocol:
             detail = f"service {quote(name)} has protocol {quote(chains[name].protocol)}"
             yield f"route protocol does not match targeted service protocol: {detail}"
 
@@ -211,8 +230,8 @@ class _Gateway:
 
     def _refusal(self, route: Route, listener: APIGatewayListener, is_accepted: bool) -> str | None:
         failed = f"failed to bind route to gateway {self.entry.name}"
-        if self._missing:
-            return f"{failed}: gateway has not been accepted"
+        if self._missing.intersection(listener.tls.certificates or ()):
+            return f"{failed}: gateway has not been accepted, because listener {listener.name} lacks a certificate"
         if not is_accepted:
             return f"{failed}: route has not been accepted"
         if listener.protocol != route.PROTOCOL:

@@ -1,7 +1,8 @@
 """Finds the parts of an `http-route` that Envoy would reject.
 
 All routes of a port share one route table, and Envoy accepts or rejects the table as a whole. One bad route would
-therefore block updates to all other routes. Servers refuse such a route, and agents skip it if Consul has stored it.
+therefore block updates to all other routes. Servers refuse such a route. If Consul has stored it, agents close the
+affected rules.
 """
 
 from __future__ import annotations
@@ -34,24 +35,31 @@ _CONTROL = patterns.pattern(r"[\x00\r\n]")
 
 def route_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
     """Yield each reason why Envoy cannot serve a route."""
+    yield from host_problems(route)
+    for place, rule in enumerate(route.rules or ()):
+        yield from (f"Rule[{place}], {text}" for text in rule_problems(rule))
+
+
+def host_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
+    """Yield each reason why Envoy would reject the host names of a route."""
     for host in route.hostnames or ():
         if _CONTROL.search(host):
             yield f"host {quote(host)} must be a valid DNS hostname"
-    for place, rule in enumerate(route.rules or ()):
-        yield from (f"Rule[{place}], {text}" for text in _rule(rule))
 
 
-def _rule(rule: HTTPRouteRule) -> Iterator[str]:
+def rule_problems(rule: HTTPRouteRule) -> Iterator[str]:
+    """Yield each reason why Envoy would reject a rule."""
     yield from _filters(rule)
     for place, match in enumerate(rule.matches or ()):
-        yield from (f"Match[{place}], {text}" for text in _match(match))
+        yield from (f"Match[{place}], {text}" for text in match_problems(match))
     for place, service in enumerate(rule.services or ()):
         if not service.name:
             yield f"Service[{place}], missing required Name field"
         yield from (f"Service[{place}], {text}" for text in _filters(service))
 
 
-def _match(match: HTTPMatch) -> Iterator[str]:
+def match_problems(match: HTTPMatch) -> Iterator[str]:
+    """Yield each reason why Envoy would reject a match."""
     for header in match.headers or ():
         if _CONTROL.search(header.name):
             yield f"{quote(header.name)} is not a valid header name"
@@ -63,10 +71,17 @@ def _match(match: HTTPMatch) -> Iterator[str]:
     for expression in (each.value for each in conditions if each.match == "regex"):
         if not expression:
             yield "a regex match needs a Value"
-        try:
-            compile_regexp(expression)
-        except BadRegexp as error:
-            yield f"invalid regular expression {quote(expression)}: {error}"
+        elif problem := regex_problem(expression):
+            yield problem
+
+
+def regex_problem(expression: str) -> str | None:
+    """Return the reason why a regular expression cannot be sent to Envoy, or None."""
+    try:
+        compile_regexp(expression)
+    except BadRegexp as error:
+        return f"invalid regular expression {quote(expression)}: {error}"
+    return None
 
 
 def _filters(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.api_gateway_rules import hosts_of
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayListener,
@@ -24,7 +24,7 @@ from pyconsul_agent.structs.config_kinds import WILDCARD
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
-from pyconsul_agent.wire.envoy_routes import route_problems
+from pyconsul_agent.wire import envoy_routes
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, outbound
 from pyconsul_agent.xds.chained_routes import UNAVAILABLE, chained, header_fields
@@ -54,17 +54,10 @@ def virtual_hosts(
     """Build one virtual host for each host name. Of two matches with the same rank, the earlier one wins."""
     by_host: dict[str, list[_Matcher]] = {}
     for route in routes:
-        if problem := next(route_problems(route), None):
+        if problem := next(envoy_routes.host_problems(route), None):
             report(f"http-route {route.name}: {problem}")
             continue
-        # An unknown field may be a restriction, such as a JWT filter. Without chains, the route responds with 503.
-        problems = [f"{part} cannot be honored, so the route is closed" for part in unserved(route)]
-        usable = {} if problems else chains
-        matchers = [
-            _Matcher(match, _rows(rule, match, usable, problems.append))
-            for rule in route.rules or ()
-            for match in rule.matches or (ANY_REQUEST,)
-        ]
+        matchers, problems = _matchers(route, chains)
         for problem in problems:
             report(f"http-route {route.name}: {problem}")
         for host in hosts_of(route, listener):
@@ -77,6 +70,26 @@ def virtual_hosts(
         rows = [row for each in sorted(matchers, key=_Matcher.rank) for row in each.rows]
         hosts.append({"name": host, "domains": [host, with_port] if needs_port else [host], "routes": rows})
     return hosts
+
+
+def _matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matcher], list[str]]:
+    """Return the matchers of a route, and its problems. A rule that cannot be served responds with 503.
+
+    Leaving the rule out would pass its requests to another rule with a shorter prefix.
+    """
+    # An unknown field may be a restriction, such as a JWT filter.
+    unknown = unserved(replace(route, rules=None))
+    problems = [f"{part} cannot be honored, so the route is closed" for part in unknown]
+    matchers = []
+    for place, rule in enumerate(route.rules or ()):
+        causes = list(envoy_routes.rule_problems(rule))
+        causes += [f"{part} cannot be honored" for part in unserved(replace(route, rules=(rule,))) if not unknown]
+        problems += [f"Rule[{place}] is closed: {cause}" for cause in causes]
+        usable = {} if unknown or causes else chains
+        for match in rule.matches or (ANY_REQUEST,):
+            if not any(envoy_routes.match_problems(match)):
+                matchers.append(_Matcher(match, _rows(rule, match, usable, problems.append)))
+    return matchers, problems
 
 
 def rule_problems(rule: HTTPRouteRule, chains: Chains) -> list[str]:
@@ -96,7 +109,7 @@ def _rows(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report)
         rows = [{"match": condition, **UNAVAILABLE}]
         if service.name in chains:
             try:
-                rows = chained(condition, _filters(rule, service), outbound.route_rows(chains[service.name]))
+                rows = chained(condition, _filters(rule, service), _http_rows(chains[service.name]))
             except ValueError as error:
                 report(f"service {service.name}: {error}")
         shares.append((max(service.weight, 1), rows))
@@ -105,6 +118,12 @@ def _rows(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report)
     if len(shares) == 1:
         return shares[0][1]
     return _as_weighted_clusters(shares) or _as_fractions(shares)
+
+
+def _http_rows(chain: CompiledDiscoveryChain) -> list[Document]:
+    if chain.protocol != HTTPRouteConfigEntry.PROTOCOL:
+        raise ValueError(f"its protocol is {chain.protocol}, but the route needs {HTTPRouteConfigEntry.PROTOCOL}")
+    return outbound.route_rows(chain)
 
 
 def _match(match: HTTPMatch) -> Document:

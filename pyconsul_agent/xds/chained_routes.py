@@ -159,7 +159,7 @@ def _below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite: str
 def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _Path | None:
     if seen == prefix:
         return _Path({"safe_regex": {"regex": regex}}, {}, [_path_header({"prefix": prefix})])
-    literal, rest = _literal_start(regex)
+    literal, rest = elements.literal_start(regex)
     if literal.startswith(seen):
         translated = re.escape(prefix + literal[len(seen) :]) + rest
         return _Path({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))
@@ -185,19 +185,6 @@ def _within_regex(own: Document, inner: Document, inner_rewrite: str) -> _Path |
 
 def _literal(text: str, ignores_case: bool) -> str:
     return f"(?i:{re.escape(text)})" if ignores_case else re.escape(text)
-
-
-def _literal_start(regex: str) -> tuple[str, str]:
-    """Split a regular expression into its literal prefix and the remainder."""
-    regex = regex.removeprefix("^")
-    depth = 0
-    for token in re.findall(r"\\.|\[\^?\]?(?:\\.|[^\]])*\]|.", regex):
-        depth += {"(": 1, ")": -1}.get(token, 0)
-        if token == "|" and depth == 0:  # noqa: S105
-            return "", regex
-    start = re.match(r"(?:(?:[\w/~%,:;=@-]|\\[./-])(?![*+?{]))*", regex)
-    assert start is not None
-    return start[0].replace("\\", ""), regex[start.end() :]
 
 
 def _accepts(match: Document, path: str) -> bool:

@@ -64,6 +64,19 @@ def string_matcher(*, exact: str = "", prefix: str = "", suffix: str = "", regex
     return {"safe_regex": {"regex": regex}} if regex else None
 
 
+def literal_start(regex: str) -> tuple[str, str]:
+    """Split a regular expression into its literal prefix and the remainder."""
+    regex = regex.removeprefix("^")
+    depth = 0
+    for token in re.findall(r"\\.|\[\^?\]?(?:\\.|[^\]])*\]|.", regex):
+        depth += {"(": 1, ")": -1}.get(token, 0)
+        if token == "|" and depth == 0:  # noqa: S105
+            return "", regex
+    start = re.match(r"(?:(?:[\w/~%,:;=@-]|\\[./-])(?![*+?{]))*", regex)
+    assert start is not None
+    return start[0].replace("\\", ""), regex[start.end() :]
+
+
 def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> list[Document]:
     """Return the matchers for a match's headers and methods."""
     found: list[Document] = []

@@ -92,8 +92,7 @@ def guards(listener: Document) -> list[Document]:
 
 def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
     """Return the usable JWT providers of a destination's intentions, and the problems with them."""
-    intentions = [*destination.intentions, *(destination.peers.intentions if destination.peers else ())]
-    return jwt.verifiers(intentions, destination.jwt_providers, is_http=destination.protocol in HTTP)
+    return jwt.verifiers(destination.all_intentions, destination.jwt_providers, is_http=destination.protocol in HTTP)
 
 
 def _jwt_filters(destination: Destination) -> list[Document]:

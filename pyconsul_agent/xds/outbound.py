@@ -27,6 +27,7 @@ from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, listeners
 from pyconsul_agent.xds.clusters import PREPARED_QUERY, cluster_name
+from pyconsul_agent.xds.invalid_rules import route_problem
 from pyconsul_agent.xds.settings import HTTP, Settings
 
 
@@ -101,6 +102,8 @@ def route_rows(chain: CompiledDiscoveryChain) -> list[Document]:
     """Return a chain's routes, for use in a virtual host."""
     nodes, rows = chain.nodes or {}, []
     for route in nodes[chain.start_node].routes or (DiscoveryRoute(next_node=chain.start_node),):
+        if route_problem(route):
+            continue
         rule, node = route.definition or ServiceRoute(), nodes[route.next_node]
         match = (rule.match.http if rule.match else None) or ServiceRouteHTTPMatch()
         to = rule.destination or ServiceRouteDestination()

@@ -14,6 +14,7 @@ from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import jwt
 from pyconsul_agent.xds.elements import header_matchers, string_matcher
+from pyconsul_agent.xds.invalid_rules import confined
 
 ANY: Document = {"any": True}
 AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for text in ("//", "%2f", "%5c")]
@@ -78,7 +79,7 @@ def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifier
     The intention's JWT requirement applies to all of them.
     """
     if intention.permissions:
-        permitted = _permitted(intention.permissions, default_allow, verifiers)
+        permitted = _permitted(list(confined(intention.permissions)), default_allow, verifiers)
     else:
         permitted = [ANY] if intention.action == "allow" else []
     if intention.jwt is None or not needs_jwt(intention):

@@ -20,6 +20,7 @@ from pyconsul_agent.xds import (
     clusters,
     inbound,
     ingress,
+    invalid_rules,
     jwt,
     listeners,
     mesh_gateway,
@@ -67,6 +68,8 @@ class ProxyResources:
             kinds.get(snapshot.service.kind, self._add_sidecar)()
         for destination in self._snapshot.destinations:
             self._add_jwt_filter(destination)
+            for problem in invalid_rules.intention_problems(destination.all_intentions):
+                self.problems.append(f"intentions of {destination.name}: {problem}")
         self.problems = list(dict.fromkeys(self.problems))
 
     def _add_jwt_filter(self, destination: Destination) -> None:
@@ -156,6 +159,7 @@ class ProxyResources:
 
     def _add_clusters(self, resolved: ResolvedUpstream, custom: Document | None = None) -> None:
         """Add an upstream's clusters. A custom cluster still uses the mesh's TLS settings."""
+        self.problems += invalid_rules.router_problems(resolved.chain)
         for node in (resolved.chain.nodes or {}).values():
             if node.resolver is not None:
                 for kind, document in clusters.of_resolver(self._snapshot, resolved, node, self.problems.append):
@@ -175,6 +179,7 @@ class ProxyResources:
             self._add(kind, document)
         for exported in snapshot.mesh_routes.exports:
             with self._part(f"exported service {exported.resolved.chain.service_name}"):
+                self.problems += invalid_rules.router_problems(exported.resolved.chain)
                 for kind, document in gateway.export(exported):
                     self._add(kind, document)
         for place in listeners.gateway_addresses(snapshot.service):

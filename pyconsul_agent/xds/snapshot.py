@@ -121,6 +121,11 @@ class Destination(Record):
     peers: PeerCallers | None = None
     """The peers that may call the service, or None if it is not exported. `intentions` covers only local callers."""
 
+    @property
+    def all_intentions(self) -> list[Intention]:
+        """The intentions of local callers and of peers."""
+        return [*self.intentions, *(self.peers.intentions if self.peers else ())]
+
 
 class RoutedService(Record):
     """A local service that a mesh gateway routes to, with its proxies by subset. The "" subset contains all proxies."""
