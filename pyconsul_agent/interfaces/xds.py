@@ -29,7 +29,10 @@ from pyconsul_agent.xds.resources import ProxyResources
 
 FIRST_REQUEST_S = 30.0
 REVIEW_S = 30.0
-"""The interval at which an idle stream resends rejected resources, and how long a proxy may remain unregistered."""
+"""The interval at which a stream resends rejected resources and certificate files' names.
+
+A proxy may also remain unregistered for this long.
+"""
 ABSENT_S = 60.0
 """How long a gateway's service may have no instances before a warning is logged."""
 UPSTREAMS_WAIT_S = 2.0
@@ -165,6 +168,7 @@ class _Stream:
         self._hold: asyncio.TimerHandle | None = None
         self._is_hold_over = False
         self._has_offered = False
+        self._reviews = 0
         self._absent_since: dict[str, float] = {}
         self._checked_id = ""
         """The service whose checks this proxy exposes."""
@@ -218,6 +222,7 @@ class _Stream:
             return
         self.is_authorized = True
         if is_review:
+            self._reviews += 1
             self._delta.retry()
         if has_changed or is_review:
             self._rebuild(service)
@@ -254,7 +259,7 @@ class _Stream:
             self._hold = self._hold or self._loop.call_later(UPSTREAMS_WAIT_S, self._end_hold)
             return
         self._waits_since = None
-        built = ProxyResources(snapshot)
+        built = ProxyResources(snapshot, self._reviews)
         self._report(built)
         self._delta.offer(built.resources, is_complete=snapshot.is_complete)
         self._has_offered = True

@@ -1,8 +1,7 @@
 """Builds the listeners, route tables and secrets of an API gateway.
 
 Certificates are sent as secrets (SDS) rather than inside a listener. Envoy then picks up a renewed certificate without
-closing connections, watches file-based certificates for changes, and selects a certificate by the server name that the
-client asks for.
+closing connections, and selects a certificate by the server name that the client asks for.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from pyconsul_agent.structs.config_entry import GatewayTLSConfig, UpstreamLimits
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import api_routes, elements, listeners, outbound, tls
 from pyconsul_agent.xds.ingress import LIMITS
+from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import APIGateway, ProxySnapshot
 
 
@@ -85,10 +85,12 @@ def route_table(snapshot: ProxySnapshot, port: Port, report: Callable[[str], Non
     routes = [each for each in port.routes if isinstance(each, HTTPRouteConfigEntry)]
     chains = {each.upstream.destination_name: each.chain for each in snapshot.upstreams}
     hosts = api_routes.virtual_hosts(port.listeners[0], routes, chains, report)
-    return {"name": str(port.number), "virtual_hosts": hosts}
+    # Behind a forwarded port, `Host` has a port that the gateway cannot know. A host name with a port needs it, though.
+    ignores_port = not any(":" in host["name"] for host in hosts)
+    return {"name": str(port.number), "virtual_hosts": hosts, "ignore_port_in_host_matching": ignores_port}
 
 
-def listeners_and_secrets(snapshot: ProxySnapshot, port: Port) -> tuple[list[Document], list[Document]]:
+def listeners_and_secrets(snapshot: ProxySnapshot, port: Port, review: int) -> tuple[list[Document], list[Document]]:
     """Build the port's listener on each address of the gateway, and its certificates. Raises ValueError."""
     if not port.routes:
         return [], []
@@ -101,7 +103,7 @@ def listeners_and_secrets(snapshot: ProxySnapshot, port: Port) -> tuple[list[Doc
     certificates = _certificates(snapshot, port)
     if forward is None or certificates is None:
         return [], []
-    secrets = [_secret(each) for each in certificates]
+    secrets = [_secret(certificate, review) for certificate in certificates]
     chains = [{"filters": [forward], "transport_socket": _transport_socket(snapshot, port, secrets)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
     places = (elements.address(host, port.number) for host in hosts)
@@ -130,6 +132,10 @@ def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
         "max_request_headers_kb": min(sizes, default=None),
         # compat: without this, `/public/../admin` would match a route for `/public/` and reach `/admin`.
         "normalize_path": True,
+        # compat: Consul passes on the caller's `X-Forwarded-For` unchanged, so a service cannot trust it.
+        "use_remote_address": True,
+        "xff_num_trusted_hops": Settings(snapshot.service.proxy.config).number("envoy_gateway_trusted_hops"),
+        "preserve_external_request_id": True,
     }
     return listeners.http_filter(snapshot.service, f"ingress_upstream_{port.number}", "http", config)
 
@@ -161,23 +167,21 @@ def _certificates(snapshot: ProxySnapshot, port: Port) -> list[Certificate] | No
     return [known[each] for each in references]
 
 
-def _secret(certificate: Certificate) -> Document:
-    source = "filename" if isinstance(certificate, FileSystemCertificateConfigEntry) else "inline_string"
-    pair = {"certificate_chain": {source: certificate.certificate}, "private_key": {source: certificate.private_key}}
-    return {"name": f"{certificate.KIND}/{certificate.name}", "tls_certificate": pair}
+def _secret(certificate: Certificate, review: int) -> Document:
+    """Build the secret of a certificate. For files, each `review` makes Envoy read them again.
 
-
-def respelled(secret: Document) -> Document | None:
-    """Return a copy of a secret with an equivalent but different file path, or None if the secret is inline.
-
-    Envoy rejects a secret whose files are missing, but remembers its hash and ignores it if it is sent again.
-    Alternating between two paths makes Envoy look for the files on each retry.
+    Envoy watches only for files that are moved into place, so it misses replaced symlinks and overwritten files. It
+    also ignores a secret that equals the last one, even if it rejected that one. The path therefore alternates between
+    two equivalent forms.
     """
-    pair = secret["tls_certificate"]
-    if "filename" not in pair["certificate_chain"]:
-        return None
-    directory, slash, name = pair["certificate_chain"]["filename"].rpartition("/")
-    return {**secret, "tls_certificate": {**pair, "certificate_chain": {"filename": f"{directory}{slash}./{name}"}}}
+    source, chain = "inline_string", certificate.certificate
+    if isinstance(certificate, FileSystemCertificateConfigEntry):
+        source = "filename"
+        if review % 2:
+            directory, slash, name = chain.rpartition("/")
+            chain = f"{directory}{slash}./{name}"
+    pair = {"certificate_chain": {source: chain}, "private_key": {source: certificate.private_key}}
+    return {"name": f"{certificate.KIND}/{certificate.name}", "tls_certificate": pair}
 
 
 def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Document]) -> Document | None:

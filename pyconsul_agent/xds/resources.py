@@ -37,10 +37,11 @@ class ProxyResources:
     """The Envoy resources of one proxy.
 
     `resources` is keyed by type and name, and `problems` contains messages to log. `absent` lists a gateway's services
-    that have no instances.
+    that have no instances. `review` counts the stream's periodic reviews, at which Envoy rereads certificate files.
     """
 
-    def __init__(self, snapshot: ProxySnapshot) -> None:
+    def __init__(self, snapshot: ProxySnapshot, review: int = 0) -> None:
+        self._review = review
         self.resources: dict[str, dict[str, Resource]] = {
             kind: {} for kind in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS)
         }
@@ -214,10 +215,9 @@ class ProxyResources:
             with self._part(f"listener on port {port.number}"):
                 if port.protocol in HTTP:
                     self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
-                opened, secrets = api_gateway.listeners_and_secrets(snapshot, port)
+                opened, secrets = api_gateway.listeners_and_secrets(snapshot, port, self._review)
                 for secret in secrets:
-                    other = api_gateway.respelled(secret)
-                    self._add(SECRETS, secret, _resource(SECRETS, other) if other else None)
+                    self._add(SECRETS, secret)
                 for listener in opened:
                     self._add(LISTENERS, listener)
 
