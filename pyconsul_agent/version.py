@@ -201,6 +201,8 @@ class Presented:
     """Whether a check of type `session` tracks the sessions named by its `Definition.SessionName`."""
     named_ports: bool = _stored(1, 22)
     """Whether services have `Ports`, and DNS has `<port>.port`."""
+    envoy_metrics_of_1_16: bool = _since(1, 16)
+    """Whether the names and tags of Envoy's metrics include partitions, peers and failover targets."""
     validates_keys: bool = _since(1, 22)
     """Whether `disable_kv_key_validation` defaults to false."""
 

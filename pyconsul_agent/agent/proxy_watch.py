@@ -66,6 +66,7 @@ class ProxySources(Record, kw_only=True):
     datacenter: str
     partition: str | None = None
     """If set, chains are returned in the format of Consul 1.16, and clusters are named as in that version."""
+    metrics_of_1_16: bool
     node: str
     address: str
     domains: tuple[str, ...]
@@ -111,7 +112,13 @@ class ProxyWatch:
                 return None
             entry = mesh.value.entry if mesh.value else None
             entry = entry if isinstance(entry, MeshConfigEntry) else MeshConfigEntry()
-            base = ProxySnapshot(service=service, datacenter=self._here, roots=roots, mesh=entry)
+            base = ProxySnapshot(
+                service=service,
+                datacenter=self._here,
+                roots=roots,
+                mesh=entry,
+                metrics_of_1_16=self._sources.metrics_of_1_16,
+            )
             self._sites.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
             found = join.get(service.kind, self._sidecar)(base)
             return (

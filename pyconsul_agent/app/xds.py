@@ -64,6 +64,7 @@ def make_port(
             exposed_checks=registry.exposed.paths,
             datacenter=options.datacenter,
             partition="default" if options.presented.chains_name_partition else None,
+            metrics_of_1_16=options.presented.envoy_metrics_of_1_16,
             node=options.node_name,
             address=options.resolved.advertise,
             domains=tuple(filter(None, (options.domain, options.alt_domain))),

@@ -148,7 +148,8 @@ def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | No
     wanted = [service.name for service in services_of(port.routes[0])]
     for resolved in snapshot.upstreams:
         if resolved.upstream.destination_name in wanted:
-            return outbound.upstream_id(resolved.upstream), outbound.tcp_filter(snapshot.service, resolved.chain)
+            forward = outbound.tcp_filter(snapshot, resolved.upstream, resolved.chain)
+            return outbound.upstream_id(resolved.upstream), forward
     return "", None
 
 

@@ -86,9 +86,11 @@ def _matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matche
         causes += [f"{part} cannot be honored" for part in unserved(replace(route, rules=(rule,))) if not unknown]
         problems += [f"Rule[{place}] is closed: {cause}" for cause in causes]
         usable = {} if unknown or causes else chains
-        for match in rule.matches or (ANY_REQUEST,):
-            if not any(envoy_routes.match_problems(match)):
-                matchers.append(_Matcher(match, _rows(rule, match, usable, problems.append)))
+        matchers += [
+            _Matcher(match, _rows(rule, match, usable, problems.append))
+            for match in rule.matches or (ANY_REQUEST,)
+            if not any(envoy_routes.match_problems(match))
+        ]
     return matchers, problems
 
 

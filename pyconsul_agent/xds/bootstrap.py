@@ -12,6 +12,7 @@ from pyconsul_agent.structs.unsupported import BOOTSTRAP_TEMPLATE
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
 from pyconsul_agent.xds.settings import Settings
+from pyconsul_agent.xds.stat_tags import name_tags
 
 AGENT, ADMIN, BACKEND = "local_agent", "self_admin", "prometheus_backend"
 SINKS = (
@@ -21,8 +22,6 @@ SINKS = (
 REGEX_SIZE_MAX = 1024 * 1024
 """The size limit of a compiled regular expression. Envoy's default of 100 is too small even for `[a-z]{1,64}`."""
 NO_LOG = "/dev/null"
-LABEL = "[^.]+"
-CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datacenter", "routing_type", "trust_domain")
 
 
 class Bootstrap(Record, kw_only=True):
@@ -50,6 +49,8 @@ class Bootstrap(Record, kw_only=True):
     """The address at which `/ready` is exposed, unless the proxy's config sets one."""
     metrics_tls: Document | None = None
     """The common TLS context of the listener for Prometheus."""
+    metrics_of_1_16: bool = False
+    """Whether metrics are tagged as under Consul 1.16, with partitions and peers."""
 
 
 def parse_address(text: str) -> Document:
@@ -73,7 +74,10 @@ def document(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -
         "listeners": [*listeners, *_objects(settings, "envoy_extra_static_listeners_json")],
     }
     tags = {
-        "stats_tags": [*_name_tags(given.deprecated_tags), *_fixed_tags(given, settings)],
+        "stats_tags": [
+            *name_tags(deprecated=given.deprecated_tags, of_1_16=given.metrics_of_1_16),
+            *_fixed_tags(given, settings),
+        ],
         "use_all_default_tags": True,
     }
     agent = {
@@ -189,41 +193,10 @@ def _fixed_tags(given: Bootstrap, settings: Settings) -> list[Document]:
         "local_cluster": given.service,
         "consul.source.service": given.service,
         "consul.source.namespace": "default",
+        "consul.source.partition": "default" if given.metrics_of_1_16 else "",
         "consul.source.datacenter": given.datacenter,
     }
     for pair in settings.texts("envoy_stats_tags"):
         name, equals, value = pair.partition("=")
         tags[name.lower()] = value if equals else "1"
     return [{"tag_name": name, "fixed_value": value} for name, value in tags.items() if value]
-
-
-def _name_tags(deprecated: bool) -> Iterator[Document]:
-    """Yield the tags extracted from metric names.
-
-    Each pattern's first group is removed, and its second is the value.
-    """
-    parts = (*CLUSTER_PARTS, "target", "full_target")
-    for part in parts:
-        yield {
-            "regex": rf"^cluster\.(?:passthrough~)?{_cluster_pattern(part)}",
-            "tag_name": f"consul.destination.{part}",
-        }
-    for part in ("service", "datacenter", "namespace"):
-        labels = _labels(part, "service", "namespace", "datacenter")
-        yield {
-            "regex": r"^(?:tcp|http)\.upstream\.({}(?:\.{})?\.{}\.)".format(*labels),
-            "tag_name": f"consul.upstream.{part}",
-        }
-    for part in parts if deprecated else ():
-        yield {"regex": rf"^cluster\.{_cluster_pattern(part)}", "tag_name": f"consul.{part}"}
-
-
-def _cluster_pattern(part: str) -> str:
-    labels = _labels(part, *CLUSTER_PARTS)
-    target = r"(?:{}~)?(?:{}\.)?{}\.{}\.{}".format(*labels[:5])
-    full = r"{}\.{}\.{}".format(f"({target})" if part == "target" else target, *labels[5:])
-    return r"({}\.consul\.)".format(f"({full})" if part == "full_target" else full)
-
-
-def _labels(captured: str, *parts: str) -> list[str]:
-    return [f"({LABEL})" if part == captured else LABEL for part in parts]

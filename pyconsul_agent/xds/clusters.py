@@ -86,11 +86,12 @@ def of_resolver(
 
     Failover normally uses priorities within one cluster. However, a cluster has only one server name and one set of
     roots, while gateways route by server name and each peer has its own roots. In those cases, each target gets its own
-    cluster, and an aggregate cluster orders them.
+    cluster, and an aggregate cluster orders them. Consul 1.16 always does so, which shows in the names of metrics.
     """
     name, targets, here = cluster_name(resolved.chain, node), _targets(resolved.chain, node), snapshot.datacenter
     groups = {name: targets}
-    if len(targets) > 1 and any(_is_behind_gateways(target, here) for target in targets):
+    is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, here) for target in targets)
+    if len(targets) > 1 and is_separate:
         groups = {f"failover-target~{place}~{name}": [each] for place, each in enumerate(targets)}
     endpoints = {target.id: _of(resolved, target, here, report) for target in targets}
     parts = []

@@ -63,7 +63,7 @@ def listener_and_routes(
         name, (chains, tables) = given.protocol, _http(snapshot, given, upstreams)
     else:
         name, tables = outbound.upstream_id(upstreams[0].upstream), []
-        forward = outbound.tcp_filter(snapshot.service, upstreams[0].chain)
+        forward = outbound.tcp_filter(snapshot, upstreams[0].upstream, upstreams[0].chain)
         chains = [{"filters": [forward], "transport_socket": _listener_tls(snapshot, given)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
     places = (elements.address(host, given.port) for host in hosts)

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.wire.peering import exported_server_name
 from pyconsul_agent.wire.xds import CLUSTERS, ROUTES, Document
-from pyconsul_agent.xds import clusters, elements, listeners, outbound, terminating, tls
+from pyconsul_agent.xds import clusters, elements, listeners, outbound, stat_names, terminating, tls
 from pyconsul_agent.xds.clusters import Part
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import ExportedService, ProxySnapshot
@@ -50,6 +50,18 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
     return replace(chain, nodes=nodes, targets=targets)
 
 
+class _Forward(Record):
+    """A filter chain that passes connections to a cluster or, without one, to the cluster that their SNI names.
+
+    The prefix of its metrics is `stat_prefix` by default. Under Consul 1.16 it is `kind`, the listener and `suffix`.
+    """
+
+    cluster: str | None
+    stat_prefix: str
+    kind: str
+    suffix: str = ""
+
+
 class MeshGateway:
     """Builds a mesh gateway's resources.
 
@@ -63,10 +75,12 @@ class MeshGateway:
         self._settings = Settings(snapshot.service.proxy.config)
         self._report = report
         self._chains: dict[str, Document] = {}
-        """The filter chains by server name.
+        """The filter chains of exported services, by server name.
 
         Each name has its own, because Envoy drains a changed chain's connections.
         """
+        self._forwards: dict[str, _Forward] = {}
+        """The server names whose connections are passed through. Their chains differ between listeners."""
 
     def parts(self) -> Iterator[Part]:
         """Yield the clusters and endpoints to which connections are passed through."""
@@ -75,21 +89,24 @@ class MeshGateway:
             name = f"{datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
             rows = clusters.lb_endpoints(gateways, self._report, only_passing=False, is_remote=True, by_name=True)
             yield from self._cluster(name, list(rows), is_remote=True)
-            self._forward(f"*.{name}", f"mesh_gateway_remote.{datacenter}", name)
+            kind = "mesh_gateway_remote"
+            self._forwards[f"*.{name}"] = _Forward(name, f"{kind}.{datacenter}", kind, f".{datacenter}")
         for name, gateways in self._routes.imports.items():
             rows = clusters.lb_endpoints(gateways, self._report, only_passing=False, is_remote=True, by_name=True)
             yield from self._cluster(name, list(rows), is_remote=True)
         for domain in self._routes.peer_domains:
-            self._by_server_name(f"*.external.{domain}", "mesh_gateway_remote_peered")
+            self._forwards[f"*.external.{domain}"] = _Forward(None, "mesh_gateway_remote_peered", "mesh_gateway_local")
         for name, servers in self._routes.peering_servers.items():
             rows = ({"endpoint": {"address": elements.address(*each, by_name=True)}} for each in servers.addresses)
             yield from self._cluster(name, list(rows), is_remote=servers.is_remote)
-            kind = "remote_peering_servers" if servers.is_remote else "local_peering_server"
-            self._forward(name, f"mesh_gateway_{kind}.{name}", name)
+            kind, suffix = "mesh_gateway_local_peering_server", f".{self._snapshot.datacenter}"
+            if servers.is_remote:
+                kind, suffix = "mesh_gateway_remote_peering_servers", ""
+            self._forwards[name] = _Forward(name, f"{kind}.{name}", kind, suffix)
 
     def _local_services(self) -> Iterator[Part]:
         suffix = f"{self._snapshot.datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
-        self._by_server_name(f"*.{suffix}", "mesh_gateway_local")
+        self._forwards[f"*.{suffix}"] = _Forward(None, "mesh_gateway_local", "mesh_gateway_local")
         for service in self._routes.services:
             resolver = service.resolver
             for subset in service.instances:
@@ -114,16 +131,16 @@ class MeshGateway:
         }
         return clusters.with_endpoints(cluster, {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]})
 
-    def _forward(self, server_name: str, stat_prefix: str, cluster: str) -> None:
-        self._chains[server_name] = {"filters": [listeners.tcp_filter(self._snapshot.service, stat_prefix, cluster)]}
+    def _passing_chain(self, server_name: str, forward: _Forward, listener: str) -> Document:
+        """Build the filter chain that passes one server name through.
 
-    def _by_server_name(self, pattern: str, stat_prefix: str) -> None:
-        """Pass connections to the cluster whose name matches their SNI.
-
-        compat: Consul does so for any name, which also exposes the clusters in Envoy's bootstrap, such as the agent's.
+        compat: Consul selects a cluster by any SNI, which also exposes those in Envoy's bootstrap, such as the agent's.
         """
-        self._forward(pattern, stat_prefix, pattern)
-        self._chains[pattern]["filters"].insert(0, BY_SERVER_NAME)
+        stat_prefix = forward.stat_prefix
+        if self._snapshot.metrics_of_1_16:
+            stat_prefix = f"{forward.kind}.{listener}{forward.suffix}"
+        proxy = listeners.tcp_filter(self._snapshot.service, stat_prefix, forward.cluster or server_name)
+        return {"filters": [proxy] if forward.cluster else [BY_SERVER_NAME, proxy]}
 
     def export(self, exported: ExportedService) -> list[Part]:
         """Return the clusters, endpoints and routes of an exported service, and open it to its peers."""
@@ -132,7 +149,7 @@ class MeshGateway:
         for node in (chain.nodes or {}).values():
             if node.resolver is not None:
                 parts += clusters.of_resolver(snapshot, exported.resolved, node, self._report, has_tls=is_http)
-        stat_prefix = f"mesh_gateway_local_peered.{chain.service_name}.default.{chain.datacenter}"
+        stat_prefix = stat_names.of_service(snapshot, chain.service_name, chain.datacenter, "mesh_gateway_local_peered")
         if is_http:
             parts.append((ROUTES, outbound.routes(Upstream(destination_name=chain.service_name), chain)))
             config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}
@@ -150,9 +167,10 @@ class MeshGateway:
 
     def listener(self, place: tuple[str, str, int]) -> Document:
         """Return the listener at one address. It closes a connection that asks for an unknown name."""
+        passed = {name: self._passing_chain(name, forward, place[0]) for name, forward in self._forwards.items()}
         chains = [
             {**chain, "filter_chain_match": {"server_names": [name]}}
-            for name, chain in sorted(self._chains.items())
+            for name, chain in sorted((passed | self._chains).items())
             if "*" not in name.removeprefix("*.")  # Envoy would reject the whole listener
         ]
         return {**terminating.listener(self._snapshot, place, chains), "traffic_direction": None}

@@ -6,7 +6,7 @@ import re
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
-from pyconsul_agent.structs.catalog import NodeService, Upstream
+from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.config_routing import (
     CookieConfig,
     HashPolicy,
@@ -25,10 +25,11 @@ from pyconsul_agent.structs.discovery_chain import (
 )
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.wire.xds import Document
-from pyconsul_agent.xds import elements, listeners
+from pyconsul_agent.xds import elements, listeners, stat_names
 from pyconsul_agent.xds.clusters import PREPARED_QUERY, cluster_name
 from pyconsul_agent.xds.invalid_rules import route_problem
 from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.snapshot import ProxySnapshot
 
 
 def upstream_id(upstream: Upstream) -> str:
@@ -58,10 +59,10 @@ def query_chain(
     )
 
 
-def listener(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
+def listener(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
     """Build the listener through which the application reaches an upstream. Raises ValueError."""
     name = upstream_id(upstream)
-    forward = network_filter(service, upstream, chain)
+    forward = network_filter(snapshot, upstream, chain)
     if upstream.local_bind_port:
         at = elements.address(upstream.local_bind_address or LOOPBACK, upstream.local_bind_port)
     else:
@@ -70,27 +71,26 @@ def listener(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryC
             raise ValueError("local_bind_socket_mode must be octal, such as 0600")
         at = {"pipe": {"path": upstream.local_bind_socket_path, "mode": int(mode, 8)}}
     balance = Settings(upstream.config).text("balance_outbound_connections")
-    return listeners.listener(service, name, at, "OUTBOUND", [{"filters": [forward]}], balance=balance)
+    return listeners.listener(snapshot.service, name, at, "OUTBOUND", [{"filters": [forward]}], balance=balance)
 
 
-def network_filter(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
+def network_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
     """Return the filter that forwards an application's connections or requests to an upstream. Raises ValueError."""
     if chain.protocol not in HTTP:
-        return tcp_filter(service, chain)
-    source = listeners.routes_by_ads(service, upstream_id(upstream))
-    return listeners.http_filter(service, _stat_prefix(chain), chain.protocol, source)
+        return tcp_filter(snapshot, upstream, chain)
+    source = listeners.routes_by_ads(snapshot.service, upstream_id(upstream))
+    return listeners.http_filter(
+        snapshot.service, stat_names.of_upstream(snapshot, upstream, chain), chain.protocol, source
+    )
 
 
-def tcp_filter(service: NodeService, chain: CompiledDiscoveryChain) -> Document:
+def tcp_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
     """Build the filter that forwards connections to a chain's only cluster. Raises ValueError."""
     start = (chain.nodes or {})[chain.start_node]
     if start.resolver is None:
         raise ValueError(f"service {chain.service_name} has a router or splitter, which requires HTTP")
-    return listeners.tcp_filter(service, _stat_prefix(chain), cluster_name(chain, start))
-
-
-def _stat_prefix(chain: CompiledDiscoveryChain) -> str:
-    return f"upstream.{chain.service_name}.default.{chain.datacenter}"
+    stat_prefix = stat_names.of_upstream(snapshot, upstream, chain)
+    return listeners.tcp_filter(snapshot.service, stat_prefix, cluster_name(chain, start))
 
 
 def routes(upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:

@@ -149,12 +149,12 @@ class ProxyResources:
         if cluster is not None:
             resolved = replace(resolved, chain=clusters.renamed(resolved.chain, cluster["name"]))
         if listener is None and not upstream.centrally_configured:
-            listener = outbound.listener(self._snapshot.service, upstream, resolved.chain)
+            listener = outbound.listener(self._snapshot, upstream, resolved.chain)
         self._add_clusters(resolved, cluster)
         if resolved.chain.protocol in HTTP:
             self._add(ROUTES, outbound.routes(upstream, resolved.chain))
         if listener is None:
-            return outbound.network_filter(self._snapshot.service, upstream, resolved.chain)
+            return outbound.network_filter(self._snapshot, upstream, resolved.chain)
         self._add(LISTENERS, listener)
         return None
 

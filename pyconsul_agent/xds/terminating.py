@@ -11,7 +11,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.catalog import GatewayService
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.wire.xds import Document
-from pyconsul_agent.xds import clusters, egress, elements, inbound, listeners, outbound
+from pyconsul_agent.xds import clusters, egress, elements, inbound, listeners, outbound, stat_names
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import Destination, ExternalService, ProxySnapshot
 
@@ -44,7 +44,7 @@ def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) 
 def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
     """Build the filter chain that presents the service's own leaf certificate and enforces its intentions."""
     name = way.name
-    stat_prefix = f"upstream.{destination.name}.default.{snapshot.datacenter}"
+    stat_prefix = stat_names.of_service(snapshot, destination.name, snapshot.datacenter)
     chain = inbound.filter_chain(snapshot, destination, stat_prefix, cluster=name, routes=name)
     return {**chain, "filter_chain_match": {"server_names": [name]}}
 

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, ROUTES, Document
-from pyconsul_agent.xds import egress, elements, listeners, outbound, tls
+from pyconsul_agent.xds import egress, elements, listeners, outbound, stat_names, tls
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot
 
@@ -88,7 +88,7 @@ class OutboundListener:
             if addresses := self._claim(service, own):
                 cluster = self._direct_cluster(newest[own[0]][1])
                 self._add(CLUSTERS, cluster)
-                prefix = f"upstream.{service}.default.{self._snapshot.datacenter}"
+                prefix = stat_names.of_service(self._snapshot, service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
                 self._by_address.append(_chain_for(addresses, [forward]))
 

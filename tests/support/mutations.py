@@ -372,7 +372,7 @@ MUTANTS = (
     Mutant("sidecar_ignores_only_passing", "xds/clusters.py", "only_passing=target.subset.only_passing,", "only_passing=False,", "gateways"),
     Mutant("mesh_gateway_ignores_only_passing", "xds/mesh_gateway.py", "only_passing = rule is not None and rule.only_passing", "only_passing = False", "gateways"),
     Mutant("gateway_hides_failed_instances", "xds/clusters.py", "return rows if _is_any_healthy(own) else", "return rows if True else", "gateways"),
-    Mutant("failover_keeps_the_first_server_name", "xds/clusters.py", "if len(targets) > 1 and any(", "if False and any(", "gateways"),
+    Mutant("failover_keeps_the_first_server_name", "xds/clusters.py", "if len(targets) > 1 and is_separate:", "if False:", "gateways"),
     Mutant("peer_is_verified_with_local_roots", "xds/clusters.py", "meta.sni[0], trust)", "meta.sni[0])", "gateways"),
     Mutant("local_intention_admits_a_peer", "xds/peer_rbac.py", "found = _restricted(found, _only_of(callers.own, callers))", "pass", "gateways"),
     Mutant("local_intention_admits_the_gateway", "xds/peer_rbac.py", "found = _restricted(found, [IS_SERVICE])", "pass", "gateways"),

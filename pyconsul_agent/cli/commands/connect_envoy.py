@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Sequence
@@ -19,6 +20,7 @@ from pyconsul_agent.cli.sidecars import sidecar_of
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
+from pyconsul_agent.version import of_release
 from pyconsul_agent.xds import access_logs
 from pyconsul_agent.xds.bootstrap import Bootstrap, document
 from pyconsul_agent.xds.settings import Settings
@@ -93,8 +95,20 @@ def _bootstrap(context: Context, api: API, service: dict[str, Any]) -> dict[str,
         admin_logs=access_logs.of_traffic(_access_logs(proxy.get("AccessLogs") or {})),
         ready=_ready_address(context),
         metrics_tls=_metrics_tls(context),
+        metrics_of_1_16=_has_metrics_of_1_16(api),
     )
     return document(given, Settings(None if context.on("no-central-config") else proxy.get("Config")), context.environ)
+
+
+def _has_metrics_of_1_16(api: API) -> bool:
+    """Return whether the agent names Envoy's metrics as Consul 1.16 does. The request needs no permission."""
+    try:
+        version = api.json(call(LocalAgent.version))["HumanVersion"]
+    except APIError as error:
+        if error.status == 404:  # Consul before 1.16 lacks the route
+            return False
+        raise ValueError(f"failed to read the agent's version: {error}") from None
+    return of_release(tuple(map(int, re.findall(r"\d+", version)[:3]))).envoy_metrics_of_1_16
 
 
 def _access_logs(given: dict[str, Any]) -> AccessLogsConfig:

@@ -1,0 +1,58 @@
+"""The rules by which Envoy extracts tags, such as the destination service, from the names of its metrics.
+
+Envoy removes the first group of each pattern from the name. The second group is the tag's value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyconsul_agent.wire.xds import Document
+
+LABEL = "[^.]+"
+CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datacenter", "routing_type", "trust_domain")
+TARGETS = ("target", "full_target")
+
+
+def name_tags(*, deprecated: bool, of_1_16: bool) -> Iterator[Document]:
+    """Yield the tag specifiers. `deprecated` adds the tags that `consul.destination.*` has replaced."""
+    for part in (*CLUSTER_PARTS, *TARGETS, *(["partition"] if of_1_16 else [])):
+        pattern = _cluster_pattern(part, of_1_16=of_1_16)
+        yield {"regex": rf"^cluster\.(?:passthrough~)?{pattern}", "tag_name": f"consul.destination.{part}"}
+    if of_1_16:
+        pattern = rf"^cluster\.({LABEL}\.(?:{LABEL}\.)?({LABEL})\.external\.{LABEL}\.consul\.)"
+        yield {"regex": pattern, "tag_name": "consul.destination.peer"}
+    for part, pattern in (_upstream_patterns_of_1_16() if of_1_16 else _upstream_patterns()).items():
+        yield {"regex": rf"^(?:tcp|http)\.{pattern}", "tag_name": f"consul.upstream.{part}"}
+    for part in (*CLUSTER_PARTS, *TARGETS) if deprecated else ():
+        yield {"regex": rf"^cluster\.{_cluster_pattern(part, of_1_16=of_1_16)}", "tag_name": f"consul.{part}"}
+
+
+def _upstream_patterns() -> dict[str, str]:
+    return {
+        part: r"upstream\.({}(?:\.{})?\.{}\.)".format(*_labels(part, "service", "namespace", "datacenter"))
+        for part in ("service", "datacenter", "namespace")
+    }
+
+
+def _upstream_patterns_of_1_16() -> dict[str, str]:
+    parts = ("service", "namespace", "partition", "datacenter")
+    patterns = {}
+    for part in parts:
+        kind = "upstream(?:_peered)?" if part in ("service", "namespace") else "upstream"
+        patterns[part] = r"{}\.({}(?:\.{})?(?:\.{})?\.{}\.)".format(kind, *_labels(part, *parts))
+    return {**patterns, "peer": rf"upstream_peered\.({LABEL}(?:\.{LABEL})?\.({LABEL})\.)"}
+
+
+def _cluster_pattern(part: str, *, of_1_16: bool) -> str:
+    custom_hash, subset, service, namespace, datacenter, routing, domain = _labels(part, *CLUSTER_PARTS)
+    partition = r"(?:{}\.)?".format(*_labels(part, "partition")) if of_1_16 else ""
+    if of_1_16 and part in ("partition", "datacenter"):
+        routing = "internal[^.]*"  # in the name of a peer's service, this label is the peer
+    target = rf"(?:{custom_hash}~)?(?:{subset}\.)?{service}\.{namespace}\.{partition}{datacenter}"
+    full = r"{}\.{}\.{}".format(f"({target})" if part == "target" else target, routing, domain)
+    return r"({}\.consul\.)".format(f"({full})" if part == "full_target" else full)
+
+
+def _labels(captured: str, *parts: str) -> list[str]:
+    return [f"({LABEL})" if part == captured else LABEL for part in parts]
