@@ -12,7 +12,8 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, PeeringServiceMeta, ServiceConnect
 from pyconsul_agent.structs.config_entry import MeshConfigEntry
 from pyconsul_agent.structs.config_kinds import MESH
-from pyconsul_agent.structs.health import CheckServiceNode, best_address
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
+from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, best_address
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND, SIDECAR_SUFFIX
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.slices import whole
@@ -48,9 +49,14 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) ->
 
     `own` is the service's identity. The list is empty for a service that is not in the mesh.
     """
-    gateways, meta = mesh_gateways(store, watch), _peer_meta(store, watch, peer, own)
+    gateways, chain = mesh_gateways(store, watch), _exported_chain(store, watch, own)
+    if chain is None:
+        return []
+    meta = _peer_meta(chain, peer, own)
+    # compat: Consul reports only the gateway's health, so a peer finds out by failed calls that the service is down.
+    outage = () if _has_healthy_instance(store, watch, chain) else (HealthCheck(status="critical"),)
     proxies = []
-    for number, row in enumerate(gateways if meta is not None else ()):
+    for number, row in enumerate(gateways):
         assert row.service is not None
         service = NodeService(
             kind=CONNECT_PROXY,
@@ -65,22 +71,36 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) ->
             ),
             connect=ServiceConnect(peer_meta=meta),
         )
-        proxies.append(replace(row, service=service))
+        proxies.append(replace(row, service=service, checks=(*(row.checks or ()), *outage)))
     return proxies
 
 
-def _peer_meta(store: Store, watch: WatchSet, peer: str, own: Identity) -> PeeringServiceMeta | None:
+def _exported_chain(store: Store, watch: WatchSet, own: Identity) -> CompiledDiscoveryChain | None:
     has_chain = any(config_entry.get(store, watch, kind, own.name)[1] is not None for kind in CHAIN_KINDS)
     if not has_chain and not whole(catalog.instances(store, watch, own.name, connect=True))[1]:
         return None
-    if (chain := mesh_exports.local_chain(store, watch, own.name, own.datacenter)) is None:
-        return None
+    return mesh_exports.local_chain(store, watch, own.name, own.datacenter)
+
+
+def _target_services(chain: CompiledDiscoveryChain) -> list[str]:
+    """Return the services that calls from a peer can reach. Failover does not apply to them."""
+    resolvers = (node.resolver for node in (chain.nodes or {}).values() if node.resolver is not None)
+    return [(chain.targets or {})[resolver.target].service for resolver in resolvers]
+
+
+def _has_healthy_instance(store: Store, watch: WatchSet, chain: CompiledDiscoveryChain) -> bool:
+    return any(
+        not any(check.status == "critical" for check in row.checks or ())
+        for service in _target_services(chain)
+        for row in health.service_nodes(store, watch, service, connect=True)[1]
+    )
+
+
+def _peer_meta(chain: CompiledDiscoveryChain, peer: str, own: Identity) -> PeeringServiceMeta:
     identities = [own, own._replace(name="", role=MESH_GATEWAY)]
     # TLS passes through the gateway, so the caller sees the identity of the chain's target.
     if not is_http_like(chain.protocol):
-        targets = chain.targets or {}
-        first = (targets[node.resolver.target] for node in (chain.nodes or {}).values() if node.resolver is not None)
-        identities += [own._replace(name=each.service) for each in first]
+        identities += [own._replace(name=service) for service in _target_services(chain)]
     return PeeringServiceMeta(
         sni=(exported_server_name(own.name, peer, own.trust_domain),),
         spiffe_id=tuple(dict.fromkeys(each.uri for each in identities)),
