@@ -37,7 +37,6 @@ def bad_messages():
         "service name is missing or invalid": service_response("web", DB),
         "the node name, service ID": service_response("db", replace(DB, node=Node(node="a\0b"))),
         "a gateway cannot be imported": service_response("db", with_service(kind="mesh-gateway")),
-        "more than 65536 bytes": service_response("db", with_service(tags=("x" * 70_000,))),
         "exports more than": service_response("db", *many),
         "invalid trust bundle": response(wire.BUNDLE, wire.TRUST_BUNDLE.encode(TrustBundle(root_pems=("x",)))),
     }

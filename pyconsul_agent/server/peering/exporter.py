@@ -9,7 +9,7 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.gateways import exported_proxies, mesh_gateways
 from pyconsul_agent.server.peering.identity import own_addresses, own_bundle
-from pyconsul_agent.server.peering.instances import exported_form
+from pyconsul_agent.server.peering.instances import exported_form, without_oversized
 from pyconsul_agent.server.peering.stream import Key, PeerStream, StreamError
 from pyconsul_agent.state import connect_ca, health
 from pyconsul_agent.state.mesh_exports import exports, is_exportable
@@ -42,8 +42,8 @@ class Exporter:
     def __init__(self, core: Core, peer: str, stream: PeerStream, wake: Callable[[], None]) -> None:
         self.names: tuple[str, ...] = ()
         """The exported services."""
-        self.oversized: set[str] = set()
-        """The exported services whose instances do not fit into one message."""
+        self._oversized: dict[str, str] = {}
+        """The problem of each exported service that is too large to send, or that has such an instance."""
         self._core = core
         self._peer = peer.lower()
         self._stream = stream
@@ -79,17 +79,24 @@ class Exporter:
             self._stream.publish(key, NAMES.encode(Names(names=self.names)))
         else:
             rows = self._proxies_of(name) if name in self._proxies else self._instances_of(name)
-            payload = await paced(_encoded(rows))
-            if len(payload) > MESSAGE_BYTES_MAX - ENVELOPE_BYTES:
-                self.oversized.add(name)
-            else:
-                self.oversized.discard(name)
-                self._stream.publish(key, payload)
+            self._publish_instances(name, await paced(_encoded(rows)))
+
+    def _publish_instances(self, name: str, encoded: list[bytes]) -> None:
+        kept, problem = without_oversized(encoded, name)
+        payload = b"".join(bytes_field(1, data) for data in kept)
+        if len(payload) > MESSAGE_BYTES_MAX - ENVELOPE_BYTES:
+            problem = f"the instances of {quote(name)} exceed {MESSAGE_BYTES_MAX >> 20} MiB"
+        else:
+            self._stream.publish((SERVICE, name), payload)
+        if problem is None:
+            self._oversized.pop(name, None)
+        else:
+            self._oversized[name] = problem
 
     def problem(self) -> str:
         """Return the reason why an export is not reaching the peer, or an empty string."""
-        if self.oversized:
-            return f"the instances of {quote(min(self.oversized))} exceed {MESSAGE_BYTES_MAX >> 20} MiB"
+        if self._oversized:
+            return self._oversized[min(self._oversized)]
         for (_, name), reason in self._stream.refused.items():
             return f"the peer failed to store {quote(name) if name else 'an update'}: {quote(reason[:200])}"
         return ""
@@ -127,7 +134,7 @@ class Exporter:
         for name in before - after:
             self._unwatch((SERVICE, name))
             self._stream.forget((SERVICE, name))
-            self.oversized.discard(name)
+            self._oversized.pop(name, None)
         for name in (*sorted(names - before), *sorted(proxies ^ self._proxies)):
             if name in after:
                 self._stream.mark((SERVICE, name))
@@ -149,13 +156,13 @@ class Exporter:
         self._wake()
 
 
-def _encoded(rows: list[CheckServiceNode]) -> Steps[bytes]:
+def _encoded(rows: list[CheckServiceNode]) -> Steps[list[bytes]]:
     parts = []
     for row in rows:
         if row.node is None or row.service is None:
             continue
         if is_exportable(row.service) or row.service.connect.peer_meta is not None:
-            parts.append(bytes_field(1, INSTANCE.encode(exported_form(row))))
+            parts.append(INSTANCE.encode(exported_form(row)))
             if len(parts) % INSTANCES_PER_TURN == 0:
                 yield
-    return b"".join(parts)
+    return parts

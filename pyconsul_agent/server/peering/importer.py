@@ -16,7 +16,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX
 from pyconsul_agent.server.peering.identity import address_problem, own_bundle, roots_problem
-from pyconsul_agent.server.peering.instances import Command, Instance, commands_for, imported_form
+from pyconsul_agent.server.peering.instances import Command, Instance, commands_for, imported_form, without_oversized
 from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
 from pyconsul_agent.state.store import ServiceRow, peer_key
@@ -51,6 +51,8 @@ class Importer:
         self._gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
         self._sizes: dict[str, tuple[int, int]] | None = None
         """The instance count and total size in bytes of each imported service."""
+        self._oversized: dict[str, str] = {}
+        """The problem of each imported service that has an instance which is too large."""
         self._write_limit = TokenBucket(WRITES_PER_S, WRITES_BURST, core.env.clock.monotonic())
 
     async def apply(self, resources: Sequence[Resource]) -> None:
@@ -68,6 +70,10 @@ class Importer:
         except DecodeError as error:
             raise StreamError(f"the peer sent a malformed resource: {error}") from None
 
+    def problem(self) -> str | None:
+        """Return the reason why an instance is not imported, or None."""
+        return next(iter(self._oversized.values()), None)
+
     async def delete_all(self) -> None:
         """Delete every imported row."""
         await self._delete(self._stored())
@@ -78,9 +84,13 @@ class Importer:
         services: dict[str, list[Instance]] = {}
         for resource in resources:
             parts = [value for number, kind, value in fields_of(resource.payload) if (number, kind) == (1, BYTES)]
+            parts, problem = without_oversized(parts, resource.name)
+            self._oversized.pop(resource.name.lower(), None)
+            if problem is not None and len(self._oversized) < SERVICES_MAX:
+                self._oversized[resource.name.lower()] = problem
             sizes.pop(resource.name.lower(), None)
             if parts:
-                sizes[resource.name.lower()] = len(parts), len(resource.payload)
+                sizes[resource.name.lower()] = len(parts), sum(map(len, parts))
             if len(parts) > INSTANCES_MAX:
                 break
             services[resource.name.lower()] = await paced(self._decoded(parts, resource.name))
@@ -135,6 +145,7 @@ class Importer:
         await self._delete_empty_nodes(self._stored_nodes())
         if self._sizes is not None:
             self._sizes = {name: size for name, size in self._sizes.items() if name in kept}
+        self._oversized = {name: problem for name, problem in self._oversized.items() if name in kept}
         self.listed = names
 
     async def _bundle(self, payload: bytes) -> None:

@@ -22,6 +22,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.subscribe import INSTANCE
 
 INSTANCE_BYTES_MAX = 64 * 1024
+"""The maximum size of an encoded instance. Both ends leave out a larger one, and keep the others up to date."""
 
 Command = RegisterRequest | DeregisterRequest
 Instance = tuple[Node, NodeService, HealthCheck | None]
@@ -41,11 +42,18 @@ def exported_form(row: CheckServiceNode) -> CheckServiceNode:
     return CheckServiceNode(node=node, service=service, checks=None if check is None else (check,))
 
 
+def without_oversized(encoded: Sequence[bytes], service: str) -> tuple[list[bytes], str | None]:
+    """Return the encoded instances that may cross a peering, and the problem to report if any may not."""
+    kept = [data for data in encoded if len(data) <= INSTANCE_BYTES_MAX]
+    if len(kept) == len(encoded):
+        return kept, None
+    counts = f"{len(encoded) - len(kept)} of {len(encoded)}"
+    return kept, f"instances of {quote(service)} that exceed {INSTANCE_BYTES_MAX >> 10} KiB are left out ({counts})"
+
+
 def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
     """Decode an instance received from a peer into rows that are scoped to that peer. Raises StreamError."""
     about = f"the peer sent an invalid instance of {quote(service_name)}"
-    if len(data) > INSTANCE_BYTES_MAX:
-        raise StreamError(f"{about}: the instance has more than {INSTANCE_BYTES_MAX} bytes")
     try:
         row = INSTANCE.decode(data)
     except DecodeError as error:

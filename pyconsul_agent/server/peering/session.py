@@ -85,7 +85,7 @@ class Session:
                 raise StreamError("the peer closed the stream")
             message = stream.receive(data, self._clock.monotonic())
             self._link.received(is_heartbeat=message.heartbeat is not None, is_response=message.response is not None)
-            self._link.problem = self._exporter.problem()
+            self._link.problem = self._importer.problem() or self._exporter.problem()
             self._inbox.notify()
             self._has_work.set()
             count += 1
@@ -121,7 +121,7 @@ class Session:
                 count += 1
             await self._flush()
             self._link.exported = self._exporter.names
-            self._link.problem = self._exporter.problem()
+            self._link.problem = self._importer.problem() or self._exporter.problem()
             if count == SERVICES_PER_BATCH:
                 await sleep(0)
             else:
