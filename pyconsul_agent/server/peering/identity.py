@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from pyconsul_agent import hostport, patterns
 from pyconsul_agent.env import issuing
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.peering.gateways import gateway_addresses, peers_through_gateways
+from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import SINGLETON, Store
+from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import trust_domain
 from pyconsul_agent.structs.peering import PORT_TAG, Peering, RemoteInfo, TrustBundle
 
@@ -35,18 +36,22 @@ def own_remote_info(core: Core) -> RemoteInfo:
 def own_addresses(core: Core) -> tuple[str, ...]:
     """Return the addresses that peers should dial: the mesh gateways' if peering uses them, or else the servers'.
 
-    A server that advertises no peering port is assumed to use the same port as this one.
+    The servers' WAN addresses come first. Their LAN addresses follow, for peers that share a private network with this
+    cluster. A server that advertises no peering port is assumed to use the same port as this one.
     """
     if peers_through_gateways(core.store):
         return gateway_addresses(core.store, wan=True)
-    addresses = []
+    wan, lan = [], []
     for server in core.datacenters.servers_in(core.config.datacenter):
         member = core.lan.member(server.name)
         announced = member.tags.get(PORT_TAG, "") if member is not None else ""
         if announced.isdecimal() or server.is_ours:
             port = int(announced) if announced.isdecimal() else core.config.peering_port
-            addresses.append(hostport.endpoint(server.address, port))
-    return tuple(sorted(addresses))
+            node = core.store.tables.nodes.get(fold(server.name))
+            tagged = (node.tagged_addresses if node is not None else None) or {}
+            wan.append(hostport.endpoint(tagged.get("wan") or server.address, port))
+            lan.append(hostport.endpoint(server.address, port))
+    return tuple(dict.fromkeys([*sorted(wan), *sorted(lan)]))[:ADDRESSES_MAX]
 
 
 def dial_addresses(core: Core, peering: Peering) -> tuple[str, ...]:
