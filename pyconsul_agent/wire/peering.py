@@ -21,7 +21,7 @@ from pyconsul_agent.structs.peering import (
 )
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
-from pyconsul_agent.wire.protobuf import Blob, MapOf, Message, Signed, Sub, Text, Texts, Unsigned
+from pyconsul_agent.wire.protobuf import Blob, Flag, MapOf, Message, Signed, Sub, Text, Texts, Unsigned
 
 PEERING_SERVICE = "/hashicorp.consul.internal.peering.PeeringService/"
 STREAM_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamResources"
@@ -98,6 +98,8 @@ class Open(Record, kw_only=True):
     peer_id: str = ""
     stream_secret: str = field(default="", repr=False)
     remote: RemoteInfo | None = None
+    is_standby: bool = False
+    """Whether the dialer was refused because another cluster has this peering. Consul ignores this field."""
 
 
 class Refusal(Record, kw_only=True):
@@ -169,9 +171,10 @@ _RESPONSE = Message(
     Unsigned(5, "operation"),
 )
 _REQUEST = Message(Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Sub(5, "error", _REFUSAL))
+_OPEN = Message(Open, Text(1, "peer_id"), Text(2, "stream_secret"), Sub(3, "remote", _REMOTE), Flag(1000, "is_standby"))
 STREAM_MESSAGE = Message(
     StreamMessage,
-    Sub(1, "open", Message(Open, Text(1, "peer_id"), Text(2, "stream_secret"), Sub(3, "remote", _REMOTE))),
+    Sub(1, "open", _OPEN),
     Sub(2, "request", _REQUEST),
     Sub(3, "response", _RESPONSE),
     Sub(4, "terminated", Message(Signal)),

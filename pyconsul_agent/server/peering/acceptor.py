@@ -52,7 +52,7 @@ class Acceptor:
             if peering is None or peering.has_ended:
                 await self._answer_deleted(opened, peering, receive, send)
             else:
-                await streams.serve(await self._authenticated(peering, opened), receive, send)
+                await streams.accept(await self._authenticated(peering, opened), opened, receive, send)
         except GRPCError:
             raise
         except ConsulError as error:

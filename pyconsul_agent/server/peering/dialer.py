@@ -58,10 +58,10 @@ async def exchange_secret(core: Core, peering: Peering, address: str, secret: st
 
 @asynccontextmanager
 async def open_peer_stream(
-    core: Core, peering: Peering, address: str, secret: str
+    core: Core, peering: Peering, address: str, secret: str, *, is_standby: bool = False
 ) -> AsyncIterator[tuple[DuplexCall, bytes]]:
     """Open a peering stream, and yield the gRPC call and the peer's first message. Raises DialFailed."""
-    first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=own_remote_info(core))
+    first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=own_remote_info(core), is_standby=is_standby)
     async with _first_reply(
         core, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
     ) as opened:

@@ -17,7 +17,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.dialer import DialFailed, open_peer_stream
 from pyconsul_agent.server.peering.identity import dial_addresses
 from pyconsul_agent.server.peering.importer import Importer
-from pyconsul_agent.server.peering.rows import PeeringRows
+from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
 from pyconsul_agent.server.peering.status import Link
 from pyconsul_agent.server.peering.stream import StreamError
@@ -25,7 +25,7 @@ from pyconsul_agent.state.peer_catalog import has_imports
 from pyconsul_agent.state.store import peer_key
 from pyconsul_agent.structs.peering import Farewell, Peering, PeeringState
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
-from pyconsul_agent.wire.peering import STREAM_MESSAGE, Signal, StreamMessage
+from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMessage
 
 RETRY_S, RETRY_S_MAX = 0.25, 4.0
 STABLE_S = 10.0
@@ -33,6 +33,14 @@ STABLE_S = 10.0
 FAREWELL_WAIT_S = 2.0
 FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX = 2.0, 30.0
 TIDY_INTERVAL_S = 60.0
+STANDBY_REFUSALS = 2
+"""How many times since its last stream a dialer must be refused as a duplicate before it considers itself a copy."""
+STANDBY_SILENCE_S = 30.0
+"""How long the original cluster must have been silent before a known copy may take over its peering."""
+DUPLICATE = (
+    "another cluster is connected with this peering's secret, so one of the two is a restored copy. "
+    "To keep this one, establish the peering again with a new token"
+)
 TERMINATED = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signal())))
 
 
@@ -48,6 +56,8 @@ class Streams:
         self._tasks: dict[tuple[str, ...], asyncio.Task[None]] = {}
         self._links: dict[str, Link] = {}
         self._sessions: dict[str, Session] = {}
+        self._secrets: dict[str, str] = {}
+        """The secret with which the last accepted stream of each peering was opened."""
         self._is_over = False
 
     def link(self, peering: Peering) -> Link:
@@ -72,8 +82,34 @@ class Streams:
                 session.stop()
             await self._owner.close()
 
-    async def serve(self, peering: Peering, receive: Receive, send: Send) -> None:
-        """Run an authenticated stream until the peering is deleted. Raises ConsulError.
+    async def accept(self, peering: Peering, opened: Open, receive: Receive, send: Send) -> None:
+        """Run a dialer's authenticated stream, unless another cluster has the peering. Raises ConsulError."""
+        # A new secret comes from a new token, with which an operator has chosen the dialer.
+        is_new_secret = not is_same_secret(self._secrets.get(peering.id, opened.stream_secret), opened.stream_secret)
+        if not is_new_secret and await self._is_taken(peering, is_standby=opened.is_standby):
+            self.link(peering).refused_duplicate()
+            raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE)
+        self._secrets[peering.id] = opened.stream_secret
+        await self._serve(peering, receive, send)
+
+    async def _is_taken(self, peering: Peering, *, is_standby: bool) -> bool:
+        """Return whether a second cluster with the same secret must be refused."""
+        # A restored copy keeps dialing. When either cluster elects a leader, the original's stream is down for a few
+        # seconds. If the copy connected in that gap, the original would be the one that is refused from then on. So a
+        # dialer reports that it was refused before, and must then wait for a long silence.
+        if is_standby and self.link(peering).silent_s() < STANDBY_SILENCE_S:
+            return True
+        # Another stream may replace the session while it is probed, so probe until one responds or stays unchanged.
+        probed = None
+        while (session := self._sessions.get(peering.id)) not in (None, probed):
+            assert session is not None
+            if await session.responds():
+                return True
+            probed = session
+        return False
+
+    async def _serve(self, peering: Peering, receive: Receive, send: Send) -> None:
+        """Run a stream until the peering is deleted. Raises ConsulError.
 
         This replaces any earlier stream for the peering, whose dialer crashed or lost leadership without closing it.
         """
@@ -125,6 +161,7 @@ class Streams:
         for key in sorted(wanted.keys() - self._tasks.keys()):
             self._tasks[key] = self._owner.start_task(wanted[key](), f"peering {key[0]}")
         self._links = {key: link for key, link in self._links.items() if key in peerings}
+        self._secrets = {key: secret for key, secret in self._secrets.items() if key in peerings}
 
     async def _tidy(self) -> None:
         rows, now_s = self._rows, self._core.agreed_time.certain_s()
@@ -135,21 +172,26 @@ class Streams:
             await rows.put_signing_key(self._core.env.uuid())
 
     async def _keep_connected(self, peering_id: str, secret: str) -> None:
-        clock, failures = self._core.env.clock, 0
+        clock, failures, refusals = self._core.env.clock, 0, 0
         while (peering := self._rows.with_id(peering_id)) is not None and not peering.has_ended:
             began = clock.monotonic()
-            await self._connect_once(peering, secret)
+            try:
+                await self._connect_once(peering, secret, is_standby=refusals >= STANDBY_REFUSALS)
+                refusals = 0
+            except DialFailed as error:
+                refusals += error.status == Status.ALREADY_EXISTS
             failures = 0 if clock.monotonic() - began > STABLE_S else failures + 1
             await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
 
-    async def _connect_once(self, peering: Peering, secret: str) -> None:
-        """Try each of the peer's addresses until a stream opens, then run that stream."""
+    async def _connect_once(self, peering: Peering, secret: str, *, is_standby: bool) -> None:
+        """Try each of the peer's addresses until a stream opens, then run that stream. Raises DialFailed."""
         failures = []
         for address in dial_addresses(self._core, peering):
             try:
-                async with open_peer_stream(self._core, peering, address, secret) as (call, first):
-                    with suppress(ConsulError):  # `serve` has already recorded the error
-                        await self.serve(peering, _starting_with(first, call.receive), call.send)
+                opening = open_peer_stream(self._core, peering, address, secret, is_standby=is_standby)
+                async with opening as (call, first):
+                    with suppress(ConsulError):  # `_serve` has already recorded the error
+                        await self._serve(peering, _starting_with(first, call.receive), call.send)
                 return
             except DialFailed as error:
                 failures.append(error)
@@ -161,6 +203,7 @@ class Streams:
         elif failures[0].status == Status.FAILED_PRECONDITION:
             cause = "none of the peer's servers is the leader"
         self.link(peering).failed(cause)
+        raise failures[0]
 
     async def _end(self, peering_id: str) -> None:
         """Close a terminated peering's stream and delete its imports. If it is marked for deletion, delete it too."""
@@ -218,6 +261,8 @@ class Streams:
             except DialFailed as error:
                 if error.status in (Status.INVALID_ARGUMENT, Status.ABORTED, Status.PERMISSION_DENIED):
                     return True  # the peer no longer has this peering
+                if error.status == Status.ALREADY_EXISTS:
+                    return True  # this cluster is a copy, and a later attempt could end the original's peering
             except (ConsulError, TimeoutError) as error:
                 self._log.debug(
                     "the peer did not confirm that the peering was deleted",

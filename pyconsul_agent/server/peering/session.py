@@ -16,13 +16,14 @@ from pyconsul_agent.server.peering.status import Link
 from pyconsul_agent.server.peering.stream import PeerStream, StreamError
 from pyconsul_agent.structs.peering import Peering
 from pyconsul_agent.wire.grpc import encode_message
-from pyconsul_agent.wire.peering import ADDRESSES
+from pyconsul_agent.wire.peering import ADDRESSES, SERVICE_LIST
 
 Receive = Callable[[], Awaitable[bytes | None]]
 Send = Callable[[bytes], Awaitable[None]]
 
 SERVICES_PER_BATCH = 32
 MESSAGES_PER_TURN = 64
+PROBE_TIMEOUT_S = 5.0
 STOPPED = "the stream was closed because the leader or the peering changed"
 """The error for a stream that was closed on purpose. It is worded so that either cluster can display it."""
 
@@ -50,6 +51,7 @@ class Session:
         self.has_said_farewell = False
         """Whether the peer closed the stream after `terminate`, which shows that it has read that message."""
         self._is_terminating = False
+        self._received = 0
 
     async def run(self) -> None:
         """Run the stream until either side deletes the peering. Raises ConsulError if it fails or is stopped."""
@@ -60,6 +62,19 @@ class Session:
         finally:
             self._exporter.close()
             self.closed.set()
+            self._inbox.notify()
+
+    async def responds(self) -> bool:
+        """Return whether the peer is still at the other end.
+
+        The protocol has no ping, so this resends the list of services, which every implementation acknowledges.
+        """
+        received = self._received
+        self._stream.resend((SERVICE_LIST, ""))
+        self._has_work.set()
+        deadline = asyncio.get_running_loop().time() + PROBE_TIMEOUT_S
+        await self._inbox.until(lambda: self._received > received or self.closed.is_set(), deadline)
+        return not self.closed.is_set() and (self._received > received or self._stream.is_full)
 
     def stop(self) -> None:
         """Close the stream without terminating the peering."""
@@ -76,7 +91,7 @@ class Session:
         raise StreamError(STOPPED)
 
     async def _read(self) -> None:
-        stream, count = self._stream, 0
+        stream = self._stream
         while not stream.is_terminated:
             await self._inbox.until(lambda: not stream.is_full)
             data = await self._receive()
@@ -86,10 +101,10 @@ class Session:
             message = stream.receive(data, self._clock.monotonic())
             self._link.received(is_heartbeat=message.heartbeat is not None, is_response=message.response is not None)
             self._link.problem = self._importer.problem() or self._exporter.problem()
+            self._received += 1
             self._inbox.notify()
             self._has_work.set()
-            count += 1
-            if count % MESSAGES_PER_TURN == 0:
+            if self._received % MESSAGES_PER_TURN == 0:
                 await sleep(0)
         self.has_said_farewell = True
 

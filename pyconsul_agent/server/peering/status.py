@@ -29,6 +29,7 @@ class Link:
         self.is_listed = False
         """Whether the peer has sent its service list. Until then, `imported` lists the services already stored."""
         self.exported: tuple[str, ...] = ()
+        self._has_duplicate = False
         self._name = name
         self._clock = clock
         self._log = log
@@ -83,6 +84,14 @@ class Link:
             self._since = self._now()
         self.is_up, self.is_listed, self.cause, self.problem = False, False, cause, ""
         self.changed.notify()
+
+    def refused_duplicate(self) -> None:
+        """Note that a second cluster has dialed with this peering's secret. This is logged once."""
+        if not self._has_duplicate:
+            self._has_duplicate = True
+            self._log.warn(
+                "refused a second cluster that has a peering's secret, such as a restored copy", peer=self._name
+            )
 
     def silent_s(self) -> float:
         """Return the seconds since this leader last heard from the peer."""

@@ -170,6 +170,11 @@ class PeerStream:
         """Note that a resource may have changed. Its value is read only when it can be sent."""
         self._changed[key[0]][key[1]] = None
 
+    def resend(self, key: Key) -> None:
+        """Send a resource again even if it is unchanged."""
+        self._forget_sent(key)
+        self.mark(key)
+
     def forget(self, key: Key) -> None:
         """Note that a resource is no longer exported."""
         self._changed[key[0]].pop(key[1], None)
@@ -234,6 +239,5 @@ class PeerStream:
         self._heartbeat_at = now + HEARTBEAT_S
         self._send(StreamMessage(heartbeat=Signal()))
         for key in self.refused:
-            self._forget_sent(key)
-            self.mark(key)
+            self.resend(key)
         return True
