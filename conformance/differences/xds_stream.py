@@ -63,6 +63,13 @@ def _filter_names(value: Any) -> set[str]:
     return set().union(*map(_filter_names, value)) if isinstance(value, list) else set()
 
 
+def _secret_names(value: Any) -> set[str]:
+    if isinstance(value, dict):
+        is_from_agent = "ads" in value.get("sds_config", ())
+        return {value["name"]} if is_from_agent else _secret_names(list(value.values()))
+    return set().union(*map(_secret_names, value)) if isinstance(value, list) else set()
+
+
 class Stream:
     """An xDS stream. `held` has the resources by type and name, and `error` is why the agent closed the stream."""
 
@@ -115,6 +122,8 @@ class Stream:
         held.update({each["name"]: each["resource"] for each in response.get("resources", ())})
         for name in response.get("removed_resources", ()):
             held.pop(name, None)
+        if kind in (xds.CLUSTERS, xds.LISTENERS):
+            self._subscribe(xds.SECRETS, _secret_names(list(held.values())))
         if kind == xds.CLUSTERS:
             self._subscribe(xds.ENDPOINTS, {name for name, each in held.items() if each.get("type") == "EDS"})
         elif kind == xds.LISTENERS:

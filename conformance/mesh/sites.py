@@ -18,7 +18,7 @@ from typing import Any
 
 from tests.support.acl import MANAGEMENT
 from tests.support.agents import Agent, Program, Start
-from tests.support.processes import AgentProcess
+from tests.support.processes import OURS, AgentProcess
 from tests.support.waiting import wait_for
 
 PATIENCE_S = 60.0
@@ -60,6 +60,8 @@ class Lab:
 class Site:
     """One cluster. Its proxies are registered at a client agent if there is one, and else at the first server."""
 
+    management = MANAGEMENT
+
     def __init__(
         self, lab: Lab, name: str, program: Program, *, client: Program | None = None, servers: int = 1, **config: Any
     ) -> None:
@@ -93,7 +95,7 @@ class Site:
     def api(self, line: str, body: object = b"") -> Any:
         """Return the response to `METHOD path`. Raises ValueError unless it is a success."""
         method, path = line.split()
-        response = self.agent.request(method, path, body, Authorization=f"Bearer {MANAGEMENT}")
+        response = self.agent.request(method, path, body, Authorization=f"Bearer {self.management}")
         if response.status != 200:
             raise ValueError(f"{line} at {self.name}: {response.status} {response.body}")
         return response.body
@@ -163,13 +165,14 @@ class Site:
         rights = {"ServiceIdentities": [{"ServiceName": each} for each in (name, "egress")]}
         self._run_envoy("egress", rights, "-gateway=terminating")
 
-    def _run_envoy(self, identity: str, rights: dict[str, Any], flag: str) -> None:
+    def _run_envoy(self, identity: str, rights: dict[str, Any], *role: str) -> None:
         lab, host, agent = self.lab, self.hosts[identity], self.agent
-        self.api(f"PUT /v1/agent/check/pass/{identity}")  # only a reported status outlives a restart of the agent
+        if "-register" not in role:
+            self.api(f"PUT /v1/agent/check/pass/{identity}")  # only a reported status outlives a restart of the agent
         token = self.api("PUT /v1/acl/token", rights)["SecretID"]
         wait_for(lambda: agent.request("GET", "/v1/acl/token/self", Authorization=f"Bearer {token}").status == 200)
         environ = {"CONSUL_HTTP_ADDR": f"{agent.ip}:{agent.http_port}", "CONSUL_HTTP_TOKEN": token}
-        flags = [flag, f"-grpc-addr={agent.ip}:8502", f"-admin-bind={host}:{ADMIN_PORT}", f"-envoy-binary={lab.envoy}"]
+        flags = [*role, f"-grpc-addr={agent.ip}:8502", f"-admin-bind={host}:{ADMIN_PORT}", f"-envoy-binary={lab.envoy}"]
         of_envoy = ["--concurrency", "1", "-l", "warn"]
         words = [
             *self._program,
@@ -188,8 +191,10 @@ class Site:
     def _serve(self, host: str, text: str) -> None:
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
+                self.close_connection = self.path != "/keep-alive"
+                closing = "Connection: close\r\n" if self.close_connection else ""
                 body = str(self.headers["x-forwarded-client-cert"]) if self.path == "/caller" else text
-                head = f"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
+                head = f"HTTP/1.1 200 OK\r\n{closing}Content-Length: {len(body)}\r\n\r\n"
                 self.wfile.write((head + body).encode())
 
         server = self.lab.stack.enter_context(ThreadingTCPServer((host, APP_PORT), Handler, bind_and_activate=False))
@@ -207,6 +212,26 @@ class Site:
         """Return the sum of an Envoy's counters whose names match."""
         rows = json.loads(self.call(ADMIN_PORT, f"/stats?format=json&filter={pattern}", at=identity))["stats"]
         return sum(row.get("value", 0) for row in rows)
+
+
+class EnrolledSite(Site):
+    """A cluster of one server that `-init` has founded."""
+
+    def __init__(self, lab: Lab, name: str) -> None:
+        self.lab, self.name, self.hosts, self._program = lab, name, {}, OURS
+        self.agent = lab.start(
+            OURS, f"{name}-server", lab.host(), "-init", "-grpc-port=8502", "-hcl=connect{enabled=true}"
+        )
+        file = self.agent.data_dir / "admin.token"
+        self.management = wait_for(lambda: file.read_text().strip(), "the admin token", timeout_s=PATIENCE_S)
+        wait_for(lambda: self.api("GET /v1/connect/ca/roots")["Roots"], timeout_s=PATIENCE_S)
+
+    def add_gateway(self) -> None:
+        """Run a mesh gateway that registers itself, as in the guide."""
+        host = self.hosts["gateway"] = self.lab.host()
+        self.api("PUT /v1/acl/policy", {"Name": "gateway", "Rules": GATEWAY_RULES})
+        flags = "-gateway=mesh", "-register", "-service=gateway", f"-address={host}:{LAN_PORT}"
+        self._run_envoy("gateway", {"Policies": [{"Name": "gateway"}]}, *flags)
 
 
 def fetch(

@@ -207,16 +207,18 @@ class Walk:
         self.gives("and follow changes again", "403")
 
     def rejection(self) -> None:
-        """What Envoy rejects must not leave older intentions in force."""
+        """An invalid rule neither leaves older intentions in force nor affects the other rules."""
         mesh = self.mesh
         assert sum(mesh.count(name, "update_rejected") for name in mesh.envoys) == 0, "nothing was rejected so far"
         self.intend(Action="allow")
         self.gives("allowed again", "one", "two")
-        self.intend(Permissions=[{"Action": "allow", "HTTP": {"PathRegex": "/|/(?=a)"}}])
-        self.gives("a regular expression that Envoy rejects denies everything", "403")
-        assert "invalid perl operator" in mesh.server.log(), "the agent logs why"
+        invalid = {"Action": "allow", "HTTP": {"PathRegex": "/|/(?=a)"}}
+        self.intend(Permissions=[invalid])
+        self.gives("an invalid regular expression allows nothing", "403")
+        assert "invalid regular expression" in mesh.server.log(), "the agent logs why"
+        self.intend(Permissions=[invalid, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}])
+        self.gives("the next permission applies", "one", "two")
         self.intend(Action="allow")
-        self.gives("until it is corrected", "one", "two")
 
 
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])

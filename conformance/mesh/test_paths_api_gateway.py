@@ -7,6 +7,7 @@ import os
 import socket
 import ssl
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -155,9 +156,12 @@ class Walk:
         paths = {field: directory / f"{field}.pem" for field in ("Certificate", "PrivateKey")}
 
         def install(entry: Json) -> None:
+            """Replace the symlinks as certbot does, which Envoy does not notice."""
+            archive = Path(tempfile.mkdtemp(dir=directory))
             for field, path in paths.items():
-                path.with_suffix(".new").write_text(entry[field])
-                path.with_suffix(".new").rename(path)
+                (archive / field).write_text(entry[field])
+                path.unlink(missing_ok=True)
+                path.symlink_to(archive / field)
 
         install(blog)
         files = {"Kind": "file-system-certificate", "Name": "blog"}

@@ -6,17 +6,13 @@ The long forms put Consul 1.16.4 at one end, or among the agents of a site.
 from __future__ import annotations
 
 import datetime
-import os
-from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from conformance.clients.installs import python_client
-from conformance.mesh.sites import CLOSED, LAN_PORT, PROXY_PORT, WAN_PORT, Lab, Site, fetch, settles
+from conformance.mesh.sites import CLOSED, LAN_PORT, PROXY_PORT, WAN_PORT, Site, fetch, settles
 from tests.support.processes import OURS
 from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import wait_for
@@ -39,15 +35,6 @@ PEER_TABLE = [
         {"office"},
     ),
 ]
-
-
-@pytest.fixture
-def lab(start, net, tmp_path):
-    envoy = os.environ.get("ENVOY") or str(Path(python_client("envoy")).with_name("envoy"))
-    with ExitStack() as stack:
-        made = Lab(envoy, net, tmp_path, start, stack)
-        yield made
-        made.print_logs()
 
 
 @pytest.fixture

@@ -99,3 +99,15 @@ def test_a_mistake_is_one_line_that_names_it(agent, flags, words):
     done = command("-envoy-binary=/missing", *flags.split())
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1)
     assert words in done.stderr
+
+
+@pytest.mark.heavy
+def test_only_a_mesh_gateway_gets_a_short_drain_time_and_the_users_own_wins(agent):
+    def drain_time(*flags):
+        words = command("-envoy-binary=echo", *flags).stdout.split()
+        return [words[place + 1] for place, word in enumerate(words) if word == "--drain-time-s"]
+
+    assert drain_time("-gateway=mesh", "-register") == ["30"]
+    assert drain_time("-gateway=mesh", "--", "--drain-time-s", "5") == ["5"]
+    assert drain_time("-sidecar-for=web") == []
+    assert agent.call("PUT", "/v1/agent/service/deregister/mesh-gateway").status == 200

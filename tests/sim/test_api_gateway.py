@@ -7,6 +7,7 @@ import pytest
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.xds import REVIEW_S
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.structs.commands import CommandType
@@ -16,7 +17,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.version import DEFAULT
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field, number_field
-from tests.sim.xds_support import ON, REGISTER, subscribed
+from tests.sim.xds_support import ON, REGISTER, resources_of, subscribed
 from tests.support.acl_cluster import rule, simulate
 from tests.support.api_gateway import HTTP_EVERYWHERE, certificate, gateway, http_route, listener, tcp_route, to
 
@@ -201,6 +202,7 @@ def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate
             assert bytes_field(1, b"/k.pem").decode() in stream.held["file-system-certificate/disk"]
             stream.rejects = bytes_field(1, b"/new.pem").decode()  # as Envoy does while the file is missing
             await write(api, FILES | {"Certificate": "/new.pem"})
+            await asyncio.sleep(REVIEW_S)
             assert "/./new.pem" in stream.held["file-system-certificate/disk"], "it is offered in another spelling"
         async with subscribed(site, api, "edge", token) as stream:
             assert bytes_field(1, number_field(1, 4) + number_field(2, 4)).decode() in stream.held["http:0.0.0.0:443"]
@@ -214,6 +216,65 @@ def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate
         assert any("must agree on TLS use" in line for line in site.log)
         async with subscribed(site, api, "edge", await api.token(rule("service", "edge", "write"))):
             assert any("the gateway's token needs mesh:read" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_certificate_files_are_offered_again_at_each_review_so_that_envoy_rereads_them():
+    async def scenario(site):
+        api = await site.server(**ON)
+        tls = {"Certificates": [{"Kind": FILES["Kind"], "Name": "disk"}]}
+        await write(api, HTTP_EVERYWHERE, FILES, gateway(listener("a", 443, TLS=tls)), http_route("r", to("web")))
+        await api.ok(REGISTER, EDGE)
+        name = "file-system-certificate/disk"
+        async with subscribed(site, api, "edge", kind=xds.SECRETS, more=bytes_field(3, name.encode())) as stream:
+            for _ in range(3):
+                before = stream.held[name]
+                await asyncio.sleep(REVIEW_S)
+                assert stream.held[name] != before
+
+    simulate(scenario)
+
+
+def test_a_missing_certificate_closes_only_its_own_listener():
+    async def scenario(site):
+        api = await site.server(**ON)
+        listeners = listener("plain", 80), listener("good", 443, "http", "shop"), listener("bad", 443, "http", "shpo")
+        await write(api, HTTP_EVERYWHERE, certificate("shop"), gateway(*listeners), http_route("r", to("web")))
+        await api.ok(REGISTER, EDGE)
+        assert await bound(api) == {"plain": ["r"], "good": ["r"], "bad": []}
+        async with subscribed(site, api, "edge") as stream:
+            assert set(stream.held) == {"http:0.0.0.0:80", "http:0.0.0.0:443"}
+        assert any("listener bad is closed, because the inline-certificate shpo does" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_a_rule_with_a_mistyped_service_responds_with_503_and_the_other_rules_are_served():
+    async def scenario(site):
+        api = await site.server(**ON)
+        http = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
+        await write(api, http, gateway(listener("a", 80)), http_route("r", to("web"), to("admn", prefix="/admin")))
+        await api.ok(REGISTER, EDGE)
+        assert await reasons(api, "http-route/r") == SERVED
+        assert "Rule[1] responds with 503" in await messages(api, "http-route/r")
+        (host,) = (await resources_of(site.env.net, api.node.ip, "edge"))[xds.ROUTES]["80"]["virtual_hosts"]
+        closed, served = host["routes"]
+        assert (closed["match"]["prefix"], closed["direct_response"]["status"]) == ("/admin", 503)
+        assert served["route"]["cluster"].startswith("web.")
+
+    simulate(scenario)
+
+
+def test_a_gateway_reports_the_callers_address_and_ignores_the_port_in_host():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80)), http_route("r", to("web"), Hostnames=["a.test"]))
+        await api.ok(REGISTER, EDGE | {"Proxy": {"Config": {"envoy_gateway_trusted_hops": 2}}})
+        resources = await resources_of(site.env.net, api.node.ip, "edge")
+        http = resources[xds.LISTENERS]["http:0.0.0.0:80"]["filter_chains"][0]["filters"][0]["typed_config"]
+        assert (http["use_remote_address"], http["xff_num_trusted_hops"]) == (True, 2)
+        assert resources[xds.ROUTES]["80"]["ignore_port_in_host_matching"]
 
     simulate(scenario)
 

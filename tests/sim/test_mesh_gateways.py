@@ -1,16 +1,19 @@
 """What mesh gateways and their sidecars are sent. Real Envoys: conformance/mesh/test_paths_gateways.py."""
 
 import asyncio
-import contextlib
+import re
 
-from conformance.differences.xds_stream import Stream
-from pyconsul_agent.env.base import open_stream
+import pytest
+
+from pyconsul_agent.agent import proxy_watch
+from pyconsul_agent.env import issuing
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
 from pyconsul_agent.wire import peering as wire
 from pyconsul_agent.wire import xds
 from pyconsul_agent.xds.listeners import gateway_addresses
 from tests.sim.peering_support import PeerSite, peer, simulate
-from tests.sim.xds_support import ON, REGISTER
+from tests.sim.xds_support import ON, REGISTER, resources_of
 
 CONFIG = "PUT /v1/config"
 GATEWAY_PATH = "/gateway/mesh/"
@@ -19,15 +22,7 @@ THROUGH_GATEWAYS = {"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": True}
 
 async def held(site, proxy, node=None):
     """Return the resources that a new Envoy gets, by type and name."""
-    await asyncio.sleep(3)
-    stream = Stream(proxy)
-    reader, writer = await open_stream(site.lab.env.net, (node or site.leader).ip, 8502)
-    with contextlib.suppress(TimeoutError):
-        while not stream.is_complete:
-            writer.write(stream.outgoing())
-            stream.feed(await asyncio.wait_for(reader.read(65536), 10))
-    writer.close()
-    return stream.held
+    return await resources_of(site.lab.env.net, (node or site.leader).ip, proxy, token="")
 
 
 def endpoints(resources, cluster):
@@ -50,8 +45,10 @@ def tls_of(document):
     return document["transport_socket"]["typed_config"]
 
 
-def validation(document):
-    return tls_of(document)["common_tls_context"]["validation_context"]
+def validation(resources, document):
+    """Return the secret with the roots that a cluster or filter chain trusts."""
+    combined = tls_of(document)["common_tls_context"]["combined_validation_context"]
+    return resources[xds.SECRETS][combined["validation_context_sds_secret_config"]["name"]]["validation_context"]
 
 
 async def roots(site):
@@ -128,11 +125,12 @@ def test_a_mesh_service_is_exported_at_the_gateways_and_called_with_the_roots_of
         caller = await held(west, "web-sidecar-proxy")
         assert endpoints(caller, cluster) == ["192.0.2.1:443"]
         assert tls_of(caller[xds.CLUSTERS][cluster])["sni"] == name
-        assert validation(caller[xds.CLUSTERS][cluster])["trusted_ca"]["inline_string"] == root
+        assert validation(caller, caller[xds.CLUSTERS][cluster])["trusted_ca"]["inline_string"] == root
         assert {row[0] for row in west.imports()[1].values()} == {"db", "db-sidecar-proxy", "plain"}
         assert "transport_socket" not in chains(await held(east, "gw"))[name]
-        (public,) = (await held(east, "db-sidecar-proxy"))[xds.LISTENERS].values()
-        context = validation(public["filter_chains"][0])
+        called = await held(east, "db-sidecar-proxy")
+        (public,) = called[xds.LISTENERS].values()
+        context = validation(called, public["filter_chains"][0])
         trusted = context["custom_validator_config"]["typed_config"]["trust_domains"]
         assert "trusted_ca" not in context
         assert {each["name"]: each["trust_bundle"]["inline_string"] for each in trusted} == {
@@ -141,9 +139,10 @@ def test_a_mesh_service_is_exported_at_the_gateways_and_called_with_the_roots_of
         }
 
         await east.ok(CONFIG, {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
-        ending = chains(await held(east, "gw"))[name]
+        gateway = await held(east, "gw")
+        ending = chains(gateway)[name]
         assert ending["filters"][0]["typed_config"]["forward_client_cert_details"] == "SANITIZE_SET"
-        trusted = validation(ending)["custom_validator_config"]["typed_config"]["trust_domains"]
+        trusted = validation(gateway, ending)["custom_validator_config"]["typed_config"]["trust_domains"]
         assert [each["name"] for each in trusted] == [west_domain]
         assert "db?peer=east" in (await held(west, "web-sidecar-proxy"))[xds.ROUTES]
 
@@ -265,3 +264,125 @@ def test_a_peering_through_gateways_has_their_addresses_and_routes():
         assert (await west.ok("GET /v1/peering/east"))["PeerServerAddresses"] == ["192.0.2.1:443"]
 
     simulate(scenario, **ON)
+
+
+async def export_db(east, west, *upstreams):
+    """Export `db` from the east through a gateway, and give the west a `web` with these upstreams."""
+    await peer(east, west)
+    await add_gateway(east, "192.0.2.1")
+    await add_service(east, "db")
+    await east.export("west", "db")
+    await add_service(west, "web", *upstreams)
+
+
+def test_a_restart_and_a_new_root_change_only_secrets():
+    async def scenario(east, west):
+        await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"})
+        await east.ok(CONFIG, {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
+        await add_service(east, "api")
+        await east.export("west", "db", "api")
+        proxies = (east, "gw"), (east, "db-sidecar-proxy"), (west, "web-sidecar-proxy")
+        before = [await held(site, proxy) for site, proxy in proxies]
+        for site in (east, west):
+            config = {"PrivateKey": issuing.key_pem(issuing.make_key())}
+            await site.ok("PUT /v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
+            server = site.leader
+            server.kill()
+            server.start()
+            await site.led()
+        await asyncio.sleep(30)
+        for old, (site, proxy) in zip(before, proxies, strict=True):
+            new = await held(site, proxy)
+            assert (new[xds.LISTENERS], new[xds.CLUSTERS]) == (old[xds.LISTENERS], old[xds.CLUSTERS])
+            assert new[xds.SECRETS].keys() == old[xds.SECRETS].keys()
+            assert all(new[xds.SECRETS][name] != secret for name, secret in old[xds.SECRETS].items())
+
+    simulate(scenario, **ON)
+
+
+def test_a_gateway_keeps_its_http_exports_while_the_ca_cannot_sign(monkeypatch):
+    async def unsigned(*_):
+        raise RPCError("Vault is sealed")
+
+    async def scenario(east, west):
+        await east.ok(CONFIG, {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
+        await export_db(east, west)
+        monkeypatch.setattr(
+            proxy_watch.ProxyWatch, "_leaf", lambda watch, name: watch._reads.follow(0, "leaf", unsigned)
+        )
+        gateway = await held(east, "gw")
+        assert any(name.startswith("db.") for name in chains(gateway))
+        assert "leaf" not in gateway[xds.SECRETS]
+        assert logged(east, "the CA has not signed the gateway's certificate")
+
+    simulate(scenario, **ON)
+
+
+def test_a_peers_gateway_is_ejected_only_while_a_failover_target_is_healthy():
+    async def scenario(east, west):
+        targets = [{"Peer": "east"}, {"Service": "spare"}]
+        await west.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Targets": targets}}})
+        await export_db(east, west, {"DestinationName": "db"})
+        await add_service(west, "spare")
+        at_peer = f"failover-target~1~db.default.dc1.internal.{(await roots(west))[0]}"
+
+        async def ejected_percent():
+            cluster = (await held(west, "web-sidecar-proxy"))[xds.CLUSTERS][at_peer]
+            return cluster["outlier_detection"]["max_ejection_percent"]
+
+        assert await ejected_percent() == 100
+        await west.ok("PUT /v1/agent/check/fail/spare")
+        assert await ejected_percent() == 0
+
+    simulate(scenario, **ON)
+
+
+def test_a_peers_service_has_no_healthy_endpoint_while_the_target_of_its_chain_is_down():
+    async def scenario(east, west):
+        await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
+        await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"})
+        cluster = f"db.default.east.external.{(await roots(east))[0]}"
+        await east.ok("PUT /v1/agent/check/fail/db")
+        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+        await add_service(east, "db2")
+        await east.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Redirect": {"Service": "db2"}})
+        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == ["192.0.2.1:443"]
+        await east.ok("PUT /v1/agent/service/deregister/db2")
+        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+
+    simulate(scenario, **ON)
+
+
+@pytest.mark.parametrize(
+    ("flags", "prefixes"),
+    [
+        (
+            {},
+            {
+                "upstream.db.default.dc1",
+                "upstream.api.default.dc1",
+                "mesh_gateway_local",
+                "mesh_gateway_local_peered.db.default.dc1",
+            },
+        ),
+        (
+            {"present_version": "1.16.4"},
+            {
+                "upstream_peered.db.default.east",
+                "upstream.api.default.default.dc1",
+                "mesh_gateway_local.default",
+                "mesh_gateway_local_peered.db.default.default.dc1",
+            },
+        ),
+    ],
+    ids=["default", "1.16.4"],
+)
+def test_metric_names_follow_the_presented_version(flags, prefixes):
+    async def scenario(east, west):
+        await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"}, {"DestinationName": "api"})
+        listeners = [
+            (await held(site, proxy))[xds.LISTENERS] for site, proxy in ((east, "gw"), (west, "web-sidecar-proxy"))
+        ]
+        assert prefixes <= set(re.findall(r"'stat_prefix': '([^']*)'", str(listeners)))
+
+    simulate(scenario, **ON, **flags)

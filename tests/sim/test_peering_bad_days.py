@@ -7,9 +7,10 @@ import pytest
 from pyconsul_agent.raft import replication
 from pyconsul_agent.server.peering.port import PeeringPort
 from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.wire.peering import decode_token
 from tests.sim import enrollment_support
 from tests.sim.oracle_support import HEARTBEAT_S
-from tests.sim.peering_support import peer, simulate, until
+from tests.sim.peering_support import peer, registration, simulate, until
 
 DAY_S = 86400
 
@@ -148,3 +149,31 @@ def test_only_the_removal_of_a_server_names_the_peerings():
             assert (await enrollment_support.remove(site, node.name))["ExposedPeerings"] == names
 
     enrollment_support.simulate(scenario)
+
+
+def test_an_oversized_instance_is_left_out_and_the_others_are_still_updated():
+    async def scenario(east, west):
+        await exporting(east, west)
+        large = registration("db", service_id="large")
+        large["Service"]["Tags"] = ["x" * 70_000]
+        await east.ok("PUT /v1/catalog/register", large)
+        await east.register("db", status="critical")
+        await asyncio.sleep(2)
+        assert west.imports()[1] == {("host", "db"): ("db", 80, "critical")}
+        assert await east.state("west") == ("ACTIVE", 'instances of "db" that exceed 64 KiB are left out (1 of 2)')
+        await east.ok("PUT /v1/catalog/deregister", {"Node": "host", "ServiceID": "large"})
+        await until(east, "the state", lambda: east.state("west"), ("ACTIVE", ""))
+
+    simulate(scenario)
+
+
+def test_tokens_and_updates_have_the_wan_addresses_of_the_servers():
+    async def scenario(east, west):
+        await exporting(east, west)
+        east.add(server=True, advertise_addr_wan="192.0.2.9")
+        await asyncio.sleep(40)
+        addresses = ["10.1.0.1:8503", "192.0.2.9:8503", "10.1.0.2:8503"]
+        assert (await west.ok("GET /v1/peering/east"))["PeerServerAddresses"] == addresses
+        assert list(decode_token(await east.token_for("north")).server_addresses) == addresses
+
+    simulate(scenario)

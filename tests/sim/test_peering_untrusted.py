@@ -63,6 +63,20 @@ def test_a_bad_message_ends_that_stream_and_nothing_else(monkeypatch):
     simulate(scenario)
 
 
+def test_an_oversized_instance_from_a_peer_is_left_out():
+    async def scenario(east, west):
+        async with Stranger(east, await east.token_for("stranger")).stream() as call:
+            await call.send(service_response("db", with_service(id="large", tags=("x" * 70_000,)), DB))
+            await asyncio.sleep(1)
+            assert list(east.imports()[1]) == [("host", "db")]
+            assert await east.state("stranger") == (
+                "ACTIVE",
+                'instances of "db" that exceed 64 KiB are left out (1 of 2)',
+            )
+
+    simulate(scenario)
+
+
 def test_a_peer_writes_only_its_own_rows_and_cannot_exceed_a_limit_by_connecting_again(monkeypatch):
     monkeypatch.setattr(importer, "INSTANCES_MAX", 2)
 

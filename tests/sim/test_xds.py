@@ -1,11 +1,14 @@
 """xDS streams of whole agents, in virtual time. Real Envoys take them in conformance/mesh."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.proxy_reads import ProxyReads
 from pyconsul_agent.config import build
+from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import (
@@ -161,10 +164,10 @@ def test_a_proxy_gets_a_new_leaf_before_its_old_one_expires():
         quiet = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}
         api = await site.server(**ON | quiet | {"connect": {"enabled": True, "ca_config": {"leaf_cert_ttl": "1h"}}})
         await api.ok(REGISTER, web())
-        async with subscribed(site, api) as stream:
-            first = stream.held[PUBLIC]
+        async with subscribed(site, api, kind=xds.SECRETS, more=bytes_field(3, b"leaf")) as stream:
+            first = stream.held["leaf"]
             await asyncio.sleep(0.91 * 3600)
-            held, leaf = stream.held[PUBLIC], (await api.ok("GET /v1/agent/connect/ca/leaf/web"))["CertPEM"]
+            held, leaf = stream.held["leaf"], (await api.ok("GET /v1/agent/connect/ca/leaf/web"))["CertPEM"]
             assert (leaf in first, leaf in held) == (False, True)
 
     simulate(scenario)
@@ -191,5 +194,49 @@ def test_the_agent_tells_of_xds_as_its_presented_version_does(version, ports):
         shown = (await (await site.server(**ON, present_version=version)).ok("GET /v1/agent/self"))["xDS"]
         assert shown.pop("SupportedProxies")["envoy"]
         assert shown == ports
+
+    simulate(scenario)
+
+
+def test_a_token_for_a_local_service_cannot_read_the_intentions_of_a_peers_service():
+    async def scenario(site):
+        api = await site.server(**ON)
+        for name, peer in (("payroll", {"Peer": "shop"}), ("db", {})):
+            sources = [{"Name": "web", "Action": "allow", **peer}]
+            await api.ok("PUT /v1/config", {"Kind": "service-intentions", "Name": name, "Sources": sources})
+        rows = await api.ok("GET /v1/connect/intentions", token=await api.token(rule("service", "web", "write")))
+        assert [row["DestinationName"] for row in rows] == ["db"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_local", "is_pending"),
+    [(NoLeader(), True, True), (NoLeader(), False, False), (RPCError("no such query"), True, False)],
+)
+def test_a_snapshot_waits_for_a_failing_read_only_during_a_local_outage(error, is_local, is_pending):
+    async def fail(_):
+        raise error
+
+    async def scenario(_):
+        reads = ProxyReads(Mock(), "dc1", "web", lambda: None, Mock())
+        answer = reads.follow("key", "trust bundles", fail, is_local=is_local)
+        await asyncio.sleep(60)
+        assert answer.is_pending == is_pending
+        await reads.close()
+
+    simulate(scenario)
+
+
+def test_an_invalid_expression_in_a_router_skips_only_its_route():
+    async def scenario(site):
+        api = await site.server(**ON)
+        routes = [{"Match": {"HTTP": match}} for match in ({"PathRegex": "/v("}, {"PathPrefix": "/b"})]
+        await api.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
+        await api.ok("PUT /v1/config", {"Kind": "service-router", "Name": "api", "Routes": routes})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "api", "LocalBindPort": 9191}]))
+        async with subscribed(site, api, kind=xds.ROUTES, more=bytes_field(3, b"api")) as stream:
+            assert ("/v(" in stream.held["api"], "/b" in stream.held["api"]) == (False, True)
+        assert any("service-router api: Routes[0] is skipped" in line for line in site.log)
 
     simulate(scenario)

@@ -1,12 +1,13 @@
 """What test_xds.py shares with other tests."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
 
+from conformance.differences.xds_stream import Stream
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.wire import grpc, xds
 from pyconsul_agent.wire.protobuf import Message, Subs, Text, Texts, bytes_field, number_field
@@ -73,6 +74,19 @@ async def subscribed(site, api, proxy=SIDECAR, token=ROOT, minor=40, kind=xds.LI
     await reading
     await asyncio.sleep(1)
     assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("proxy ")]
+
+
+async def resources_of(net, ip, proxy, token=ROOT):
+    """Return the decoded resources that a new Envoy gets, by type and name."""
+    await asyncio.sleep(3)
+    stream = Stream(proxy, token)
+    reader, writer = await open_stream(net, ip, 8502)
+    with suppress(TimeoutError):
+        while not stream.is_complete:
+            writer.write(stream.outgoing())
+            stream.feed(await asyncio.wait_for(reader.read(65536), 10))
+    writer.close()
+    return stream.held
 
 
 def web(**proxy):

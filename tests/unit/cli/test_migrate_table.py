@@ -8,14 +8,20 @@ import pytest
 
 import pyconsul_agent
 from pyconsul_agent.server.ca.vault_login import REQUIRED
-from pyconsul_agent.state.migration import REFUSED_ROUTES, unknowns, unsupported_features
+from pyconsul_agent.state.migration import (
+    CATALOG_SYNC,
+    OTHER_PRECEDENCE,
+    REFUSED_ROUTES,
+    unknowns,
+    unsupported_features,
+)
 from pyconsul_agent.state.store import ServiceRow, Store
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.config_api_gateway import HTTPRouteConfigEntry
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.connect_ca import CAConfiguration
-from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
+from pyconsul_agent.structs.intention import Intention, ServiceIntentionsConfigEntry
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.unsupported import VAULT_LOGINS, Unsupported
 from pyconsul_agent.wire.go.gojson_reader import decode
@@ -113,6 +119,24 @@ def test_a_route_is_named_if_only_consul_accepts_it(accepted, expected):
     status = {"Conditions": [{"Type": "Accepted", "Status": accepted}]}
     route = decode(HTTPRouteConfigEntry, {"Name": "r", "Rules": [{"Services": [{"Name": "tcp"}]}], "Status": status})
     assert unsupported_features(state_with(("config_entries", route))) == expected
+
+
+def test_a_service_from_kubernetes_catalog_sync_is_named():
+    synced = NodeService(service="orders", meta={"external-source": "kubernetes"})
+    assert unsupported_features(state_with(("services", ServiceRow("k8s-sync", synced)))) == {CATALOG_SYNC: ["orders"]}
+
+
+@pytest.mark.parametrize(
+    ("sources_of_web", "expected"),
+    [({"*": "allow"}, {OTHER_PRECEDENCE: ["api => web"]}), ({"*": "deny"}, {}), ({"*": "allow", "api": "deny"}, {})],
+)
+def test_a_call_between_two_wildcard_intentions_is_named_if_they_disagree(sources_of_web, expected, monkeypatch):
+    rows = [
+        Intention(source_name=name, destination_name="web", action=action) for name, action in sources_of_web.items()
+    ]
+    rows.append(Intention(source_name="api", destination_name="*", action="deny"))
+    monkeypatch.setattr("pyconsul_agent.state.intention.list_all", lambda *_: (1, rows))
+    assert unsupported_features(Store()) == expected
 
 
 def test_every_row_gives_a_refusal_its_words():

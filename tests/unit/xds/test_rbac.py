@@ -83,3 +83,15 @@ def test_a_path_that_an_application_may_read_as_another_is_denied_with_it(path):
 def test_a_source_is_named_as_its_certificate_spells_it():
     made = rules([Intention(source_name="a b.c", action="deny")], default_allow=True, is_http=False)
     assert (allows(made, "a%20b.c"), allows(made, "a%20bxc")) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("action", "regex", "allowed"),
+    [("deny", "/admin/(.*", ["/public"]), ("deny", "(/admin|/public", []), ("allow", "/x(", ["/admin/a", "/public"])],
+)
+def test_an_invalid_expression_denies_only_what_it_might_have_restricted(action, regex, allowed):
+    invalid = IntentionPermission(action=action, http=IntentionHTTPPermission(path_regex=regex))
+    web = Intention(source_name="web", permissions=(invalid, *permissions(("allow", "/"))["permissions"]))
+    made = rules([web, Intention(source_name="job", action="allow")], default_allow=False, is_http=True)
+    assert [path for path in ("/admin/a", "/public") if allows(made, "web", path)] == allowed
+    assert allows(made, "job", "/admin/a")
