@@ -21,7 +21,7 @@ from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import until, wait_for
 
 API, QUERY, IMPOSTOR, HTTP2, EXPOSED = 9191, 9192, 9193, 9194, 21500
-LISTENERS = "/config_dump?resource=dynamic_listeners"
+SECRETS = "/config_dump?resource=dynamic_active_secrets"
 SUBSETS = {name: {"Filter": f"Service.Meta.id == {name}"} for name in ("one", "two")}
 
 
@@ -164,10 +164,10 @@ class Walk:
         self.gives("without entries both instances serve", "one", "two", user="u")
 
     def _leaf(self, identity: str) -> Any:
-        """The certificate of the public listener that is in force."""
-        listeners = json.loads(self.mesh.ask(identity, ADMIN_PORT, LISTENERS))["configs"]
-        (public,) = (each["active_state"]["listener"] for each in listeners if each["name"].startswith("public_"))
-        return public["filter_chains"][0]["transport_socket"]["typed_config"]["common_tls_context"]["tls_certificates"]
+        """The certificate that Envoy presents on new connections."""
+        secrets = json.loads(self.mesh.ask(identity, ADMIN_PORT, SECRETS))["configs"]
+        (leaf,) = (secret["secret"] for secret in secrets if secret["name"] == "leaf")
+        return leaf["tls_certificate"]["certificate_chain"]
 
     def _renews(self, step: str, before: dict[str, Any]) -> None:
         """Traffic runs until these Envoys have a new leaf; the prepared query makes a handshake each time."""
@@ -190,7 +190,7 @@ class Walk:
             (root,) = (each["RootCert"] for each in mesh.api("GET /v1/connect/ca/roots")["Roots"] if each["Active"])
             line = root.splitlines()[-3]
             wait_for(
-                lambda: all(line in mesh.ask(name, ADMIN_PORT, LISTENERS) for name in mesh.envoys),
+                lambda: all(line in mesh.ask(name, ADMIN_PORT, SECRETS) for name in mesh.envoys),
                 "a new root reaches every Envoy",
             )
         else:
