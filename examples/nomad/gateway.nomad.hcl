@@ -27,7 +27,7 @@ job "gateway" {
           config {
             work_dir = "${NOMAD_ALLOC_DIR}/.."
             command  = "envoy"
-            args     = local.envoy
+            args     = concat(local.envoy, ["--drain-time-s", "30"]) # how long a former peer keeps its connections
           }
         }
       }
