@@ -71,17 +71,10 @@ def match_problems(match: HTTPMatch) -> Iterator[str]:
     for expression in (each.value for each in conditions if each.match == "regex"):
         if not expression:
             yield "a regex match needs a Value"
-        elif problem := regex_problem(expression):
-            yield problem
-
-
-def regex_problem(expression: str) -> str | None:
-    """Return the reason why a regular expression cannot be sent to Envoy, or None."""
-    try:
-        compile_regexp(expression)
-    except BadRegexp as error:
-        return f"invalid regular expression {quote(expression)}: {error}"
-    return None
+        try:
+            compile_regexp(expression)
+        except BadRegexp as error:
+            yield f"invalid regular expression {quote(expression)}: {error}"
 
 
 def _filters(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:

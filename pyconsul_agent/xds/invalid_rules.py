@@ -11,7 +11,8 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.config_routing import ServiceRouteHTTPMatch
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryRoute
 from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission, needs_jwt
-from pyconsul_agent.wire.envoy_routes import regex_problem
+from pyconsul_agent.wire.go.gotypes import quote
+from pyconsul_agent.wire.go.regexp import re2_syntax_error
 from pyconsul_agent.xds.elements import literal_start
 
 
@@ -52,13 +53,16 @@ def _problem(match: IntentionHTTPPermission | ServiceRouteHTTPMatch) -> str | No
     expressions = [match.path_regex, *(header.regex for header in match.header or ())]
     if isinstance(match, ServiceRouteHTTPMatch):
         expressions += [parameter.regex for parameter in match.query_param or ()]
-    return next(filter(None, map(regex_problem, filter(None, expressions))), None)
+    for expression in filter(None, expressions):
+        if error := re2_syntax_error(expression):
+            return f"invalid regular expression {quote(expression)}: {error}"
+    return None
 
 
 def _widened(http: IntentionHTTPPermission) -> IntentionHTTPPermission:
     """Drop the invalid conditions. Of an invalid path expression, the literal text at its start remains."""
-    headers = tuple(header for header in http.header or () if not (header.regex and regex_problem(header.regex)))
-    if http.path_regex and regex_problem(http.path_regex):
+    headers = tuple(header for header in http.header or () if not (header.regex and re2_syntax_error(header.regex)))
+    if http.path_regex and re2_syntax_error(http.path_regex):
         # With unbalanced parentheses, any `|` may begin an alternative that has another prefix.
         prefix = "" if "|" in http.path_regex else literal_start(http.path_regex)[0]
         http = replace(http, path_regex="", path_prefix=prefix)

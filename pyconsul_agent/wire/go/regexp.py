@@ -88,6 +88,29 @@ def compile_regexp(text: str, *, groups: bool = False) -> Regexp:
     return (_small if size <= SMALL_SIZE_MAX else _large)(text, size, width, groups)
 
 
+@lru_cache(SMALL_KEPT_MAX)
+def re2_syntax_error(text: str) -> str | None:
+    """Return the syntax error that RE2 itself, and therefore Envoy, finds in an expression, or None.
+
+    Unlike `compile_regexp`, this accepts what only Go refuses, and any size. Very long expressions are not checked.
+    """
+    import re2
+
+    if len(text) > CHARACTERS_MAX:
+        return None
+    options = re2.Options()
+    options.log_errors = False
+    options.max_mem = MEMORY_BYTES  # RE2 parses first, and then gives up early on a large expression
+    try:
+        re2.compile(_utf8(text), options)
+    except re2.error as error:
+        message: str = error.args[0].decode(errors="replace")
+        return None if message.startswith("pattern too large") else message
+    finally:
+        re2.purge()
+    return None
+
+
 _SURROGATE = patterns.pattern("[\ud800-\udfff]")
 
 

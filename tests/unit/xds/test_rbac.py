@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission
+from pyconsul_agent.xds.invalid_rules import confined
 from pyconsul_agent.xds.rbac import rules
 
 PRECEDENCES = (("web", 9), ("*", 8), ("web", 6), ("job", 6), ("*", 5))
@@ -95,3 +96,9 @@ def test_an_invalid_expression_denies_only_what_it_might_have_restricted(action,
     made = rules([web, Intention(source_name="job", action="allow")], default_allow=False, is_http=True)
     assert [path for path in ("/admin/a", "/public") if allows(made, "web", path)] == allowed
     assert allows(made, "job", "/admin/a")
+
+
+@pytest.mark.parametrize("regex", [r"\C*admin", r"/\pL{1,200}"])
+def test_an_expression_that_only_envoy_accepts_is_kept(regex):
+    permission = IntentionPermission(action="deny", http=IntentionHTTPPermission(path_regex=regex))
+    assert list(confined([permission])) == [permission]
