@@ -42,6 +42,11 @@ class Port(Record):
         """The port's protocol, either `http` or `tcp`."""
         return self.listeners[0].protocol
 
+    @property
+    def has_conflict(self) -> bool:
+        """Whether this is a TCP port with several routes, which stays closed."""
+        return self.protocol == "tcp" and len(self.routes) > 1
+
 
 def ports_of(gateway: APIGateway) -> list[Port]:
     """Group the listeners by port. Routes come oldest first."""
@@ -56,12 +61,14 @@ def ports_of(gateway: APIGateway) -> list[Port]:
 
 
 def upstreams_of(gateway: APIGateway) -> list[Upstream]:
-    """Return each service that a route targets.
+    """Return each service that a route targets, except on ports that a conflict has closed.
 
     Each service has a single cluster, so the lowest limit among its routes applies.
     """
     given: dict[str, list[UpstreamLimits]] = {}
     for port in ports_of(gateway):
+        if port.has_conflict:
+            continue
         for service in (each for route in port.routes for each in services_of(route)):
             of_service = given.setdefault(service.name, [])
             if isinstance(service, HTTPService) and service.limits is not None:
@@ -142,7 +149,7 @@ def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
 
 def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | None]:
     """Return the name of the listener and its filter, which is None while the service's chain is unknown."""
-    if len(port.routes) > 1:
+    if port.has_conflict:
         names = ", ".join(route.name for route in port.routes)
         raise ValueError(f"a TCP listener supports only one route, but this one has several: {names}")
     wanted = [service.name for service in services_of(port.routes[0])]

@@ -362,7 +362,7 @@ MUTANTS = (
     Mutant("listener_ignores_min_version", "xds/api_gateway.py", "tls.parameters(config)", "tls.parameters()", "api gateway"),
     Mutant("plain_listener_shares_a_tls_port", "xds/api_gateway.py", "if any(each != config for each in others):", "if False:", "api gateway"),
     Mutant("weight_0_gets_requests", "xds/api_routes.py", " if each.weight > 0]", "]", "api gateway"),
-    Mutant("one_of_two_tcp_routes_is_served", "xds/api_gateway.py", "if len(port.routes) > 1:", "if False:", "api gateway"),
+    Mutant("one_of_two_tcp_routes_is_served", "xds/api_gateway.py", "and len(self.routes) > 1", "and False", "api gateway"),
     Mutant("router_sees_a_removed_header", "xds/chained_routes.py", "{name: added.get(name) for name in removed}", "{}", "api gateway"),
     Mutant("router_sees_the_path_before_the_rewrite", "xds/chained_routes.py", "seen = rewrite or prefix", "seen = prefix", "api gateway"),
     Mutant("wildcard_listener_takes_a_lookalike_host", "structs/api_gateway_rules.py", 'allowed.removeprefix(WILDCARD)', 'allowed.removeprefix("*.")', "api gateway"),
