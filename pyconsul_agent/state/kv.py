@@ -127,14 +127,14 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True, keep_expiry: bo
 def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None:
     """Set a key's value without a transaction. This is a fast path for `put`, for the most frequent command."""
     old = store.tables.kvs.rows.get(key)
-    if store.expiries.rows:
-        store.expiries.discard(key)
     if old is None:
         store.commit_key(DirEntry(key=key, value=value, create_index=index, modify_index=index))
     elif (old.value or b"") != (value or b"") or old.flags or old.lock_index:
         store.commit_key(
             DirEntry(key=key, value=value, session=old.session, create_index=old.create_index, modify_index=index)
         )
+    if store.expiries.rows:  # after the commit, whose recorder reads the timer of the replaced version
+        store.expiries.discard(key)
 
 
 def _same(one: DirEntry, other: DirEntry) -> bool:

@@ -15,7 +15,10 @@ Cleared = tuple[Table[Any], list[bytes], list[Any], int]
 
 
 class Recorder(Protocol):
-    """Receives each commit after the tables are updated and before watchers wake. It must not modify its arguments."""
+    """Receives each commit after the tables are updated and before watchers wake. It must not modify its arguments.
+
+    The store's expiry timers are still those from before the commit.
+    """
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
         """Record a commit that wrote a single key."""

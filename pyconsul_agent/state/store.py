@@ -639,16 +639,17 @@ class Txn:
 
     def commit(self) -> Changes:
         """Commit the transaction and wake the watchers."""
-        if self._expiries:
-            self.store.expiries.update(self._expiries, self.now)
         for key, delay_s in self._delays:
             self.store.lock_delays.note(key, self.now + delay_s, self.now)
         self.store._closed()
+        if self._touched:
+            self.store._count(self._touched)
+            if self.store.recorder is not None:
+                self.store.recorder.committed(self.index, self._undo, self._cleared)
+        if self._expiries:  # after the recorder, which reads the timers of the replaced versions
+            self.store.expiries.update(self._expiries, self.now)
         if not self._touched:
             return Changes(self.index, self._touched)
-        self.store._count(self._touched)
-        if self.store.recorder is not None:
-            self.store.recorder.committed(self.index, self._undo, self._cleared)
         if self.store.watchers:
             self._touch_indexes()
         cleared = [(table.name, keys) for table, keys, _, _ in self._cleared] if self._cleared else ()

@@ -41,6 +41,8 @@ class Change(GoStruct, HoldsValue):
     action: str = wire("Action", default="", omit_zero=True)
     is_new: bool = wire("IsNew", default=False, omit_zero=True)
     """Whether a key is known not to have existed before."""
+    was_temporary: bool = wire("WasTemporary", default=False, omit_zero=True)
+    """Whether the replaced version of a key is known to have had an expiry, or was deleted while a session held it."""
     previous_session: str = wire("PreviousSession", default="", omit_zero=True)
     output: str = wire("Output", default="", omit_zero=True)
     fields: bytes = wire("Fields", default=b"", omit_zero=True)
@@ -129,6 +131,13 @@ class RollbackStep(GoStruct, HoldsValue):
     value: bytes | None = wire("Value", default=None)
 
 
+class RuntimeKeys(GoStruct):
+    """A key, or the root of a tree, that holds runtime state, and the reason for saying so."""
+
+    key: bytes = wire("Key", default=b"")
+    reason: str = wire("Reason", default="")
+
+
 class RollbackReply(GoStruct, HoldsRows):
     """The reply of `History.Rollback`. `index` identifies the state on which the plan is based."""
 
@@ -137,6 +146,10 @@ class RollbackReply(GoStruct, HoldsRows):
     steps: tuple[RollbackStep, ...] | None = wire("Steps", default=None)
     locked: tuple[bytes, ...] | None = wire("Locked", default=None)
     missing: tuple[bytes, ...] | None = wire("Missing", default=None)
+    skipped: tuple[RuntimeKeys, ...] | None = wire("Skipped", default=None)
+    """The runtime state that is left alone, in addition to `locked`."""
+    rewound: tuple[RuntimeKeys, ...] | None = wire("Rewound", default=None)
+    """The state of programs that is rolled back, because the prefix names it."""
     refusal: str = wire("Refusal", default="")
     gone: str = wire("Gone", default="")
     history: str = wire("History", default="")

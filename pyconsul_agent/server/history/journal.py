@@ -29,6 +29,7 @@ from pyconsul_agent.server.history.row_types import (
     INDEX,
     TIME_NS,
     Row,
+    with_temporary,
 )
 from pyconsul_agent.server.history.rows import (
     FORGET_TREE_NOTE,
@@ -306,7 +307,10 @@ class Journal:
             if old is not None and key.startswith(REPORTS):
                 return
             kept = key.startswith(self._recorded)
-            self._tail.append(row := key_set(self._time_ns(), old, new, kept, self._actor))
+            row = key_set(self._time_ns(), old, new, kept, self._actor)
+            if key in self._store.expiries.rows:
+                row = with_temporary(row, (key,))
+            self._tail.append(row)
             size = size_of(row) if kept else ROW_BYTES + len(key)
             # The common case: a write is already scheduled and no limit is reached, so skip the call to `_grew`.
             if 0 < self._unwritten_bytes < WRITE_AFTER_BYTES - size:
@@ -323,7 +327,7 @@ class Journal:
             room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
                 commit = Commit(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
-                rows = commit.derive(replaced, cleared)
+                rows = commit.derive(replaced, cleared, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.
             except Exception as error:
                 self._log.error(

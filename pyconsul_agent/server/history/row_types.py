@@ -134,3 +134,18 @@ as_named = _viewer(NamedRow)
 
 KEY = KeySetRow._fields.index("key")
 """The position of the key in a KEY_SET row, for loops that scan many rows and use few of them."""
+_KEY_ROW_LENGTHS = {KEY_SET: len(KeySetRow._fields), KEYS_DELETED: len(KeysDeletedRow._fields)}
+
+
+def with_temporary(row: Row, keys: Sequence[bytes]) -> Row:
+    """Extend a key row with the keys whose replaced version had an expiry, or was deleted while a session held it.
+
+    The actor is repeated, because all releases expect it both in its field and at the end of the row.
+    """
+    return (*row, keys, row[ACTOR]) if keys else row
+
+
+def temporary_keys(row: Row) -> Sequence[bytes]:
+    """Return the keys that `with_temporary` added to a key row."""
+    length = _KEY_ROW_LENGTHS[row[FORM]]
+    return row[length] if len(row) > length else ()

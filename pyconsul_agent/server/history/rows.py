@@ -8,7 +8,7 @@ Reports on external checks are rewritten every minute, so only their creation an
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -38,6 +38,7 @@ from pyconsul_agent.server.history.row_types import (
     as_key_set,
     as_keys_deleted,
     as_named,
+    with_temporary,
 )
 from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Tables, node_prefix
@@ -86,8 +87,10 @@ class Commit:
         self._prefixes = prefixes
         self._room = value_bytes_max
 
-    def derive(self, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> list[Row]:
-        """Return one row for each object that the transaction changed."""
+    def derive(
+        self, replaced: Sequence[Replaced], cleared: Sequence[Cleared], expiring: Container[bytes] = ()
+    ) -> list[Row]:
+        """Return one row for each object that the transaction changed. `expiring` has the keys that had an expiry."""
         before: dict[tuple[str, bytes], Replaced] = {}
         for each in replaced:
             table, key, _ = each
@@ -111,22 +114,22 @@ class Commit:
                 was = rows.pop(at)
                 old = old or (was if was.modify_index < self._index else None)
             if new is not None:
-                self._key_set(old, new)
+                self._key_set(old, new, expiring)
             elif old is not None:
                 deleted.append(old)
         if deleted:
             rows = sorted(rows + deleted, key=attrgetter("key"))
             keys = [row.key for row in rows]
         for at in range(0, len(keys), KEYS_PER_ROW):
-            self._keys_deleted(keys[at : at + KEYS_PER_ROW], rows[at : at + KEYS_PER_ROW])
+            self._keys_deleted(keys[at : at + KEYS_PER_ROW], rows[at : at + KEYS_PER_ROW], expiring)
         return self.rows
 
-    def _key_set(self, old: DirEntry | None, new: DirEntry) -> None:
+    def _key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS):
             return
         kept = self._room > 0 and new.key.startswith(self._prefixes)
         row = key_set(self._time_ns, old, new, kept, self._actor)
-        size = self._add(row)
+        size = self._add(with_temporary(row, (new.key,)) if new.key in expiring else row)
         self._room -= size if kept else 0
 
     def _add(self, row: Row) -> int:
@@ -134,17 +137,10 @@ class Commit:
         self.size += (size := size_of(row))
         return size
 
-    def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry]) -> None:
-        self._add(
-            (
-                self._index,
-                self._time_ns,
-                KEYS_DELETED,
-                keys,
-                self._versions(rows) if self._prefixes else (),
-                self._actor,
-            )
-        )
+    def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
+        versions = self._versions(rows) if self._prefixes else ()
+        temporary = [row.key for row in rows if row.session or row.key in expiring]
+        self._add(with_temporary((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temporary))
 
     def _versions(self, rows: Sequence[DirEntry]) -> Columns:
         """Return the previous versions of deleted keys: all that are kept, or none if they exceed the budget."""

@@ -44,6 +44,7 @@ from pyconsul_agent.server.history.row_types import (
     as_key_set,
     as_keys_deleted,
     as_named,
+    temporary_keys,
 )
 from pyconsul_agent.server.history.rows import deleted_version, key_action
 from pyconsul_agent.state.store import node_prefix, raw
@@ -209,11 +210,11 @@ class Selection:
                 yield self._key_set(as_key_set(row))
         elif form == KEYS_DELETED:
             deletion, head = as_keys_deleted(row), self._head(row, "kv", "delete")
-            keys = deletion.keys
+            keys, temporary = deletion.keys, set(temporary_keys(row))
             for at in range(bisect_right(keys, behind), len(keys)):
                 if self._means(keys[at]):
                     previous = self._previous(row, keys[at], deleted_version(deletion, at))
-                    yield Change(deleted=True, key=keys[at], **head, **previous)
+                    yield Change(deleted=True, key=keys[at], was_temporary=keys[at] in temporary, **head, **previous)
         elif form & CATALOG:
             registration = as_catalog(row)
             if self._request.op in _OPS[registration.deleted] and self._means_catalog(registration):
@@ -321,6 +322,7 @@ class Selection:
             session=row.session,
             has_value=has_value,
             is_new=holder is None,
+            was_temporary=bool(temporary_keys(row)),
             value=row.value if has_value and self._request.values else None,
             previous_session=holder if holder and holder != row.session else "",
             **self._head(row, "kv", key_action(row)),
