@@ -185,6 +185,8 @@ class Rollback:
 
     If the rollback was refused, the object is falsy and `reason` explains why. `locked` lists the keys that were
     skipped because a session has locked them. `missing` lists the keys whose earlier value was not retained.
+    `skipped` has a key or prefix and a reason for other runtime state that was left alone, such as expiring keys and
+    Vault's storage. `rewound` has the same for a program's state that is rolled back because the prefix names it.
     """
 
     index: int
@@ -193,6 +195,8 @@ class Rollback:
     steps: tuple[RollbackStep, ...]
     locked: tuple[str, ...]
     missing: tuple[str, ...]
+    skipped: tuple[tuple[str, str], ...] = ()
+    rewound: tuple[tuple[str, str], ...] = ()
 
     def __bool__(self) -> bool:
         return not self.reason
@@ -204,7 +208,9 @@ def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
     def plan(answer: Any) -> Rollback:
         steps = (RollbackStep(row["Key"], row["Action"], _value(row), row.get("Flags", 0)) for row in answer["Steps"])
         names = tuple(answer["Locked"]), tuple(answer["Missing"])
-        return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names)
+        skipped = tuple((row["Key"], row["Reason"]) for row in answer.get("Skipped", ()))
+        rewound = tuple((row["Key"], row["Reason"]) for row in answer.get("Rewound", ()))
+        return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names, skipped, rewound)
 
     call = writing("PUT", f"{PATH}/rollback", plan, options, query={**query, "values": True})
     return replace(call, accepted=(HTTPStatus.CONFLICT,))

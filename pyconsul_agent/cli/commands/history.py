@@ -318,9 +318,13 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
         (step.action, printable(step.key), "" if step.value is None else preview(step.value)) for step in plan.steps
     ]
     rows += [("spare", printable(key), "(locked by a session)") for key in plan.locked]
+    rows += [("spare", printable(key), f"({reason})") for key, reason in plan.skipped]
+    for key, reason in plan.rewound:
+        context.err.write(f"Warning: this rollback changes {printable(key)}, and {reason}\n")
     if rows:
         context.say(columnize(rows))
-    counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {len(plan.locked)} spared" if plan.locked else "")
+    spared = len(plan.locked) + len(plan.skipped)
+    counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {spared} spared" if spared else "")
     if plan.done:
         context.say(f"Success! Rolled back {counts}")
     else:
@@ -439,7 +443,7 @@ KV_ROLLBACK = Command(
     "consul kv rollback [options] KEY INDEX",
     "Restores the value and flags of a key from version INDEX, using check-and-set. If that version was a deletion, "
     "the key is deleted. With -recurse, restores all keys with the prefix to their state at INDEX, in one "
-    "transaction. Held locks are skipped.",
+    "transaction. It skips locks and expiring keys, and the state of Vault, Patroni or Terraform unless KEY names it.",
     _asking(roll_back, "KEY", "INDEX"),
     (
         Flag("dry-run", "bool", "With -recurse: show the plan, and write nothing."),

@@ -108,4 +108,6 @@ def plan_json(reply: RollbackReply, values: bool) -> Ordered:
         Steps=steps,
         Locked=[*map(_text, reply.locked or ())],
         Missing=[*map(_text, reply.missing or ())],
+        Skipped=[Ordered(Key=_text(state.key), Reason=state.reason) for state in reply.skipped or ()],
+        Rewound=[Ordered(Key=_text(state.key), Reason=state.reason) for state in reply.rewound or ()],
     )

@@ -248,12 +248,12 @@ class History(Family):
         if plan is None:
             history = "" if self._parts is None else self._parts[0].terms.history_at(index)
             return RollbackReply(index=index, history=history, gone=self._with_others(gone, silent))
-        if plan.refusal or request.planned_at > index or 0 < request.planned_at < plan.last_index:
+        if plan.refusal or request.planned_at > index:
             return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE)
-        reply, ops = plan.against(keys, index)
+        reply, ops = plan.against(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
         if reply.missing:
             return replace(reply, refusal=self._with_others(reply.refusal, silent))
-        if request.dry_run:
+        if request.dry_run or reply.refusal:
             return reply
         if ops:
             body = TxnRequest(datacenter=request.datacenter, ops=ops)

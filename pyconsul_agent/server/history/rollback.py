@@ -5,13 +5,14 @@ This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from pyconsul_agent.state.table import Table
-from pyconsul_agent.structs.history import Change, RollbackReply, RollbackStep
+from pyconsul_agent.structs.history import Change, RollbackReply, RollbackStep, RuntimeKeys
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
 from pyconsul_agent.wire.external_checks import REPORTS
+from pyconsul_agent.wire.runtime_keys import ProgramFinder, ProgramState, runtime_use
 
 KEYS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
@@ -20,16 +21,18 @@ TOO_MANY = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
 TOO_LARGE = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
 WRITTEN_SINCE = "a key under the prefix was written after the plan was made"
 NOT_KEPT = "the earlier values of some keys are not kept (see `kv keep`, history.max_age and max_value_bytes)"
+WAS_TEMPORARY = "the key had an expiry or belonged to a session"
+EXPIRY_ACTOR = "leader:key-expiry"
 
 
 class Plan:
     """Collects each key's first change after the target index, which records what the key was at that index."""
 
     def __init__(self) -> None:
-        self.last_index = 0
-        """The index of the newest change."""
         self.refusal = ""
         self._first: dict[bytes, Change] = {}
+        self._last: dict[bytes, int] = {}
+        """The index of each key's newest change."""
         self._bytes = 0
 
     def add(self, changes: Iterable[Change]) -> None:
@@ -40,10 +43,13 @@ class Plan:
         for change in changes:
             if change.key.startswith(REPORTS):
                 continue
-            self.last_index = change.index
+            self._last[change.key] = change.index
             if change.key not in self._first:
                 self._first[change.key] = Change(
                     is_new=change.is_new,
+                    # In rows that 0.4.0 wrote, only the actor shows that a key had an expiry.
+                    was_temporary=change.was_temporary or change.actor == EXPIRY_ACTOR,
+                    previous_session=change.session if change.action == "update" else change.previous_session,
                     previous_index=change.previous_index,
                     previous_flags=change.previous_flags,
                     previous_value=change.previous_value,
@@ -70,21 +76,31 @@ class Plan:
         if self._bytes > BYTES_MAX or other.refusal:
             self.refusal = other.refusal or TOO_LARGE
 
-    def against(self, keys: Table[DirEntry], index: int) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
+    def against(
+        self, keys: Table[DirEntry], expiring: Container[bytes], index: int, prefix: bytes, planned_at: int
+    ) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
         """Return the steps that roll back `keys`, which are the state at `index`, and the operations to perform.
 
         Every operation is a check-and-set. If a client writes a key between planning and applying, the whole
-        transaction fails and that write is preserved.
+        transaction fails and that write is preserved. `planned_at` is the index of an earlier dry run, or 0.
         """
+        programs = self._programs(keys)
+        skipped = {state.root: state.reason for state in programs.values() if not state.is_named_by(_text(prefix))}
+        rewound = {state.root: state.reason for state in programs.values() if state.root not in skipped}
+        changed = sorted(key for key in self._first if key not in programs or programs[key].root in rewound)
+        if planned_at and any(self._last[key] > planned_at for key in changed):
+            return RollbackReply(index=index, refusal=WRITTEN_SINCE), ()
         steps, ops, locked, missing = [], [], [], []
-        for key, first in sorted(self._first.items()):
-            now = keys.get(key)
+        for key in changed:
+            first, now = self._first[key], keys.get(key)
             value, flags = first.previous_value or b"", first.previous_flags
             is_same = first.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
             if is_same or (first.is_new and now is None):
                 continue
             if now is not None and now.session:
                 locked.append(key)
+            elif reason := _runtime_use(key, first, now, expires=key in expiring):
+                skipped[_text(key)] = reason
             elif now is not None and first.is_new:
                 steps.append(RollbackStep(key=key, action="delete"))
                 ops.append(_op("delete-cas", DirEntry(key=key, modify_index=now.modify_index)))
@@ -100,9 +116,46 @@ class Plan:
             steps=tuple(steps),
             locked=tuple(locked),
             missing=tuple(missing),
+            skipped=_listed(skipped),
+            rewound=_listed(rewound),
             refusal=NOT_KEPT if missing else "",
         )
         return reply, tuple(ops)
+
+    def _programs(self, keys: Table[DirEntry]) -> dict[bytes, ProgramState]:
+        """Return the changed keys that belong to a program's state, now or at the target index."""
+
+        def present(key: str) -> bytes | None:
+            entry = keys.get(_raw(key))
+            return None if entry is None else entry.value or b""
+
+        def earlier(key: str) -> bytes | None:
+            first = self._first.get(_raw(key))
+            return None if first is None or first.is_new else first.previous_value or b""
+
+        finder = ProgramFinder(present, earlier)
+        return {key: state for key in self._first if (state := finder.state_of(_text(key)))}
+
+
+def _runtime_use(key: bytes, first: Change, now: DirEntry | None, *, expires: bool) -> str | None:
+    """Return why the version that a rollback would delete or restore is runtime state, or None if it is a setting."""
+    if first.is_new and now is not None:
+        return runtime_use(_text(key), now.flags, expires=expires)
+    if first.was_temporary or (first.previous_session and now is None):
+        return WAS_TEMPORARY
+    return runtime_use(_text(key), first.previous_flags)
+
+
+def _listed(reasons: dict[str, str]) -> tuple[RuntimeKeys, ...]:
+    return tuple(RuntimeKeys(key=_raw(key), reason=reason) for key, reason in sorted(reasons.items()))
+
+
+def _text(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")
+
+
+def _raw(key: str) -> bytes:
+    return key.encode("utf-8", "surrogateescape")
 
 
 def _op(verb: str, entry: DirEntry) -> TxnOp:
