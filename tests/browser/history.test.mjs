@@ -96,6 +96,18 @@ guarded("a rollback of a tree spares a held lock, and writes nothing that its pr
   await lineOf(page, "trial/import/b: released").waitFor();
 });
 
+guarded("undoing a change to Vault's storage warns and needs the prefix typed", async (page) => {
+  for (const name of ["keyring", "seal-config"]) await manage(`kv/trial/safe/core/${name}`, "PUT", name);
+  await manage("kv/trial/safe/?recurse", "DELETE");
+  await open(page, "kv/trial/safe/");
+  await press(lineOf(page, "2 keys deleted"), "Undo");
+  await page.getByText("This changes trial/safe/, and Vault keeps its state there.").waitFor();
+  assert.ok(await page.getByRole("button", { name: "Roll back 2 keys" }).isDisabled());
+  await page.locator("dialog input").fill("trial/safe/core/");
+  await press(page, "Roll back 2 keys");
+  await lineOf(page, "2 keys created").waitFor();
+});
+
 guarded("a tree whose values are not kept cannot be undone, and the page names them", async (page) => {
   for (const name of "ab") await manage(`kv/unkept/${name}`, "PUT", name);
   await manage("kv/unkept/?recurse", "DELETE");

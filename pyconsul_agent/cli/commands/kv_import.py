@@ -24,6 +24,7 @@ from pyconsul_agent.version import of_release
 from pyconsul_agent.wire.go.documents import read, text_of
 from pyconsul_agent.wire.go.gojson_reader import decode, mismatch
 from pyconsul_agent.wire.go.gotypes import from_base64
+from pyconsul_agent.wire.runtime_keys import ProgramFinder
 
 VALUE_BYTES_USUAL = 512 * 1024
 
@@ -56,6 +57,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     for key, entry in keyed:  # compat: Consul writes the keys that precede a malformed key
         if problem := _malformed(key, entry):
             return context.complain(problem)
+    _warn_of_program_state(context, dict(keyed))
     if context.on("dry-run"):
         return _compare(context, api, dict(keyed)) or _foresee(context, api, keyed)
     # At a terminal, the output lines already show the progress.
@@ -71,6 +73,13 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
             context.say(f"Imported: {key}")
             progress.add(1)
     return 0
+
+
+def _warn_of_program_state(context: Context, entries: Mapping[str, Entry]) -> None:
+    """Warn if the import has the state of a program such as Vault. As in Consul, it is imported anyway."""
+    finder = ProgramFinder(lambda key: from_base64(entries[key].value) if key in entries else None)
+    for state in sorted({state for key in entries if (state := finder.state_of(key))}):
+        context.err.write(f"Warning: this import overwrites {printable(state.root)}, and {state.reason}\n")
 
 
 def _incomplete(written: int, total: int, error: APIError) -> str:

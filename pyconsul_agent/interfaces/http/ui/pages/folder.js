@@ -19,6 +19,7 @@ import { UNLESS_KEPT } from "./versions.js";
 
 /** Deleting more than this asks for the folder's name. */
 const CARELESS_MAX = 5;
+const FOLDERS_SHOWN = 20;
 const ROWS_MAX = 1000;
 const COMMITS_MAX = 10;
 
@@ -110,6 +111,7 @@ async function forget(folder, past) {
   const keys = (await ask(`${keyUrl(folder)}?keys`)).data;
   const latest = new Map(rowsOf(past)?.all.map((row) => [row.Key, row]));
   const isKept = keys.every((key) => latest.get(key)?.HasValue);
+  const inside = [...new Set(keys.flatMap((key) => key.slice(folder.length).match(/^[^/]*\//) ?? []))];
   const isSure = await confirmed({
     title: `Delete ${folder} with ${count(keys.length, "key")}?`,
     text: [
@@ -119,7 +121,15 @@ async function forget(folder, past) {
         keys.slice(0, 5).map((key) => h("li", null, h("code", null, key))),
         keys.length > 5 && h("li", null, `and ${number(keys.length - 5)} more`),
       ),
+      inside.length > 0 &&
+        h(
+          "p",
+          null,
+          `This includes ${inside.slice(0, FOLDERS_SHOWN).join(", ")}`,
+          inside.length > FOLDERS_SHOWN ? ` and ${number(inside.length - FOLDERS_SHOWN)} more folders.` : ".",
+        ),
       h("p", null, isKept ? "This can be undone for as long as the journal keeps their values." : UNLESS_KEPT),
+      h("p", null, "Locks and expiring keys cannot be brought back."),
     ],
     action: `Delete ${count(keys.length, "key")}`,
     typed: keys.length > CARELESS_MAX ? folder : "",

@@ -25,11 +25,14 @@ export async function rollBackTree(prefix, { Index, at }) {
   const plan = (await ask(`${path}&dry-run`, { method: "PUT" })).data;
   const name = prefix || "the whole store";
   const isPossible = !plan.Reason && plan.Steps.length > 0;
+  const isRewind = isPossible && plan.Rewound.length > 0;
   const isSure = await confirmed({
     title: plan.Reason ? `Cannot roll ${name} back` : `Roll ${name} back to before ${moment(at)}?`,
     text: planView(plan),
     action: isPossible ? `Roll back ${count(plan.Steps.length, "key")}` : "",
-    isReview: plan.Steps.every((step) => step.Action === "create"),
+    isReview: !isRewind && plan.Steps.every((step) => step.Action === "create"),
+    // The page chose the prefix, so the user has not yet named the program's state.
+    typed: isRewind ? prefix : "",
   });
   if (!isSure) return;
   /** @type {Rollback} */
@@ -39,7 +42,7 @@ export async function rollBackTree(prefix, { Index, at }) {
 }
 
 /** @param {Rollback} plan */
-function planView({ Reason, Steps, Locked, Missing }) {
+function planView({ Reason, Steps, Locked, Missing, Skipped, Rewound }) {
   if (Reason)
     return [h("p", { class: "problem" }, sentence(Reason)), keysView(Missing.map((key) => [key, "value not kept"]))];
   const amounts = Object.entries(STEPS).map(([action, word]) => {
@@ -55,7 +58,13 @@ function planView({ Reason, Steps, Locked, Missing }) {
         : "No key would change.",
     ),
     Locked.length > 0 && h("p", null, "Keys locked by a session are not changed."),
-    keysView([...Locked.map((key) => [key, "locked, stays"]), ...Steps.map((step) => [step.Key, STEPS[step.Action]])]),
+    Skipped.length > 0 && h("p", null, "Keys that hold runtime state are not changed."),
+    ...Rewound.map((state) => h("p", { class: "problem" }, `This changes ${state.Key}, and ${state.Reason}.`)),
+    keysView([
+      ...Locked.map((key) => [key, "locked, stays"]),
+      ...Skipped.map((state) => [state.Key, `stays: ${state.Reason}`]),
+      ...Steps.map((step) => [step.Key, STEPS[step.Action]]),
+    ]),
   ];
 }
 
