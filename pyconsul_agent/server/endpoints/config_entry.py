@@ -6,11 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_mesh_write_for_extensions
+from pyconsul_agent.acl.config_writes import authorize_replacement
 from pyconsul_agent.acl.filters import HIDDEN
-from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
-from pyconsul_agent.acl.visible import writes_config_name
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RaftError, RPCError
 from pyconsul_agent.record import replace
@@ -93,9 +91,7 @@ class ConfigEntries(StoreFamily):
         if kind not in REFERENCE_KINDS:
             self._require_stored(request.entry)
         _, known = config_entry.get(self._store, WatchSet(), kind, name_of(request.entry))
-        allow(known is None or writes_config_name(who.authorizer, kind, name_of(known)))
-        require_mesh_write_for_entry(who.authorizer, request.entry, known)
-        require_mesh_write_for_extensions(who.authorizer, request.entry, known)
+        authorize_replacement(who.authorizer, request.entry, known)
         if kind == SERVICE_INTENTIONS:
             if not self._connect_enabled():
                 raise RPCError(CONNECT_DISABLED)
