@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from itertools import islice
 
 from pyconsul_agent.acl.authorizer import merged
-from pyconsul_agent.acl.rules import ParseWarnings, Rules, parse_rules
+from pyconsul_agent.acl.rules import LEVELS, ParseWarnings, Rules, parse_rules
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -40,6 +40,14 @@ def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str
     )
     warnings = list(islice((line for lines in found for line in lines), WARNINGS_MAX + 1))
     return [*warnings[:WARNINGS_MAX], "and more"] if len(warnings) > WARNINGS_MAX else warnings
+
+
+def has_effect(text: str) -> bool:
+    """Return whether a policy has at least one rule that grants or denies something. Raises RPCError."""
+    odd = ParseWarnings()
+    rules = parse_rules(text, odd=odd)
+    named = {(kind, rule.name) for kind, found in rules.named.items() for rule in found}
+    return bool(named.difference(odd.nameless)) or any(level in LEVELS for level in rules.unnamed.values())
 
 
 def _ignored(odd: ParseWarnings) -> Iterator[str]:

@@ -47,9 +47,9 @@ def authorize(questions: Sequence[tuple[str, str, str]]) -> Call[list[Document]]
     return writing("POST", "/v1/internal/acl/authorize", documents, {}, body)
 
 
-def key_expiries() -> Call[list[Document]]:
-    """Build a call that lists all keys that have an expiry."""
-    return reading("/v1/kv-expiry/", documents, {}, {"recurse": True})
+def key_expiries(prefix: str = "") -> Call[list[Document]]:
+    """Build a call that lists the keys under a prefix that have an expiry."""
+    return reading("/v1/kv-expiry/" + (prefix and escaped(prefix)), documents, {}, {"recurse": True})
 
 
 def key_transaction(operations: Sequence[Document]) -> Call[Document]:

@@ -68,7 +68,7 @@ EXAMPLES = {
     "debug": "-duration 2m",
     "event": "-name deploy -service web v2",
     "exec": "-service web uptime",
-    "export": "settings",
+    "export": "-prefix app/ settings",
     "force-leave": "-prune web3",
     "healthcheck": "",
     "history": "-service web -since 03:05",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.http_api import API, APIError
@@ -20,6 +20,28 @@ def allowed(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
             return [True] * len(questions)
         found += (reply["Allow"] for reply in replies)
     return found
+
+
+class AgentAuthorizer:
+    """Stands in for an `Authorizer` by asking the agent, so that commands can run the servers' permission rules.
+
+    It supports methods such as `service_write(name)` and `mesh_read()`, which raise APIError.
+    """
+
+    def __init__(self, api: API) -> None:
+        self._api = api
+        self._known: dict[tuple[str, str, str], bool] = {}
+
+    def __getattr__(self, method: str) -> Callable[..., bool]:
+        resource, _, access = method.partition("_")
+
+        def ask(name: str = "") -> bool:
+            question = (resource, name, access)
+            if question not in self._known:
+                self._known[question] = allowed(self._api, [question])[0]
+            return self._known[question]
+
+        return ask
 
 
 def reads_prefix(api: API, resource: str, prefix: str) -> bool | None:

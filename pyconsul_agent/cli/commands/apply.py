@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVER_FLAGS, Command, Context
@@ -12,13 +14,31 @@ from pyconsul_agent.cli.diffs import difference, printable
 from pyconsul_agent.cli.failures import Failure, at_most, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
-from pyconsul_agent.cli.settings import access, entries, keys
+from pyconsul_agent.cli.settings import access, entries, history, keys
+from pyconsul_agent.cli.settings.contents import Contents
 from pyconsul_agent.cli.settings.directory import INCOMPLETE, SECTIONS, Directory, read_directory
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step
+from pyconsul_agent.cli.settings.scope import MANIFEST, Scope
+from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, listed
 from pyconsul_agent.cli.terminal import Progress
 
 ERRORS_SHOWN = 50
 NO_TOKEN = "No token was given. Pass -token-file, or set CONSUL_HTTP_TOKEN_FILE."  # noqa: S105  (a message)
+OUTSIDE = f"this setting is outside the scope in {MANIFEST}. Add it to the manifest, or remove the file"
+OUT_OF_MEMORY = (
+    "Error! There is not enough memory for these settings, so the command did not finish. "
+    "Raise the memory limit, or narrow the scope with `export -prefix` or `export -exclude`."
+)
+UNDO_FLAGS = (
+    "http-addr",
+    "datacenter",
+    "token-file",
+    "ca-file",
+    "ca-path",
+    "client-cert",
+    "client-key",
+    "tls-server-name",
+)
+"""The flags that an undo command repeats. -token is left out, because it is a secret."""
 DIFFERS = 2
 """The exit code of a dry run that found a difference."""
 _DONE = {CREATE: "Created", UPDATE: "Updated", DELETE: "Deleted"}
@@ -30,18 +50,29 @@ def run_apply(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Error! Missing DIR argument")
     at_most(arguments, 1, "Error! ")
     context.wants_json()  # an unknown format must fail before anything is written
+    return within_memory(lambda: _apply(context, Path(arguments[0])))
+
+
+def within_memory(run: Callable[[], int]) -> int:
+    """Run `apply` or `export`, which hold all settings in memory. Raises Failure if there is not enough."""
+    with suppress(MemoryError):  # leaving the block frees the memory that the message needs
+        return run()
+    raise Failure(OUT_OF_MEMORY)
+
+
+def _apply(context: Context, root: Path) -> int:
     with opening("Error! Cannot "):
-        directory = read_directory(Path(arguments[0]))
-    plan = _plan(context, directory)
+        directory = read_directory(root)
+    plan, scope = _plan(context, directory)
     context.err.writelines(f"{printable(note)}\n" for note in plan.notes)
     if plan.errors or (plan.denials and not context.on("dry-run")):
         errors = plan.errors + plan.denials
-        lacks_token = any("the token " in error for error in errors) and not context.api().connection.token
+        lacks_token = plan.lacks_permission and not context.api().connection.token
         return refuse(context, [NO_TOKEN, *errors] if lacks_token else errors)
     context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
-        return _perform(context, plan, changes)
+        return _perform(context, plan, scope, changes)
     if context.wants_json():
         context.say_json(_summary(changes, plan, applied=0))
     else:
@@ -70,25 +101,29 @@ def reading_cluster(api: API) -> Iterator[None]:
         ) from None
 
 
-def _plan(context: Context, directory: Directory) -> Plan:
-    """Compare the directory with the cluster. Raises Failure."""
+def _plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
+    """Compare the directory with the cluster, and return the plan with its scope. Raises Failure."""
     plan, prune = Plan(errors=list(directory.errors), notes=list(directory.notes)), context.on("prune")
-    if not plan.errors and not any((directory.root / section).is_dir() for section in SECTIONS):
+    is_stated = directory.manifest is not None
+    if not (plan.errors or is_stated or any((directory.root / section).is_dir() for section in SECTIONS)):
         raise Failure(f"Error! {directory.root} contains none of the directories {', '.join(SECTIONS)}")
     if prune and directory.is_incomplete:
         plan.errors.append(f"Cannot prune: {directory.root / INCOMPLETE} marks the directory as an incomplete export")
-    entry_files = entries.read_files(directory, plan.errors)
-    access_files = access.read_files(directory, plan.errors)
+    contents = Contents.of(directory, plan.errors)
+    scope = directory.manifest or contents.inferred_scope()
+    if is_stated and not plan.errors:
+        plan.errors += (f"{file.shown}: {OUTSIDE}" for file in contents.outside(scope))
+        plan.notes += contents.exclusion_notes(scope)
     if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
-        return plan
-    api = context.api()
+        return plan, scope
+    api, force = context.api(), context.on("force")
     with reading_cluster(api):
-        access.plan_access(api, access_files, plan, prune=prune)
-        entries.plan_entries(api, entry_files, plan, prune=prune)
+        access.plan_access(api, contents.access, scope, plan, prune=prune, force=force, is_stated=is_stated)
+        entries.plan_entries(api, contents.entries, scope, plan, prune=prune, is_stated=is_stated)
         access_deletions, plan.deletions = plan.deletions, []
-        keys.plan_keys(api, directory, plan, prune=prune)
+        keys.plan_keys(api, directory, scope, plan, prune=prune)
     plan.deletions += access_deletions
-    return plan
+    return plan, scope
 
 
 def _show_diff(context: Context, changes: Sequence[Change], plan: Plan) -> None:
@@ -113,48 +148,71 @@ def _summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[str, o
     return {"Changes": listed, "Unchanged": plan.unchanged}
 
 
-def _perform(context: Context, plan: Plan, changes: Sequence[Change]) -> int:
-    applied, failure = 0, ""
+def _perform(context: Context, plan: Plan, scope: Scope, changes: Sequence[Change]) -> int:
+    index_before = history.current_index(context.api()) if changes else None
+    applied, failure = 0, None
     # On a terminal, the list of changes already shows the progress.
     is_listed = context.out.isatty() and not context.wants_json()
     with Progress(context.err, "Applying", len(changes), unit="changes", shown=not is_listed) as progress:
         for step in plan.steps:
-            if failure := _failure_of(step):
+            try:
+                _run(step)
+            except Failure as error:
+                failure = error
                 break
             applied += len(step.changes)
             progress.add(len(step.changes))
             if not context.wants_json():
-                context.out.writelines(f"{_DONE[change.action]} {change}\n" for change in step.changes)
-                context.out.flush()
+                report(context, (f"{_DONE[change.action]} {change}" for change in step.changes))
     if context.wants_json():
         context.say_json(_summary(changes, plan, applied))
-    elif not failure:
+    elif failure is None:
         counts = Counter(change.action for change in changes)
-        context.say(
-            f"Success! {counts[CREATE]} created, {counts[UPDATE]} updated, {counts[DELETE]} deleted, "
-            f"{plan.unchanged} unchanged."
-        )
-    if failure:
+        totals = f"{counts[CREATE]} created, {counts[UPDATE]} updated, {counts[DELETE]} deleted"
+        report(context, [f"Success! {totals}, {plan.unchanged} unchanged."])
+    if failure is not None:
         context.complain(f"Error! {failure}")
         return context.complain(f"{applied} of {len(changes)} changes were applied. Run apply again to finish.")
+    if index_before is not None:
+        _show_undo(context, scope, changes, index_before)
     return 0
 
 
-def _failure_of(step: Step) -> str:
-    """Run a step, and return an error message, or "" if it succeeded."""
+def report(context: Context, lines: Iterable[str]) -> None:
+    """Print what was done. If the reader has gone, as with `| head`, discard the output and let the work continue."""
+    try:
+        context.out.writelines(f"{line}\n" for line in lines)
+        context.out.flush()
+    except BrokenPipeError:
+        with open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), context.out.fileno())
+
+
+def _show_undo(context: Context, scope: Scope, changes: Sequence[Change], index: int) -> None:
+    commands, missed = history.undo_commands(context.api(), scope, changes, index)
+    flags = [f"-{name}={context.text(name)}" for name in UNDO_FLAGS if name in context.given]
+    lines = ["To undo this run:"] if commands else []
+    lines += (f"  {printable(shlex.join(['pyconsul', *words[:2], *flags, *words[2:]]))}" for words in commands)
+    if missed:
+        lines.append(f"To undo these changes, revert the files and apply again: {listed([*map(str, missed)])}")
+    context.err.writelines(f"{line}\n" for line in lines)
+
+
+def _run(step: Step) -> None:
+    """Perform a step. Raises Failure."""
     what = str(step.changes[0])
     if len(step.changes) > 1:
         what = f"the {len(step.changes)} changes from {what} to {step.changes[-1]}"
     try:
         step.perform()
     except Conflict as conflict:
-        return f"Conflict: another client changed {conflict} in the meantime. Review the difference with -dry-run."
+        advice = "Review the difference with -dry-run."
+        raise Failure(f"Conflict: another client changed {conflict} in the meantime. {advice}") from None
     except KeyboardInterrupt:
-        return f"Interrupted. It is unknown whether this was applied: {what}"
+        raise Failure(f"Interrupted. It is unknown whether this was applied: {what}") from None
     except APIError as error:
-        is_refused = 400 <= error.status < 500
-        return f"Failed to apply {what}: {error}" + ("" if is_refused else "\nThis write may have been applied anyway.")
-    return ""
+        doubt = "" if 400 <= error.status < 500 else "\nThis write may have been applied anyway."
+        raise Failure(f"Failed to apply {what}: {error}{doubt}") from None
 
 
 APPLY = Command(
@@ -165,12 +223,15 @@ APPLY = Command(
     (
         SERVER_FLAGS[0],
         Flag("dry-run", "bool", "Print the differences and write nothing. The exit code is 2 if there are any."),
+        Flag(
+            "force", "bool", "Allow a policy without rules, and pruning or emptying a policy or role that tokens use."
+        ),
         FORMAT,
         Flag(
             "prune",
             "bool",
-            "Also delete settings that have no file. This applies only to the top-level key prefixes and the kinds of "
-            "settings that DIR contains.",
+            "Also delete settings that have no file. This applies only to the scope in DIR's manifest or, without "
+            "one, to the key directories and the kinds of settings that DIR contains.",
         ),
     ),
     shared_flags=(CONNECTION,),

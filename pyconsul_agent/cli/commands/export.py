@@ -8,14 +8,15 @@ from pathlib import Path
 from urllib.parse import quote
 
 from pyconsul_agent.cli.command import CONNECTION, SERVER_FLAGS, Command, Context
-from pyconsul_agent.cli.commands.apply import NO_TOKEN, reading_cluster, refuse
+from pyconsul_agent.cli.commands.apply import NO_TOKEN, OUTSIDE, reading_cluster, refuse, report, within_memory
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, at_most, opening
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.rights import allowed, may_read_all
-from pyconsul_agent.cli.settings import access, cluster, entries
+from pyconsul_agent.cli.settings import access, cluster, entries, history
+from pyconsul_agent.cli.settings.contents import Contents
 from pyconsul_agent.cli.settings.directory import (
     CONFIG,
     INCOMPLETE,
@@ -28,8 +29,9 @@ from pyconsul_agent.cli.settings.directory import (
     remove_file,
     write_file,
 )
-from pyconsul_agent.cli.settings.keys import value_of
+from pyconsul_agent.cli.settings.keys import Programs, read_with_expiries, value_of
 from pyconsul_agent.cli.settings.paths import unwritable
+from pyconsul_agent.cli.settings.scope import EVERYTHING, MANIFEST, Scope, manifest_file, normalized
 from pyconsul_agent.cli.settings.steps import json_file
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.errors import reason_of
@@ -46,6 +48,8 @@ class Export:
     skipped: int = 0
     spared: set[str] = field(default_factory=set)
     """The paths of settings that exist, but are skipped for now. Their files are neither written nor removed."""
+    superseded: set[str] = field(default_factory=set)
+    """The paths of existing files whose setting is in the cluster, but may be exported under another file name."""
 
     def add(self, section: str, kind: str, files: dict[str, bytes]) -> None:
         """Add the files of a section, except those whose names cannot be written."""
@@ -65,66 +69,101 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     if not arguments or not arguments[0]:
         return context.complain("Error! Missing DIR argument")
     at_most(arguments, 1, "Error! ")
-    root, api, export = Path(arguments[0]), context.api(), Export()
+    return within_memory(lambda: _export(context, Path(arguments[0])))
+
+
+def _export(context: Context, root: Path) -> int:
     with opening("Error! Cannot "):
         directory = read_directory(root) if root.exists() else Directory(root)
     # Files that are not settings must not be replaced or removed, so every existing file has to be valid.
     errors = list(directory.errors)
-    entry_files, access_files = entries.read_files(directory, errors), access.read_files(directory, errors)
+    contents = Contents.of(directory, errors)
     if errors:
         return refuse(context, errors)
+    manifest = _manifest(context, directory.manifest)
+    api, export, scope = context.api(), Export(), manifest or EVERYTHING
+    for file in contents.outside(scope):
+        export.notes.append(f"Warning: {file.shown}: {OUTSIDE}")
+    export.notes += contents.exclusion_notes(scope)
+    export.spared |= contents.paths_outside(scope)
     with reading_cluster(api):
-        hidden = _hidden(api)
+        hidden = _hidden(api, scope)
         gaps = [f"The token may not read all {what}" for what in hidden]
         if hidden and not context.on("partial"):
-            advice = "Use another token, or pass -partial to export only the settings that this token can read"
+            advice = (
+                "Use another token, state a scope with -prefix, or pass -partial to export what this token can read"
+            )
             return refuse(context, [*gaps, advice if api.connection.token else NO_TOKEN])
-        _add_keys(api, export)
-        _add_entries(api, entry_files, export)
-        if "policies and roles" not in hidden:
-            _add_access(api, access_files, export)
+        _add_keys(api, directory, manifest, export)
+        if scope.kinds:
+            _add_entries(api, contents.entries, scope, export)
+        if (scope.policies or scope.roles) and "policies and roles" not in hidden:
+            _add_access(api, contents.access, scope, export)
     context.err.writelines(f"{printable(note)}\n" for note in export.notes + gaps)
+    outdated = _outdated(context, contents, export, is_partial=bool(hidden))
     try:
-        _write(context, directory, export, is_partial=bool(hidden))
+        _write(context, directory, export, manifest, outdated, is_partial=bool(hidden))
     except OSError as error:
         raise Failure(f"Error! The export is incomplete: {printable(reason_of(error))}") from None
     counts = ", ".join(f"{sum(name.startswith(f'{each}/') for name in export.files)} in {each}/" for each in SECTIONS)
     skipped = f"; {export.skipped} skipped" if export.skipped else ""
-    context.say(f"{'Partial export' if hidden else 'Exported'} to {root}: {counts}{skipped}.")
+    report(context, [f"{'Partial export' if hidden else 'Exported'} to {root}: {counts}{skipped}."])
     return 0
 
 
-def _hidden(api: API) -> list[str]:
-    """Return the kinds of settings that the token cannot read in full."""
+def _manifest(context: Context, existing: Scope | None) -> Scope | None:
+    """Return the directory's scope with the additions from the flags, or None if neither states one. Raises Failure."""
+    given = Scope(*(tuple(context.several(flag)) for flag in ("prefix", "exclude", "kind", "policy", "role")))
+    if given == Scope():
+        return existing
+    if "" in given.prefixes:  # most likely an unset shell variable
+        raise Failure("Error! -prefix must not be empty. To own all keys, pass -prefix=/")
+    with failing("Error! Invalid scope", ValueError):
+        given = normalized(given)
+    if existing is None and given == Scope(exclusions=given.exclusions):
+        existing = EVERYTHING
+    return given.joined(existing or Scope())
+
+
+def _hidden(api: API, scope: Scope) -> list[str]:
+    """Return the kinds of settings in the scope that the token cannot read in full."""
     sees = {
-        "keys": may_read_all(api, "key"),
-        "config entries": all(cluster.sees_all_entries(api, kind) for kind in KINDS),
-        "policies and roles": allowed(api, [("acl", "", "read")])[0],
+        "keys": all(may_read_all(api, "key", prefix) for prefix in scope.roots),
+        "config entries": all(cluster.sees_all_entries(api, kind) for kind in KINDS if scope.owns_kind(kind)),
+        "policies and roles": not (scope.policies or scope.roles) or allowed(api, [("acl", "", "read")])[0],
     }
     return [what for what, sees_all in sees.items() if not sees_all]
 
 
-def _add_keys(api: API, export: Export) -> None:
-    # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
-    expiring = cluster.expiring_keys(api)
-    stored, values = cluster.read_keys(api, [""]), {}
-    expiring |= cluster.expiring_keys(api)
+def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
+    scope, values = manifest or EVERYTHING, {}
+    stored, expiring = read_with_expiries(api, scope.roots, scope)
+    programs = Programs(stored, directory, manifest)
+    owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
+    export.spared.update(f"{KV}/{key}" for key in owned_files if programs.leaves_out(key))
     for key, pair in stored.items():
-        if reason := cluster.runtime_use(pair, expiring):
+        if programs.leaves_out(key):
+            export.skipped += 1
+        elif reason := cluster.runtime_use(pair, expiring):
             export.skip(f"key {key}", reason)
             export.spared.add(f"{KV}/{key}")
-            continue
-        values[key] = value_of(pair)
-        if pair["Flags"]:
-            export.notes.append(f"The flags of key {key} ({pair['Flags']}) are not exported")
+        else:
+            values[key] = value_of(pair)
+            if pair["Flags"]:
+                export.notes.append(f"The flags of key {key} ({pair['Flags']}) are not exported")
+    export.notes += programs.notes
     export.add(KV, "key", values)
 
 
-def _add_entries(api: API, existing: entries.Written, export: Export) -> None:
+def _add_entries(api: API, existing: entries.Written, scope: Scope, export: Export) -> None:
     """Add the config entries. A file that already describes its entry is kept, with its name and its comments."""
     files = {}
     for stored in cluster.read_entries(api):
+        if not scope.owns_kind(stored["Kind"]):
+            continue
         file, document = existing.get(entries.identity(stored), (None, {}))
+        if file is not None:
+            export.superseded.add(f"{CONFIG}/{file.name}")
         if file is not None and entries.is_same(document, stored):
             files[file.name] = file.data
         elif entries.has_hidden_key(stored):
@@ -137,12 +176,16 @@ def _add_entries(api: API, existing: entries.Written, export: Export) -> None:
     export.add(CONFIG, "config entry", files)
 
 
-def _add_access(api: API, existing: access.AccessFiles, export: Export) -> None:
-    if (policies := cluster.read_policies(api)) is None:
+def _add_access(api: API, existing: access.AccessFiles, scope: Scope, export: Export) -> None:
+    if (policies := cluster.read_policies(api, scope)) is None:
         return
     files = {}
-    for policy in (each for each in policies if not cluster.is_builtin(each)):
+    for policy in policies:
+        if cluster.is_builtin(policy) or not scope.owns_policy(policy["Name"]):
+            continue
         file, written = existing.policies.get(policy["Name"].lower(), (None, {}))
+        if file is not None:
+            export.superseded |= {f"{POLICIES}/{file.name}", f"{POLICIES}/{written['Name']}{access.META_SUFFIX}"}
         if file is not None and (written["Name"], written["Rules"]) == (policy["Name"], access.plain_rules(policy)):
             files[file.name] = file.data
         else:
@@ -151,8 +194,10 @@ def _add_access(api: API, existing: access.AccessFiles, export: Export) -> None:
             files[policy["Name"] + access.META_SUFFIX] = json_file(meta)
     export.add(POLICIES, "policy", files)
     files = {}
-    for role in map(access.stored_role, cluster.read_roles(api)):
+    for role in (access.stored_role(stored) for stored in cluster.read_roles(api) if scope.owns_role(stored["Name"])):
         file, written = existing.roles.get(role["Name"].lower(), (None, {}))
+        if file is not None:
+            export.superseded.add(f"{ROLES}/{file.name}")
         if file is not None and written == role:
             files[file.name] = file.data
         else:
@@ -160,33 +205,58 @@ def _add_access(api: API, existing: access.AccessFiles, export: Export) -> None:
     export.add(ROLES, "role", files)
 
 
-def _write(context: Context, directory: Directory, export: Export, *, is_partial: bool) -> None:
-    """Write the files that differ, and remove those of settings that no longer exist. Raises OSError and Failure."""
-    root = directory.root
-    present = {f"{section}/{file.name}": file.data for section in SECTIONS for file in directory.files[section]}
-    outdated = sorted(present.keys() - export.files.keys() - export.spared)
+def _outdated(context: Context, contents: Contents, export: Export, *, is_partial: bool) -> list[str]:
+    """Return the files of settings that the cluster does not have. Raises Failure if it is unsafe to remove them."""
+    root = contents.directory.root
+    present = contents.directory.paths().keys() - export.spared
+    outdated = sorted(present - export.files.keys())
     if is_partial and outdated:
         raise Failure(
             f"Error! Nothing was written: {printable(str(root / outdated[0]))} may belong to a setting that the token "
             "cannot read. Export to an empty directory."
         )
-    if outdated and len(outdated) == len(present) and not context.on("force"):
-        raise Failure(
-            f"Error! Nothing was written: no file in {printable(str(root))} is named after a setting of this cluster, "
-            f"so the export would remove all of them, such as {printable(outdated[0])}. Check the directory and the "
-            "agent's address. To remove them, pass -force."
-        )
+    if context.on("force"):
+        return outdated
+    # Files that match settings of this cluster are evidence that their neighbors belong to it too. That does not hold
+    # for policies and roles without a manifest, because names such as "admin" are used everywhere.
+    matching = {name.partition("/")[0] for name in present if name in export.files or name in export.superseded}
+    trusted = set(SECTIONS) if contents.directory.manifest and matching else matching & {KV, CONFIG}
+    for name in outdated:
+        if name.partition("/")[0] in trusted or name in export.superseded:
+            continue
+        if not history.was_deleted(context.api(), contents.setting_of(name)):
+            raise Failure(
+                f"Error! Nothing was written: the export would remove {len(outdated)} file(s), but nothing shows that "
+                f"{printable(str(root / name))} ever belonged to this cluster. Check the directory and the agent's "
+                "address. To remove the files, pass -force."
+            )
+    return outdated
+
+
+def _write(
+    context: Context,
+    directory: Directory,
+    export: Export,
+    manifest: Scope | None,
+    outdated: Sequence[str],
+    *,
+    is_partial: bool,
+) -> None:
+    """Write the manifest and the files that differ, and remove the outdated files. Raises OSError."""
+    root, present = directory.root, directory.paths()
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(root, INCOMPLETE, INCOMPLETE_TEXT)
+    if manifest is not None and manifest != directory.manifest:
+        write_file(root, MANIFEST, manifest_file(manifest))
     for name in outdated:
         remove_file(root, name)
-        context.say(f"Removed {printable(str(root / name))}")
+        report(context, [f"Removed {printable(str(root / name))}"])
     with Progress(context.err, "Exporting", len(export.files), unit="files") as progress:
         for name, data in export.files.items():
-            if present.get(name) != data:
+            if name not in present or present[name].data != data:
                 write_file(root, name, data)
                 if name in present:
-                    context.say(f"Replaced {printable(str(root / name))}")
+                    report(context, [f"Replaced {printable(str(root / name))}"])
             progress.add(1)
     (root / KV).mkdir(exist_ok=True)  # so that `apply` accepts the export of an empty cluster
     if not is_partial:
@@ -196,17 +266,22 @@ def _write(context: Context, directory: Directory, export: Export, *, is_partial
 EXPORT = Command(
     "consul export [options] DIR",
     "Writes the cluster's keys, config entries, policies and roles to DIR, as files for version control and for "
-    "`apply`. In kv/, config/, policies/ and roles/ of DIR, it removes the files of settings that the cluster does "
-    "not have.",
+    "`apply`. The flags -prefix, -exclude, -kind, -policy and -role add to DIR's manifest, which states the scope "
+    "that DIR owns. Within the scope, it removes the files of settings that the cluster does not have.",
     run_export,
     (
         SERVER_FLAGS[0],
-        Flag("force", "bool", "Export even if that removes every file in kv/, config/, policies/ and roles/."),
+        Flag("exclude", "strings", "Leave out this key and the keys below it. Repeatable."),
+        Flag("force", "bool", "Remove outdated files even if nothing shows that they belong to this cluster."),
+        Flag("kind", "strings", "Own the config entries of this kind, or of all kinds with *. Repeatable."),
         Flag(
             "partial",
             "bool",
             "Export only the settings that the token can read, instead of failing if some are unreadable.",
         ),
+        Flag("policy", "strings", "Own the policy with this name, in which * matches any text. Repeatable."),
+        Flag("prefix", "strings", "Own the keys in this directory, such as config/web/. Repeatable."),
+        Flag("role", "strings", "Own the role with this name, in which * matches any text. Repeatable."),
     ),
     shared_flags=(CONNECTION,),
     flags_follow=True,

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from pyconsul_agent.acl import identities
-from pyconsul_agent.acl.review import review
+from pyconsul_agent.acl.review import has_effect, review
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -18,7 +17,8 @@ from pyconsul_agent.cli.rights import allowed
 from pyconsul_agent.cli.settings import cluster
 from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import POLICIES, ROLES, Directory, File
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, json_file
+from pyconsul_agent.cli.settings.scope import Scope
+from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, json_file, listed
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
@@ -27,7 +27,8 @@ from pyconsul_agent.wire.go import documents, gojson, mapstructure
 META_SUFFIX = ".meta.json"
 """The suffix of the optional file with a policy's description and datacenters."""
 META_FIELDS = ("Description", "Datacenters")
-ROLE_FIELDS = ("Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
+ROLE_GRANTS = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
+ROLE_FIELDS = ("Name", "Description", *ROLE_GRANTS)
 BAD_FILE = (DecodeError, ValueError, RPCError)
 
 Written = dict[str, tuple[File, Document]]
@@ -153,93 +154,149 @@ def _policy_text(policy: Document) -> bytes:
     return (head + plain_rules(policy)).encode()
 
 
-def plan_access(api: API, files: AccessFiles, plan: Plan, *, prune: bool) -> None:
-    """Add the steps for policies and roles to the plan. Raises APIError."""
-    if not (files.policies or files.roles):
+class _Planner:
+    """Plans the changes to policies and roles. `policies` and `roles` are the stored ones, keyed by lowercase name."""
+
+    def __init__(self, api: API, plan: Plan, policies: list[Document], *, force: bool) -> None:
+        self._api, self._plan, self._force = api, plan, force
+        self.policies = {policy["Name"].lower(): policy for policy in policies}
+        self.roles = {role["Name"].lower(): role for role in cluster.read_roles(api)}
+
+    @cached_property
+    def _tokens(self) -> list[Document]:
+        return self._api.json(call(ACL.tokens)) or []
+
+    @cached_property
+    def _own_token(self) -> Document:
+        token: Document = self._api.json(call(ACL.own_token))
+        return token
+
+    def _uses(self, token: Document, stored: Document) -> bool:
+        """Return whether a token has a policy or role, directly or through one of its roles."""
+        granting = {role["ID"] for role in self.roles.values() if stored["ID"] in _links(role)}
+        return not _links(token).isdisjoint({stored["ID"], *granting})
+
+    def _require_consent(self, verb: str, change: Change, stored: Document) -> None:
+        """Refuse to prune or empty a policy or role that tokens use, unless -force was given."""
+        users = [_token_name(token) for token in self._tokens if self._uses(token, stored)]
+        if not users:
+            return
+        if self._uses(self._own_token, stored):
+            self._plan.errors.append(f"Cannot {verb} {change}: the token used by this command uses it")
+            return
+        loss = f"that takes permissions from {len(users)} token(s): {listed(users)}"
+        if change.action == DELETE:
+            loss += ". Creating it again does not give them back"
+        if self._force:
+            self._plan.notes.append(f"Warning: -force allows this run to {verb} {change}, although {loss}")
+        else:
+            self._plan.denials.append(f"Cannot {verb} {change} without -force, because {loss}")
+
+    def write_policy(self, file: File, written: Document) -> None:
+        plan, stored = self._plan, self.policies.get(written["Name"].lower())
+        policy = {**policy_meta(stored or {}), **written}
+        if stored is not None and (stored["Name"], _policy_text(stored)) == (policy["Name"], _policy_text(policy)):
+            plan.unchanged += 1
+            return
+        old = b"" if stored is None else _policy_text(stored)
+        change = Change(CREATE if stored is None else UPDATE, "policy", policy["Name"], old, _policy_text(policy))
+        try:
+            if (stored is not None and cluster.is_builtin(stored)) or policy["Name"].lower().startswith("builtin/"):
+                raise RPCError("this policy is built in, and cannot be changed")
+            warnings = review(policy["Rules"])
+            plan.notes += map(file.error, warnings)
+            if not has_effect(policy["Rules"]):
+                if warnings:
+                    raise RPCError("none of the policy's rules has any effect")
+                if stored is not None:
+                    self._require_consent("empty", change, stored)
+                if not self._force:
+                    raise RPCError("the policy has no rules. If that is intended, pass -force")
+        except RPCError as error:
+            plan.errors.append(file.error(error))
+        plan.writes.append(Step([change], partial(_perform, self._api, change, policy, stored)))
+
+    def write_role(self, file: File, role: Document, policies: dict[str, str]) -> None:
+        """Plan a role. `policies` maps the lowercase names of the policies that will exist to their spelling."""
+        plan, stored = self._plan, self.roles.get(role["Name"].lower())
+        links = role.get("Policies", ())
+        plan.errors += (file.error(f'there is no policy "{name}"') for name in links if name.lower() not in policies)
+        if links:
+            role = {**role, "Policies": [policies.get(name.lower(), name) for name in links]}
+        if stored is not None and stored_role(stored) == role:
+            plan.unchanged += 1
+            return
+        old = b"" if stored is None else json_file(stored_role(stored))
+        change = Change(CREATE if stored is None else UPDATE, "role", role["Name"], old, json_file(role))
+        if stored is not None and any(map(stored.get, ROLE_GRANTS)) and not any(map(role.get, ROLE_GRANTS)):
+            self._require_consent("empty", change, stored)
+        body = {**role, "Policies": [{"Name": name} for name in role.get("Policies", ())]}
+        plan.writes.append(Step([change], partial(_perform, self._api, change, body, stored)))
+
+    def prune(self, files: AccessFiles, scope: Scope, *, is_stated: bool) -> set[str]:
+        """Plan the deletion of the roles and policies without a file, and return the names of those policies."""
+        roles = [role for name, role in self.roles.items() if name not in files.roles]
+        policies = [policy for name, policy in self.policies.items() if name not in files.policies]
+        policies = [policy for policy in policies if not cluster.is_builtin(policy)]
+        other_roles = [role for role in roles if not scope.owns_role(role["Name"])]
+        if not is_stated:
+            self._plan.leave_alone("roles", (role["Name"] for role in other_roles))
+            names = (policy["Name"] for policy in policies)
+            self._plan.leave_alone("policies", (name for name in names if not scope.owns_policy(name)))
+        for role in roles:
+            if scope.owns_role(role["Name"]):
+                self._delete(Change(DELETE, "role", role["Name"], json_file(stored_role(role))), role)
+        policies = [policy for policy in policies if scope.owns_policy(policy["Name"])]
+        for policy in policies:
+            change = Change(DELETE, "policy", policy["Name"], _policy_text(policy))
+            for role in other_roles:
+                if policy["ID"] in _links(role):
+                    self._plan.errors.append(f"Cannot prune {change}: the role {role['Name']} uses it")
+            self._delete(change, policy)
+        return {policy["Name"].lower() for policy in policies}
+
+    def _delete(self, change: Change, stored: Document) -> None:
+        self._require_consent("prune", change, stored)
+        self._plan.deletions.append(Step([change], partial(_perform, self._api, change, None, stored)))
+
+
+def plan_access(
+    api: API, files: AccessFiles, scope: Scope, plan: Plan, *, prune: bool, force: bool, is_stated: bool
+) -> None:
+    """Add the steps for policies and roles to the plan. `is_stated` is True if a manifest gave the scope.
+
+    Raises APIError.
+    """
+    has_files, owns_any = bool(files.policies or files.roles), bool(scope.policies or scope.roles)
+    if not (has_files or prune) or (is_stated and not owns_any):
         return
     if not allowed(api, [("acl", "", "read")])[0]:
-        plan.errors.append("The directory has policies or roles, but the token lacks acl:read")
+        if owns_any:
+            plan.deny("The directory owns policies or roles, but the token lacks acl:read", blocks_dry_run=True)
         return
-    if (listed := cluster.read_policies(api)) is None:
-        plan.errors.append("The directory has policies or roles, but ACLs are disabled in this cluster")
+    if (policies := cluster.read_policies(api, scope)) is None:
+        if has_files:
+            plan.errors.append("The directory has policies or roles, but ACLs are disabled in this cluster")
         return
-    policies = {each["Name"].lower(): each for each in listed}
-    roles = {each["Name"].lower(): each for each in cluster.read_roles(api)}
-    steps_before = len(plan.steps)
-    for name, (file, policy) in files.policies.items():
-        _plan_policy(api, file, policy, policies.get(name), plan)
-    pruned = _plan_deletions(api, files, policies, roles, plan) if prune else set()
-    spellings = {name: each["Name"] for name, each in policies.items() if name not in pruned}
+    planner, steps_before = _Planner(api, plan, policies, force=force), len(plan.steps)
+    for file, policy in files.policies.values():
+        planner.write_policy(file, policy)
+    pruned = planner.prune(files, scope, is_stated=is_stated) if prune else set()
+    spellings = {name: policy["Name"] for name, policy in planner.policies.items() if name not in pruned}
     spellings |= {name: policy["Name"] for name, (_, policy) in files.policies.items()}
-    for name, (file, role) in files.roles.items():
-        _plan_role(api, file, role, roles.get(name), spellings, plan)
+    for file, role in files.roles.values():
+        planner.write_role(file, role, spellings)
     if len(plan.steps) > steps_before and not allowed(api, [("acl", "", "write")])[0]:
-        plan.denials.append("Policies or roles differ, but the token lacks acl:write")
+        plan.deny("Policies or roles differ, but the token lacks acl:write", blocks_dry_run=False)
 
 
-def _plan_policy(api: API, file: File, written: Document, stored: Document | None, plan: Plan) -> None:
-    policy = {**policy_meta(stored or {}), **written}
-    if stored is not None and (stored["Name"], _policy_text(stored)) == (policy["Name"], _policy_text(policy)):
-        plan.unchanged += 1
-        return
-    try:
-        if (stored is not None and cluster.is_builtin(stored)) or policy["Name"].lower().startswith("builtin/"):
-            raise RPCError("this policy is built in, and cannot be changed")
-        plan.notes += map(file.error, review(policy["Rules"]))
-    except RPCError as error:
-        plan.errors.append(file.error(error))
-    old = b"" if stored is None else _policy_text(stored)
-    change = Change(CREATE if stored is None else UPDATE, "policy", policy["Name"], old, _policy_text(policy))
-    plan.writes.append(Step([change], partial(_perform, api, change, policy, stored)))
+def _links(holder: Document) -> set[str]:
+    """Return the IDs of the policies and roles that a token or role has."""
+    return {link["ID"] for name in ("Policies", "Roles") for link in holder.get(name) or ()}
 
 
-def _plan_role(
-    api: API, file: File, role: Document, stored: Document | None, policies: dict[str, str], plan: Plan
-) -> None:
-    links = role.get("Policies", ())
-    plan.errors += (file.error(f'there is no policy "{name}"') for name in links if name.lower() not in policies)
-    if links:
-        role = {**role, "Policies": [policies.get(name.lower(), name) for name in links]}
-    if stored is not None and stored_role(stored) == role:
-        plan.unchanged += 1
-        return
-    old = b"" if stored is None else json_file(stored_role(stored))
-    change = Change(CREATE if stored is None else UPDATE, "role", role["Name"], old, json_file(role))
-    body = {**role, "Policies": [{"Name": name} for name in role.get("Policies", ())]}
-    plan.writes.append(Step([change], partial(_perform, api, change, body, stored)))
-
-
-def _plan_deletions(
-    api: API, files: AccessFiles, policies: dict[str, Document], roles: dict[str, Document], plan: Plan
-) -> set[str]:
-    """Add the steps that delete roles and policies without a file, and return the names of those policies."""
-    old_roles = [role for name, role in roles.items() if files.roles and name not in files.roles]
-    surplus = [policy for name, policy in policies.items() if files.policies and name not in files.policies]
-    old_policies = [policy for policy in surplus if not cluster.is_builtin(policy)]
-    if not (old_roles or old_policies):
-        return set()
-    token = api.json(call(ACL.own_token))
-    needed = {link["ID"]: "the token used by this command" for link in _links(token)}
-    for name, role in roles.items():
-        if name not in files.roles and role not in old_roles:
-            needed |= {link["ID"]: f"the role {role['Name']}" for link in role.get("Policies") or ()}
-    changes = [(Change(DELETE, "role", role["Name"], json_file(stored_role(role))), role) for role in old_roles]
-    changes += [(Change(DELETE, "policy", policy["Name"], _policy_text(policy)), policy) for policy in old_policies]
-    users = Counter(link["ID"] for each in api.json(call(ACL.tokens)) or () for link in _links(each))
-    for change, stored in changes:
-        if count := users[stored["ID"]]:
-            plan.notes.append(
-                f"Warning: pruning {change} detaches it from {count} token(s). Recreating it will not reattach it"
-            )
-        if stored["ID"] in needed:
-            plan.errors.append(f"Cannot prune {change}: {needed[stored['ID']]} uses it")
-        plan.deletions.append(Step([change], partial(_perform, api, change, None, stored)))
-    return {policy["Name"].lower() for policy in old_policies}
-
-
-def _links(token: Document) -> list[Document]:
-    """Return a token's policies and roles."""
-    return [link for name in ("Policies", "Roles") for link in token.get(name) or ()]
+def _token_name(token: Document) -> str:
+    return f"{token['AccessorID']} ({token['Description']})" if token.get("Description") else str(token["AccessorID"])
 
 
 def _perform(api: API, change: Change, body: Document | None, stored: Document | None) -> None:

@@ -7,56 +7,66 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.api.holds import LOCK_FLAGS
-from pyconsul_agent.api.kv_calls import read_key, read_tree
+from pyconsul_agent.api.kv_calls import read_key, read_names, read_tree
 from pyconsul_agent.api.mesh import ConfigEntries
-from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.rights import allowed, may_read_all
+from pyconsul_agent.cli.settings.paths import name_problem
+from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.structs.acl_builtin import RESERVED_IDS
-from pyconsul_agent.structs.health import EXTERNAL_CHECKS
+from pyconsul_agent.structs.config_kinds import Rights, rights_of
+from pyconsul_agent.wire import runtime_keys
 
 Document = dict[str, Any]
 
-AGENT_PREFIXES = (EXTERNAL_CHECKS.decode(), "_rexec/")
 BUILTIN_IDS = (RESERVED_IDS, "7079636f-6e73-456c-8000-")
 """The ID prefixes of the built-in policies, both Consul's and those created by enrollment."""
-SEPARATE_READS_MAX = 32
-"""The maximum number of top-level names to read separately. Above this, a single read of all keys is faster."""
+SEPARATE_READS_MAX = 256
+"""The maximum number of names in one directory to read separately. Above this, one read of the directory is faster."""
 
 
-def read_keys(api: API, roots: Sequence[str]) -> dict[str, Document]:
-    """Return the keys with these names, and under these prefixes. A prefix is empty or ends with a slash."""
+def read_keys(api: API, roots: Sequence[str], scope: Scope) -> dict[str, Document]:
+    """Return the keys with these names and under these prefixes, except those that `scope` excludes.
+
+    A prefix is empty or ends with a slash.
+    """
     found: dict[str, Document] = {}
-    for root in roots if len(roots) <= SEPARATE_READS_MAX else [""]:
-        read = call(read_tree, root, {}) if root.endswith("/") or not root else call(read_key, root, {})
-        found |= {pair["Key"]: pair for pair in api.json(read, absent=404) or ()}
+    for root in roots:
+        is_prefix = root.endswith("/") or not root
+        if is_prefix and scope.has_exclusion_under(root):
+            names = [name for name in key_names(api, root) if name != root and not scope.excludes(name)]
+            if len(names) <= SEPARATE_READS_MAX and not any(name_problem(name.removesuffix("/")) for name in names):
+                found |= read_keys(api, names, scope)
+                continue
+        read = call(read_tree, root, {}) if is_prefix else call(read_key, root, {})
+        found |= {pair["Key"]: pair for pair in api.json(read, absent=404) or () if not scope.excludes(pair["Key"])}
     return found
 
 
-def expiring_keys(api: API) -> set[str]:
-    """Return the names of the keys that expire.
+def key_names(api: API, prefix: str) -> list[str]:
+    """Return the names of the keys and directories directly under a prefix."""
+    return api.json(call(read_names, prefix, "/", {}), absent=404) or []
+
+
+def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
+    """Return the names of the keys under these prefixes that expire.
 
     The result is empty if the agent or the leader does not support expiry.
     """
+    reads = (command_calls.key_expiries(prefix) for prefix in prefixes)
     try:
-        return {each["Key"] for each in api.json(command_calls.key_expiries())}
+        return {row["Key"] for read in reads for row in api.json(read)}
     except APIError as error:
         if error.status in (404, 501):
             return set()
         raise
 
 
-def runtime_use(pair: Document, expiring: set[str]) -> str:
-    """Return the reason that a key is treated as runtime state rather than a setting, or "" if it is a setting."""
-    if pair.get("Session") or pair["Flags"] in (LOCK_FLAGS, SEMAPHORE_FLAGS):
-        return "the key is a lock"
-    if pair["Key"] in expiring:
-        return "the key has an expiry"
-    if pair["Key"].startswith(AGENT_PREFIXES):
-        return "the key is managed by agents"
-    return ""
+def runtime_use(pair: Document, expiring: set[str]) -> str | None:
+    """Return why a stored key is runtime state, or None if it is a setting."""
+    key = pair["Key"]
+    return runtime_keys.runtime_use(key, pair["Flags"], is_held=bool(pair.get("Session")), expires=key in expiring)
 
 
 def read_entries(api: API) -> list[Document]:
@@ -73,21 +83,25 @@ def read_entries(api: API) -> list[Document]:
 
 def sees_all_entries(api: API, kind: str) -> bool:
     """Return whether the token may read every config entry of a kind."""
-    if kind in ("mesh", "proxy-defaults"):
+    rights = rights_of(kind)
+    if rights is Rights.PUBLIC:
         return True
-    if kind == "service-intentions":
+    if rights is Rights.OF_INTENTIONS:
         return may_read_all(api, "intention")
-    if kind.startswith("service-") or kind.endswith("-gateway"):
+    if rights in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
         return may_read_all(api, "service")
     return allowed(api, [("mesh", "", "read")])[0]
 
 
-def read_policies(api: API) -> list[Document] | None:
-    """Return all policies with their rules, or None if ACLs are disabled."""
+def read_policies(api: API, scope: Scope) -> list[Document] | None:
+    """Return all policies, or None if ACLs are disabled. Only those that `scope` owns have their rules."""
     stubs = api.json(call(ACL.policies), absent=401)
     if stubs is None:
         return None
-    return [api.json(command_calls.acl_object("GET", "policy", stub["ID"])) for stub in stubs]
+    return [
+        api.json(command_calls.acl_object("GET", "policy", stub["ID"])) if scope.owns_policy(stub["Name"]) else stub
+        for stub in stubs
+    ]
 
 
 def read_roles(api: API) -> list[Document]:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.settings.paths import is_backup, is_tool_file, parents
+from pyconsul_agent.cli.settings.scope import MANIFEST, Scope, parse_manifest
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import text_of
 
@@ -71,9 +72,14 @@ class Directory:
     root: Path
     files: dict[str, list[File]] = field(default_factory=lambda: {section: [] for section in SECTIONS})
     key_prefixes: list[str] = field(default_factory=list)
-    """The immediate subdirectories of `kv/`, each with a trailing slash."""
+    """The directories in `kv/` that directly contain a key, or are empty on purpose, each with a trailing slash."""
+    manifest: Scope | None = None
     errors: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+
+    def paths(self) -> dict[str, File]:
+        """Return all files, keyed by their path relative to the root."""
+        return {f"{section}/{file.name}": file for section in SECTIONS for file in self.files[section]}
 
     @property
     def is_incomplete(self) -> bool:
@@ -89,9 +95,22 @@ def read_directory(root: Path) -> Directory:
             found.files[entry.name] += _files(found, entry.name, Path(entry.path), "")
         elif entry.name in SECTIONS:
             found.errors.append(f"{_shown(entry)}: this must be a directory, not a file or a symbolic link")
-        elif entry.is_dir() and not entry.name.startswith("."):
+        elif entry.name == MANIFEST:
+            _read_manifest(found, entry)
+        elif not entry.name.startswith(".") and (entry.is_dir() or entry.name.lower().endswith(DOCUMENT_SUFFIXES)):
             found.notes.append(f"Ignored {_shown(entry)}: settings are only read from {', '.join(SECTIONS)}")
     return found
+
+
+def _read_manifest(found: Directory, entry: os.DirEntry[str]) -> None:
+    if not entry.is_file(follow_symlinks=False) or entry.stat().st_size > FILE_BYTES_MAX:
+        found.errors.append(f"{_shown(entry)}: this must be a regular file of at most {FILE_BYTES_MAX >> 20} MiB")
+        return
+    file = File(MANIFEST, _shown(entry), Path(entry.path).read_bytes())
+    try:
+        found.manifest = parse_manifest(file.text())
+    except (ValueError, DecodeError) as error:
+        found.errors.append(file.error(error))
 
 
 def _listed(path: Path) -> list[os.DirEntry[str]]:
@@ -117,8 +136,8 @@ def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[
             found.errors.append(f"{shown}: the directories are nested too deeply")
         elif entry.is_dir():
             inside = list(_files(found, section, Path(entry.path), f"{name}/"))
-            if section == KV and not prefix:
-                _add_key_prefix(found, entry, has_keys=bool(inside))
+            if section == KV and _is_key_prefix(found, entry, f"{name}/", inside):
+                found.key_prefixes.append(f"{name}/")
             yield from inside
         elif not entry.is_file():
             found.errors.append(f"{shown}: this is not a regular file")
@@ -131,19 +150,20 @@ def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[
             yield File(name, shown, Path(entry.path).read_bytes())
 
 
-def _add_key_prefix(found: Directory, entry: os.DirEntry[str], *, has_keys: bool) -> None:
-    """Record a directory in `kv/` as a key prefix, unless it contains only ignored files.
+def _is_key_prefix(found: Directory, entry: os.DirEntry[str], prefix: str, keys: list[File]) -> bool:
+    """Return whether a directory in `kv/` is evidence that the settings directory owns its prefix.
 
-    When a commit removes a directory, git leaves it in place for an untracked file such as `.DS_Store` or `color~`.
-    Pruning it would delete all keys of that prefix, but only from this one checkout.
+    A directory that only leads to other directories is not: `kv/config/web/data` says nothing about `config/billing/`.
+    Neither is one that has only ignored files. When a commit removes a directory, git leaves it in place for an
+    untracked file such as `.DS_Store`. Pruning it would delete all keys of that prefix, but only from this checkout.
     """
-    names = () if has_keys else [name for _, _, files in os.walk(entry.path) for name in files]
+    if keys:
+        return any("/" not in file.name.removeprefix(prefix) for file in keys)
+    names = [name for _, _, files in os.walk(entry.path) for name in files]
     if names and not KEEP_FILES.intersection(names):
-        found.notes.append(
-            f"Ignored {_shown(entry)}: it contains only ignored files. Add .gitkeep to prune this prefix"
-        )
-    else:
-        found.key_prefixes.append(f"{entry.name}/")
+        found.notes.append(f"Ignored {_shown(entry)}: it contains only ignored files")
+        return False
+    return not any(item.is_dir() for item in _listed(Path(entry.path)))
 
 
 def write_file(root: Path, name: str, data: bytes) -> None:

@@ -10,25 +10,36 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
+from pyconsul_agent.acl.access import enforce
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.config_writes import authorize_replacement
+from pyconsul_agent.acl.methods import METHODS
+from pyconsul_agent.acl.visible import reads_config_entry
 from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.commands import config_entries
 from pyconsul_agent.cli.http_api import API, call
-from pyconsul_agent.cli.rights import allowed
+from pyconsul_agent.cli.rights import AgentAuthorizer
 from pyconsul_agent.cli.settings import cluster
 from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import CONFIG, Directory, File
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, json_file
-from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.cli.settings.scope import Scope
+from pyconsul_agent.cli.settings.steps import CREATE, DELETE, ENTRY, UPDATE, Change, Conflict, Plan, Step, json_file
+from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError
 from pyconsul_agent.interfaces.http.config import entry_json, entry_of
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_api_gateway import HIDDEN_KEY
-from pyconsul_agent.structs.config_kinds import ConfigEntry
+from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, rights_of
+from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_DELETE
 from pyconsul_agent.wire.go import gojson
 
 DERIVED = ("CreateIndex", "ModifyIndex", "Hash", "Status")
+LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
+ATTEMPTS_MAX = 5
 FIRST_KINDS = ("mesh", "proxy-defaults", "service-defaults", "service-resolver", "service-splitter", "service-router")
 """The kinds to write first. Entries mostly depend on earlier kinds, so this order needs the fewest attempts."""
 
@@ -39,11 +50,10 @@ Written = dict[Identity, tuple[File, Document]]
 
 @dataclass(frozen=True)
 class _Write:
-    """A change to one config entry. `entry` and `file` are None for a deletion. `index` is the stored entry's index."""
+    """A change to one config entry. `entry` and `file` are None for a deletion."""
 
     change: Change
     document: Document
-    index: int
     entry: ConfigEntry | None = None
     file: File | None = None
 
@@ -57,8 +67,17 @@ def identity(document: Document) -> Identity:
 
 
 def exported(document: Document) -> Document:
-    """Return a stored entry without the fields that the servers derive."""
-    return {name: value for name, value in document.items() if name not in DERIVED}
+    """Return an entry without the fields that the servers derive, or that only the older intention API can write."""
+    plain = {name: value for name, value in document.items() if name not in DERIVED}
+    if sources := _sources(document):
+        plain["Sources"] = [{name: source[name] for name in source if name not in LEGACY} for source in sources]
+    return plain
+
+
+def _sources(document: Document) -> list[Document]:
+    """Return the sources of an intentions entry in the form that the API and `export` use, if it has that form."""
+    sources = document.get("Sources")
+    return sources if isinstance(sources, list) and all(isinstance(source, dict) for source in sources) else []
 
 
 def read_files(directory: Directory, errors: list[str]) -> Written:
@@ -111,9 +130,12 @@ def _comparable(document: Document) -> bytes:
     return json_file(exported(json.loads(gojson.encode(entry_json(entry)))))
 
 
-def plan_entries(api: API, written: Written, plan: Plan, *, prune: bool) -> None:
-    """Add the steps for config entries to the plan. Raises APIError."""
-    if not written:
+def plan_entries(api: API, written: Written, scope: Scope, plan: Plan, *, prune: bool, is_stated: bool) -> None:
+    """Add the steps for config entries to the plan. `is_stated` is True if a manifest gave the scope.
+
+    The entries of other kinds are read too, because they decide whether a write is valid. Raises APIError.
+    """
+    if not (written or prune) or (is_stated and not scope.kinds):
         return
     stored = {identity(each): each for each in cluster.read_entries(api)}
     errors_before = len(plan.errors)
@@ -122,10 +144,15 @@ def plan_entries(api: API, written: Written, plan: Plan, *, prune: bool) -> None
     ]
     writes.sort(key=lambda write: (*FIRST_KINDS, write.document["Kind"]).index(write.document["Kind"]))
     if prune:
-        writes += _deletions(api, written, stored, plan)
+        surplus = [document for key, document in stored.items() if key not in written]
+        writes += _deletions(api, scope, surplus, plan)
+        if not is_stated:
+            plan.leave_alone(
+                "config entries", (_name(entry) for entry in surplus if not scope.owns_kind(entry["Kind"]))
+            )
     if not writes or len(plan.errors) > errors_before:
         return
-    _check_rights(api, writes, plan)
+    _check_rights(api, writes, stored, plan)
     ordered, refused = _in_valid_order(list(stored.values()), writes)
     # An entry that is hidden from the token can make a write valid. Then only the servers can decide.
     if refused and cluster.sees_all_entries(api, "service-defaults"):
@@ -138,51 +165,61 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
     if stored is not None and is_same(document, stored):
         plan.unchanged += 1
         return None
+    document = exported(document)
     try:
         entry = checked(entry_of(document))
     except (ValueError, RPCError) as error:
         plan.errors.append(file.error(error))
         return None
     if stored is None:
-        change = Change(CREATE, "config entry", _name(document), new=_comparable(document))
-        return _Write(change, document, 0, entry, file)
-    change = Change(UPDATE, "config entry", _name(document), _comparable(stored), _comparable(document))
-    return _Write(change, document, stored["ModifyIndex"], entry, file)
+        change = Change(CREATE, ENTRY, _name(document), new=_comparable(document))
+        return _Write(change, document, entry, file)
+    if any(source.get("LegacyID") for source in _sources(stored)):
+        plan.notes.append(f"Warning: writing {_name(stored)} removes the IDs and Meta of its individual intentions")
+    old, new = _comparable(stored), _comparable(document)
+    change = Change(UPDATE, ENTRY, _name(document), old, new, replaced_index=stored["ModifyIndex"])
+    return _Write(change, document, entry, file)
 
 
-def _deletions(api: API, written: Written, stored: dict[Identity, Document], plan: Plan) -> list[_Write]:
-    kinds = sorted({kind for kind, _ in written})
-    for kind in kinds:
+def _deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan) -> list[_Write]:
+    for kind in filter(scope.owns_kind, config_entries.KINDS):
         if not cluster.sees_all_entries(api, kind):
-            plan.errors.append(f"Cannot prune {kind}: the token may not read all entries of this kind")
-    surplus = [document for key, document in stored.items() if key[0] in kinds and key not in written]
-    return [
-        _Write(Change(DELETE, "config entry", _name(each), old=_comparable(each)), each, each["ModifyIndex"])
-        for each in surplus
-    ]
+            plan.deny(f"Cannot prune {kind}: the token may not read all entries of this kind", blocks_dry_run=True)
+    writes = []
+    for stored in surplus:
+        if scope.owns_kind(stored["Kind"]):
+            index = stored["ModifyIndex"]
+            change = Change(DELETE, ENTRY, _name(stored), old=_comparable(stored), replaced_index=index)
+            writes.append(_Write(change, stored))
+    return writes
 
 
 def _name(document: Document) -> str:
     return f"{document['Kind']}/{document['Name']}"
 
 
-def _check_rights(api: API, writes: Sequence[_Write], plan: Plan) -> None:
-    rights = allowed(api, [_needed_right(write.document) for write in writes])
-    for write in (each for each, is_allowed in zip(writes, rights, strict=True) if not is_allowed):
-        resource, name, _ = _needed_right(write.document)
-        message = write.error(f"the token lacks {resource}:write for this entry")
-        # An entry that the token cannot read may exist, so not even the diff is reliable.
-        is_visible = write.index or allowed(api, [(resource, name, "read")])[0]
-        (plan.denials if is_visible else plan.errors).append(message)
+def _check_rights(api: API, writes: Sequence[_Write], stored: dict[Identity, Document], plan: Plan) -> None:
+    """Run the servers' permission rules on each write."""
+    authorizer = cast(Authorizer, AgentAuthorizer(api))
+    for write in writes:
+        kind, name = write.document["Kind"], write.document["Name"]
+        known = stored.get(identity(write.document))
+        entry = write.entry or entry_of({"Kind": kind, "Name": name})
+        method = CONFIG_ENTRY_APPLY if write.entry else CONFIG_ENTRY_DELETE
+        try:
+            enforce(METHODS[method.name], authorizer, ConfigEntryRequest(entry=entry))
+            authorize_replacement(authorizer, entry, _parsed(known) if known else None)
+        except PermissionDenied as error:
+            target = f' on "{error.on!s}"' if error.on else ""
+            reason = f"the token lacks {error.lacks}{target} for this entry" if error.lacks else str(error)
+            # An entry that the token cannot read may exist, so not even the diff is reliable.
+            plan.deny(write.error(reason), blocks_dry_run=known is None and not _is_readable(authorizer, kind, name))
 
 
-def _needed_right(document: Document) -> tuple[str, str, str]:
-    kind = document["Kind"]
-    if kind == "service-intentions":
-        return "intention", document["Name"], "write"
-    if kind.startswith("service-"):
-        return "service", document["Name"], "write"
-    return "mesh", "", "write"
+def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
+    if rights_of(kind) is Rights.MESH_OR_ANY_WRITER:  # the agent cannot say whether a token writes any service
+        return authorizer.mesh_read()
+    return reads_config_entry(authorizer, kind, name)
 
 
 def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[list[_Write], list[tuple[_Write, str]]]:
@@ -213,9 +250,19 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
 
 
 def _perform(api: API, write: _Write) -> None:
+    kind, name = write.document["Kind"], write.document["Name"]
     if write.entry is None:
-        request = call(ConfigEntries.delete, write.document["Kind"], write.document["Name"])
+        request = call(ConfigEntries.delete, kind, name)
     else:
         request = call(ConfigEntries.put, {}).with_body(write.document)
-    if api.body(request.with_query({"cas": write.index})).strip() == b"false":
-        raise Conflict(str(write.change))
+    # An earlier step of this run may have changed a gateway. The leader then writes a new Status into its routes, which
+    # changes their index after the plan read it. That is no conflict as long as the rest of the entry is the same.
+    index = write.change.replaced_index
+    for _ in range(ATTEMPTS_MAX):
+        if api.body(request.with_query({"cas": index})).strip() != b"false":
+            return
+        present = api.json(call(ConfigEntries.get, kind, name), absent=404)
+        if present is None or _comparable({"Kind": kind, "Name": name, **present}) != write.change.old:
+            break
+        index = present["ModifyIndex"]
+    raise Conflict(str(write.change))

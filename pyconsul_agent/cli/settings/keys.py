@@ -16,10 +16,14 @@ from pyconsul_agent.cli.rights import allowed, may_read_all
 from pyconsul_agent.cli.settings import cluster
 from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import KV, Directory, File
-from pyconsul_agent.cli.settings.paths import Tree, name_problem
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step
+from pyconsul_agent.cli.settings.paths import Tree, name_problem, parents
+from pyconsul_agent.cli.settings.scope import Scope
+from pyconsul_agent.cli.settings.steps import CREATE, DELETE, KEY, UPDATE, Change, Conflict, Plan, Step
 from pyconsul_agent.wire.go.documents import MARKS
+from pyconsul_agent.wire.runtime_keys import AGENT_PREFIXES, ProgramFinder
 
+TOP_LEVEL_READS_MAX = 32
+"""The maximum number of top-level names to read separately. Above this, a single read of all keys is faster."""
 BATCH_KEYS_MAX = 64
 BATCH_BYTES_MAX = 128 * 1024
 """The maximum size of a batch's keys and values. Encoded, it stays below the default `limits.txn_max_req_len`."""
@@ -32,34 +36,125 @@ def value_of(pair: Document) -> bytes:
     return base64.b64decode(pair.get("Value") or "")
 
 
-def plan_keys(api: API, directory: Directory, plan: Plan, *, prune: bool) -> None:
+class Programs:
+    """Decides which keys to leave out as a program's state, by the evidence in the cluster and in the files."""
+
+    def __init__(self, stored: Stored, directory: Directory, manifest: Scope | None) -> None:
+        files = {file.name: file.data for file in directory.files[KV]}
+        self._finder = ProgramFinder(lambda key: value_of(stored[key]) if key in stored else None, files.get)
+        self._prefixes = manifest.prefixes if manifest else ()
+        self._notes: set[str] = set()
+
+    def leaves_out(self, key: str) -> bool:
+        """Return whether a key is part of a program's state that no prefix in the manifest names."""
+        state = self._finder.state_of(key)
+        if state is None:
+            return False
+        if any(key.startswith(prefix) and state.is_named_by(prefix) for prefix in self._prefixes):
+            self._notes.add(f"Warning: the manifest includes {state.root}, and {state.reason}")
+            return False
+        self._notes.add(f"Skipped {state.root}: {state.reason}")
+        return True
+
+    @property
+    def notes(self) -> list[str]:
+        """One message for each program state that `leaves_out` has found."""
+        return sorted(self._notes)
+
+
+def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune: bool) -> None:
     """Add the steps for keys to the plan. Raises APIError."""
-    files = {file.name: file for file in directory.files[KV]}
-    problems = [f"{file.shown}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))]
-    problems += [
-        f"{printable(each)}: not a valid key prefix: {why}"
-        for each in directory.key_prefixes
-        if (why := name_problem(each[:-1]))
-    ]
-    plan.errors += problems
-    if problems or not (files or directory.key_prefixes):
+    files = {file.name: file for file in directory.files[KV] if not scope.excludes(file.name)}
+    if not (files or prune):
         return
-    stored = cluster.read_keys(api, [*directory.key_prefixes, *(name for name in files if "/" not in name)])
-    expiring = cluster.expiring_keys(api)
+    stored, expiring = _read_stored(api, directory, scope)
+    programs = Programs(stored, directory, directory.manifest)
+    files = {key: file for key, file in files.items() if not programs.leaves_out(key)}
+    problems = [f"{file.shown}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))]
+    plan.errors += problems
+    if problems:
+        return
     writes = [change for file in files.values() if (change := _write(file, stored, expiring, plan))]
-    deletions = list(_deletions(api, directory, stored, expiring, plan)) if prune else []
+    deletions: list[Change] = []
+    if prune:
+        surplus = {key: pair for key, pair in stored.items() if key not in files and not programs.leaves_out(key)}
+        _require_readable(api, scope, plan)
+        deletions += _deletions(scope, Tree(files), surplus, expiring, plan)
+        if directory.manifest is None:
+            plan.leave_alone("keys", _unreached(api, directory, scope, surplus))
+    plan.notes += programs.notes
     if writes:
         sizes = [(change.name, len(change.new)) for change in writes]
         plan.errors += (f"{files[key].shown}: {reason}" for key, reason in too_large(api, sizes, ()))
-    forbidden = _forbidden(api, directory.key_prefixes, [change.name for change in writes + deletions])
+    forbidden = _forbidden(api, scope.roots, [change.name for change in writes + deletions])
     for key, is_readable in zip(forbidden, allowed(api, [("key", key, "read") for key in forbidden]), strict=True):
         where = files[key].shown if key in files else f"key {printable(key)}"
-        if is_readable:
-            plan.denials.append(f"{where}: the token lacks key:write on this key")
-        else:  # the key may exist, so not even the diff is reliable
-            plan.errors.append(f"{where}: the token lacks key:write and key:read on this key")
+        lacking = "key:write" if is_readable else "key:write and key:read"
+        # A key that the token cannot read may exist, so not even the diff is reliable.
+        plan.deny(f"{where}: the token lacks {lacking} on this key", blocks_dry_run=not is_readable)
     plan.writes += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(writes))
     plan.deletions += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(deletions))
+
+
+def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[Stored, set[str]]:
+    """Return the keys that `cluster.read_keys` finds, and the names of those that expire. Raises APIError."""
+    # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
+    expiring = cluster.expiring_keys(api, roots)
+    stored = cluster.read_keys(api, roots, scope)
+    return stored, expiring | cluster.expiring_keys(api, roots)
+
+
+def _top_level(directory: Directory) -> set[str]:
+    """Return the names of the keys and directories directly in `kv/`."""
+    names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
+    return {_head(name, 0) for name in names}
+
+
+def _head(key: str, depth: int) -> str:
+    """Return the directory of a key that is `depth` levels below the top, or the key itself if it is not that deep."""
+    parts = key.split("/")
+    return "/".join(parts[: depth + 1]) + "/" if len(parts) > depth + 1 else key
+
+
+def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[Stored, set[str]]:
+    if directory.manifest is not None:
+        return read_with_expiries(api, scope.roots, scope)
+    # Read whole top-level trees, because the files may be only a part of a program's state.
+    roots = sorted(name for name in _top_level(directory) if not name_problem(name.removesuffix("/")))
+    try:
+        return read_with_expiries(api, roots if len(roots) <= TOP_LEVEL_READS_MAX else [""], scope)
+    except APIError as error:
+        if error.status != 403:  # with `acl.enable_key_list_policy`, a narrow token may list only its own prefix
+            raise
+    return read_with_expiries(api, [*scope.roots, *(name for name in roots if "/" not in name)], scope)
+
+
+def _unreached(api: API, directory: Directory, scope: Scope, surplus: Stored) -> set[str]:
+    """Return the keys without a file that are outside an inferred scope, summarized as their outermost directories."""
+    names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
+    present = {f"{parent}/" for name in names for parent in parents(name)}
+    found = set()
+    for key in surplus:
+        if not scope.owns_key(key):
+            found.add(_head(key, sum(f"{parent}/" in present for parent in parents(key))))
+    try:
+        return found | (set(cluster.key_names(api, "")) - _top_level(directory) - set(AGENT_PREFIXES))
+    except APIError as error:
+        if error.status != 403:
+            raise
+        return found
+
+
+def _require_readable(api: API, scope: Scope, plan: Plan) -> None:
+    for prefix in scope.roots:
+        if may_read_all(api, "key", prefix):
+            continue
+        problem = f"{prefix or '/'}: the token may not read all keys with this prefix"
+        # The agent cannot say whether the token is denied only the excluded keys. A hidden key is never deleted.
+        if scope.has_exclusion_under(prefix) and allowed(api, [("key", f"{prefix}\0", "read")])[0]:
+            plan.notes.append(f"Warning: pruning may be incomplete in {problem}")
+        else:
+            plan.deny(f"Cannot prune {problem}", blocks_dry_run=True)
 
 
 def _write(file: File, stored: Stored, expiring: set[str], plan: Plan) -> Change | None:
@@ -70,27 +165,22 @@ def _write(file: File, stored: Stored, expiring: set[str], plan: Plan) -> Change
     if file.data.startswith(tuple(MARKS)):
         plan.notes.append(f"{file.shown} starts with a byte order mark, which becomes part of the value")
     if pair is None:
-        return Change(CREATE, "key", file.name, new=file.data)
+        return Change(CREATE, KEY, file.name, new=file.data)
     if pair.get("Session"):
         plan.errors.append(f"{file.shown}: the key is locked by session {pair['Session']}")
     note = "The key will no longer expire" if file.name in expiring else ""
-    return Change(UPDATE, "key", file.name, value_of(pair), file.data, note)
+    return Change(UPDATE, KEY, file.name, value_of(pair), file.data, note)
 
 
-def _deletions(api: API, directory: Directory, stored: Stored, expiring: set[str], plan: Plan) -> Iterator[Change]:
-    """Yield the keys under the directory's prefixes that have no file, except those that an export leaves out."""
-    for prefix in directory.key_prefixes:
-        if not may_read_all(api, "key", prefix):
-            plan.errors.append(f"Cannot prune {printable(prefix)}: the token may not read all keys with this prefix")
-    names = {file.name for file in directory.files[KV]}
-    tree, prefixes = Tree(names), tuple(directory.key_prefixes)
-    for key, pair in stored.items():
-        if key in names or not key.startswith(prefixes):
+def _deletions(scope: Scope, files: Tree, surplus: Stored, expiring: set[str], plan: Plan) -> Iterator[Change]:
+    """Yield the deletions of the keys in the scope that have no file, except those that an export leaves out."""
+    for key, pair in surplus.items():
+        if not scope.owns_key(key):
             continue
-        if reason := cluster.runtime_use(pair, expiring) or tree.problem(key):
+        if reason := cluster.runtime_use(pair, expiring) or files.problem(key):
             plan.notes.append(f"Not pruning key {printable(key)}: {printable(reason)}")
         else:
-            yield Change(DELETE, "key", key, old=value_of(pair))
+            yield Change(DELETE, KEY, key, old=value_of(pair))
 
 
 def _forbidden(api: API, prefixes: Sequence[str], keys: Sequence[str]) -> list[str]:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from pyconsul_agent.cli.diffs import printable
 
 CREATE, UPDATE, DELETE = "create", "update", "delete"
+KEY, ENTRY = "key", "config entry"
+NAMES_SHOWN = 10
 
 
 class Conflict(Exception):
@@ -26,6 +28,8 @@ class Change:
     old: bytes = b""
     new: bytes = b""
     note: str = ""
+    replaced_index: int = 0
+    """For a config entry, the index of the version that this change replaces."""
 
     def __str__(self) -> str:
         return f"{self.kind} {printable(self.name)}"
@@ -48,13 +52,33 @@ class Plan:
     unchanged: int = 0
     errors: list[str] = field(default_factory=list)
     denials: list[str] = field(default_factory=list)
-    """Errors about missing write permissions. They block a real run, but not a dry run."""
+    """Errors about a missing write permission or consent. They block a real run, but not a dry run."""
     notes: list[str] = field(default_factory=list)
+    lacks_permission: bool = False
+    """Whether the token's permissions caused one of the errors or denials."""
+
+    def deny(self, message: str, *, blocks_dry_run: bool) -> None:
+        """Record that the token lacks a permission."""
+        self.lacks_permission = True
+        (self.errors if blocks_dry_run else self.denials).append(message)
+
+    def leave_alone(self, what: str, names: Iterable[str]) -> None:
+        """Record the settings that `-prune` does not reach in a directory without a manifest."""
+        if shown := listed(sorted(set(names))):
+            self.notes.append(
+                f"Not pruning these {what}, because no manifest says that the directory owns them: {shown}"
+            )
 
     @property
     def steps(self) -> list[Step]:
         """All steps, in the order in which they are performed."""
         return self.writes + self.deletions
+
+
+def listed(names: Sequence[str]) -> str:
+    """Join the first names of a list for a message."""
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return ", ".join(names[:NAMES_SHOWN]) + more
 
 
 def json_file(document: Any) -> bytes:

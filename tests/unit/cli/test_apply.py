@@ -2,19 +2,14 @@
 
 import json
 import os
-import sys
 
 import pytest
 
-from pyconsul_agent.api.command_calls import key_transaction
-from pyconsul_agent.cli.http_api import APIError, api_of
+from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.settings import keys
-from pyconsul_agent.sync import Agent
 from tests.support.api_gateway import certificate
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.settings_support import ROOT, files_in, site_in
 
-ROOT = "00000000-0000-4000-8000-000000000001"
-ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 RULES = 'key_prefix "app/" {\n  policy = "read"\n}\n'
 DEFAULTS = 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n'
 ROUTER = '{"Kind": "service-router", "Name": "web", "Routes": [{"Match": {"HTTP": {"PathPrefix": "/a"}}}]}'
@@ -35,44 +30,10 @@ SETTINGS = {
 }
 
 
-class Site:
-    """An agent, and a directory of settings."""
-
-    def __init__(self, agent, root):
-        self.agent, self.root = agent, root
-
-    def run(self, *words, token=ROOT):
-        return consul(str(self.agent.http), *words, CONSUL_HTTP_TOKEN=token)
-
-    def write(self, files):
-        for name, data in files.items():
-            (self.root / name).parent.mkdir(parents=True, exist_ok=True)
-            (self.root / name).write_bytes(data if isinstance(data, bytes) else data.encode())
-
-    def apply(self, *flags, token=ROOT):
-        return self.run("apply", *flags, self.root, token=token)
-
-    def put(self, *names):
-        api = api_of({"http-addr": str(self.agent.http), "token": ROOT}, {}, sys.stderr)
-        api.body(key_transaction([{"Verb": "set", "Key": name, "Value": "dg=="} for name in names]))
-
-    def keys(self):
-        return {entry.key: entry.value for entry in self.agent.client.kv.entries(token=ROOT)}
-
-    def token(self, rules):
-        acl = self.agent.client.acl
-        policy = acl.create_policy(f"p{len(acl.policies(token=ROOT))}", rules, token=ROOT)
-        return acl.create_token(policies=[policy.name], token=ROOT).secret
-
-
 @pytest.fixture
 def site(tmp_path):
-    with Agent(acl=ACL, connect={"enabled": True}) as agent:
-        yield Site(agent, tmp_path / "settings")
-
-
-def files_in(root):
-    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+    with site_in(tmp_path / "settings") as made:
+        yield made
 
 
 def test_settings_are_applied_in_dependency_order_and_an_export_changes_nothing(site, tmp_path):
@@ -125,7 +86,7 @@ def test_an_error_names_file_and_line_and_nothing_is_written(site):
 
 
 def test_prune_stays_within_the_prefixes_and_kinds_of_the_directory(site):
-    site.write(SETTINGS | {"policies/old.hcl": "", "config/api.hcl": DEFAULTS.replace("web", "api")})
+    site.write(SETTINGS | {"policies/old.hcl": RULES, "config/api.hcl": DEFAULTS.replace("web", "api")})
     assert site.apply()[0] == 0
     site.put("app/old", "app/folder/", "application", "other/a")
     site.agent.client.kv.put("app/brief", "v", expire_after="1h", token=ROOT)
@@ -242,7 +203,7 @@ def test_export_does_not_empty_a_directory_that_has_nothing_of_this_cluster(site
     site.write(foreign)
     site.put("app/a")
     code, _, err = site.run("export", site.root)
-    assert (code, files_in(site.root)) == (1, foreign) and "would remove all of them" in err
+    assert (code, files_in(site.root)) == (1, foreign) and "would remove 2 file(s)" in err
     assert site.run("export", "-force", site.root)[0] == 0
     assert files_in(site.root) == {"kv/app/a": b"v"}
 
@@ -267,7 +228,7 @@ def test_pruning_a_policy_that_tokens_have_is_announced(site):
     site.token(RULES)
     site.write({"policies/other.hcl": RULES})
     code, _, err = site.apply("-prune", "-dry-run")
-    assert code == 2 and "detaches it from 1 token(s)" in err
+    assert code == 2 and "takes permissions from 1 token(s)" in err
 
 
 def test_a_token_that_may_not_read_a_private_key_sees_no_drift_and_exports_no_placeholder(site):
