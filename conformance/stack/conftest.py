@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from conformance.stack.enrolled import EnrolledCluster
+from conformance.stack.lived_in import LivedInCluster, lived_in_cluster
 from conformance.stack.machines import Lan, lan_in
 
 
@@ -22,3 +23,10 @@ def enrolled(lan: Lan) -> EnrolledCluster:
     cluster = EnrolledCluster(lan)
     cluster.until_well()
     return cluster
+
+
+@pytest.fixture
+def lived_in(lan: Lan) -> Iterator[LivedInCluster]:
+    """Provide the enrolled cluster with Vault, a Nomad job and a lock holder. Use it only in the long tier."""
+    with lived_in_cluster(lan) as cluster:
+        yield cluster
