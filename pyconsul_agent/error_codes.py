@@ -35,6 +35,7 @@ class ErrorCode(enum.StrEnum):
     CONNECT_DISABLED = enum.auto()
     DELETED_OBJECT_MISSING = enum.auto()
     INVALID_SESSION = enum.auto()
+    KEY_MISSING = enum.auto()
     LEADER_BUSY = enum.auto()
     LEADERSHIP_LOST = enum.auto()
     LEGACY_ID_REFUSED = enum.auto()
@@ -49,6 +50,7 @@ class ErrorCode(enum.StrEnum):
     RPC_RATE_LIMITED = enum.auto()
     SIGNING_RATE_LIMITED = enum.auto()
     TOO_MANY_CONNECTIONS = enum.auto()
+    STALE_INDEX = enum.auto()
     UNKNOWN_ACCESS_LEVEL = enum.auto()
     UNKNOWN_ENTRY_KIND = enum.auto()
     UNKNOWN_METHOD = enum.auto()
@@ -91,6 +93,7 @@ _MESSAGES = {
     ErrorCode.CONNECT_DISABLED: "Connect must be enabled",
     ErrorCode.DELETED_OBJECT_MISSING: r" does not exist: ACL not found\Z",
     ErrorCode.INVALID_SESSION: "invalid session",
+    ErrorCode.KEY_MISSING: "doesn't exist",
     ErrorCode.LEADER_BUSY: "rate limit exceeded for operation that can only be performed by the leader",
     ErrorCode.LEADERSHIP_LOST: "leadership lost while committing log",
     ErrorCode.LEGACY_ID_REFUSED: r"\.LegacyID: cannot set this field",
@@ -105,6 +108,7 @@ _MESSAGES = {
     ErrorCode.RPC_RATE_LIMITED: "RPC rate limit exceeded|rate limit exceeded, try again with a different server",
     ErrorCode.SIGNING_RATE_LIMITED: "Rate limit reached, try again later",
     ErrorCode.TOO_MANY_CONNECTIONS: "concurrent connections",
+    ErrorCode.STALE_INDEX: r"index is stale\Z",
     ErrorCode.UNKNOWN_ACCESS_LEVEL: "Invalid access level",
     ErrorCode.UNKNOWN_ENTRY_KIND: "invalid config entry kind",
     ErrorCode.UNKNOWN_METHOD: "rpc: can't find",

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.error_codes import ErrorCode, has_code
 
 QUESTIONS_MAX = 64
 """The maximum number of permission queries in one request."""
@@ -52,7 +53,7 @@ def reads_prefix(api: API, resource: str, prefix: str) -> bool | None:
     try:
         return allowed(api, [(resource, prefix, "read-prefix")])[0]
     except APIError as error:
-        if error.status not in (400, 500) or "Invalid access level" not in str(error):
+        if error.status not in (400, 500) or not has_code(error, ErrorCode.UNKNOWN_ACCESS_LEVEL):
             raise
         return None
 

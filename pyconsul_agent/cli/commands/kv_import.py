@@ -18,6 +18,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.rights import allowed
 from pyconsul_agent.cli.terminal import Progress
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.version import of_release
@@ -131,7 +132,7 @@ def _present(api: API, key: str) -> Pair | None:
     if fits_a_path(key):
         return next(iter(api.json(read, absent=404) or ()), None)
     answer = api.reply(read)
-    if answer.status == 409 and b"doesn't exist" in answer.body:
+    if answer.status == 409 and find_code(answer.body.decode(errors="replace"), ErrorCode.KEY_MISSING):
         return None
     results = decoded(expect_ok(answer).body)["Results"]
     if not results:

@@ -19,6 +19,7 @@ from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import POLICIES, ROLES, Directory, File
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, json_file, listed
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
@@ -313,6 +314,6 @@ def _perform(api: API, change: Change, body: Document | None, stored: Document |
             raise Conflict(str(change))
         api.body(command_calls.acl_object("DELETE" if body is None else "PUT", change.kind, stored["ID"], body))
     except APIError as error:
-        if "already exists" in str(error):
+        if has_code(error, ErrorCode.ALREADY_EXISTS):
             raise Conflict(str(change)) from None
         raise

@@ -14,6 +14,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.rights import allowed, may_read_all
 from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.scope import Scope
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.structs.acl_builtin import RESERVED_IDS
 from pyconsul_agent.structs.config_kinds import Rights, rights_of
 from pyconsul_agent.wire import runtime_keys
@@ -76,7 +77,7 @@ def read_entries(api: API) -> list[Document]:
         try:
             found += ({"Kind": kind, "Name": kind, **entry} for entry in api.json(call(ConfigEntries.all, kind)) or ())
         except APIError as error:
-            if "invalid config entry kind" not in str(error):  # versions without this kind return this error
+            if not has_code(error, ErrorCode.UNKNOWN_ENTRY_KIND):  # versions without this kind return this error
                 raise
     return found
 

@@ -19,6 +19,7 @@ from pyconsul_agent.cli.settings.directory import KV, Directory, File
 from pyconsul_agent.cli.settings.paths import Tree, name_problem, parents
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, KEY, UPDATE, Change, Conflict, Plan, Step
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.wire.go.documents import MARKS
 from pyconsul_agent.wire.runtime_keys import AGENT_PREFIXES, ProgramFinder
 
@@ -221,8 +222,8 @@ def _commit(api: API, batch: Sequence[Change], stored: Stored) -> None:
         expect_ok(reply)
         return
     errors = decoded(reply.body)["Errors"]
-    if stale := [str(batch[error["OpIndex"]]) for error in errors if error["What"].endswith("index is stale")]:
-        raise Conflict(", ".join(stale))
+    if stale := [batch[error["OpIndex"]] for error in errors if find_code(error["What"], ErrorCode.STALE_INDEX)]:
+        raise Conflict(", ".join(map(str, stale)))
     raise APIError(f"{batch[errors[0]['OpIndex']]}: {errors[0]['What']}", reply.status)
 
 
