@@ -114,7 +114,7 @@ def reading_a_key(cluster):
 
 def follow_daily_work_guide(cluster):
     node = {"web3": cluster.client.name}
-    service = {"Name": "web", "Check": {"TTL": "1h"}}
+    service = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
     cluster.api("PUT /v1/agent/service/register", service, at=cluster.client)
     cluster.api("PUT /v1/agent/check/fail/service:web?note=disk+full", at=cluster.client)
     wait_for(lambda: "disk full" in str(cluster.api("GET /v1/health/checks/web")), "the check fails")

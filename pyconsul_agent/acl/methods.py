@@ -11,10 +11,12 @@ from typing import Any
 
 from pyconsul_agent.acl.access import ANYONE, TXN_READS, TXN_WRITES, VALID, Access, needs, needs_what
 from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_mesh_write_for_extensions
 from pyconsul_agent.acl.filters import redacted_queries, visible
+from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.rules import READ, WRITE
 from pyconsul_agent.acl.visible import reads_config_entry, writes_config_name
-from pyconsul_agent.structs.config_kinds import Rights, kind_of, name_of, related_services, rights_of
+from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, kind_of, name_of, related_services, rights_of
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention_requests import IntentionQueryRequest
 from pyconsul_agent.structs.requests import KVSRequest, ServiceSpecificRequest
@@ -60,6 +62,13 @@ def _reads_checked(authorizer: Authorizer, request: IntentionQueryRequest) -> bo
 
 def _reads_config_entry(authorizer: Authorizer, request: Any) -> bool:
     return reads_config_entry(authorizer, request.kind, request.name)
+
+
+def authorize_replacement(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
+    """Check the permissions for writing a config entry that depend on the stored one. Raises PermissionDenied."""
+    allow(stored is None or writes_config_name(authorizer, kind_of(entry), name_of(stored)))
+    require_mesh_write_for_entry(authorizer, entry, stored)
+    require_mesh_write_for_extensions(authorizer, entry, stored)
 
 
 def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) -> bool:

@@ -272,7 +272,7 @@ MUTANTS = (
     Mutant("journal_passes_over_a_damaged_segment", "server/history/lookup.py", "if sum(block.size for block in found) != size:", "if False:", "journal"),
     Mutant("journal_believes_a_torn_write", "server/history/blocks.py", "while blocks and not blocks[-1].closes:", "while False:", "journal"),
     Mutant("journal_keeps_values_without_their_prefix", "server/history/folder.py", "if noted is None or not all(each.startswith(prefixes) for each in noted):", "if False:", "journal"),
-    Mutant("journal_lacks_deleted_trees", "state/store.py", "self._undo, self._cleared)\n        if self.store.watchers", "self._undo, ())\n        if self.store.watchers", "journal"),
+    Mutant("journal_lacks_deleted_trees", "state/store.py", "self._undo, self._cleared)\n        if self._expiries", "self._undo, ())\n        if self._expiries", "journal"),
     Mutant("journal_misses_a_status", "server/history/rows.py", 'attrgetter("status", "node",', 'attrgetter("node",', "journal"),
     Mutant("journal_tells_the_last_write_as_what_was_before", "server/history/rows.py", "before.setdefault((table.name, key), each)", "before[table.name, key] = each", "journal"),
     Mutant("leader_omits_the_commits_that_it_skipped", "server/history/peers.py", "    best = _with_skipped_commits(request, best, pages)\n", "", "journal"),

@@ -7,7 +7,9 @@ from functools import cached_property
 
 from pyconsul_agent.api.changes import ChangeOptions
 from pyconsul_agent.cli.settings import access, entries
+from pyconsul_agent.cli.settings.access import AccessFiles
 from pyconsul_agent.cli.settings.directory import CONFIG, KV, POLICIES, Directory, File
+from pyconsul_agent.cli.settings.entries import Identity, Written
 from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.scope import ALL, Scope, outermost
 from pyconsul_agent.cli.settings.steps import listed
@@ -18,8 +20,8 @@ class Contents:
     """A directory with its config entries, policies and roles."""
 
     directory: Directory
-    entries: entries.Written
-    access: access.AccessFiles
+    entries: Written
+    access: AccessFiles
 
     @classmethod
     def of(cls, directory: Directory, errors: list[str]) -> Contents:
@@ -36,7 +38,7 @@ class Contents:
         )
 
     @cached_property
-    def _identities(self) -> dict[str, entries.Identity]:
+    def _identities(self) -> dict[str, Identity]:
         return {file.name: identity for identity, (file, _) in self.entries.items()}
 
     def setting_of(self, path: str) -> ChangeOptions:

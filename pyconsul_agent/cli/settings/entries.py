@@ -14,8 +14,7 @@ from typing import cast
 
 from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.config_writes import authorize_replacement
-from pyconsul_agent.acl.methods import METHODS
+from pyconsul_agent.acl.methods import METHODS, authorize_replacement
 from pyconsul_agent.acl.visible import reads_config_entry
 from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.commands import config_entries

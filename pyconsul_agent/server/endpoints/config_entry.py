@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from pyconsul_agent.acl.config_writes import authorize_replacement
 from pyconsul_agent.acl.filters import HIDDEN
+from pyconsul_agent.acl.methods import authorize_replacement
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RaftError, RPCError

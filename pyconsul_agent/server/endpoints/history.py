@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
@@ -27,7 +28,6 @@ from pyconsul_agent.server.history.journal import REPLACED, Journal
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.peers import PeerJournals, lacks_value, merged, nobody_has
-from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
 from pyconsul_agent.server.history.rows import forget_tree_note
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.server.protocols import Proposer
@@ -47,6 +47,9 @@ from pyconsul_agent.structs.history import (
     RollbackRequest,
 )
 from pyconsul_agent.structs.requests import TxnRequest
+
+if TYPE_CHECKING:
+    from pyconsul_agent.server.history.rollback import Plan
 
 DISABLED = "the server keeps no journal (history.enabled is false)"
 OTHER_HISTORY = "the position belongs to another history: the cluster was rebuilt or recovered, or its journal was lost"
@@ -225,6 +228,8 @@ class History(Family):
     @serves(methods.HISTORY_ROLLBACK)
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
         """Restore a tree of keys to its state at an earlier index, in one transaction of check-and-set operations."""
+        from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
+
         await self._prove()
         # Freeze the keys before reading the journal. A client may write a key while the journal is being read. The
         # operations compare each key's index with this frozen state, so that write makes the transaction fail and is
@@ -286,6 +291,8 @@ class History(Family):
 
         Returns None if that journal is incomplete. Raises ConsulError.
         """
+        from pyconsul_agent.server.history.rollback import Plan
+
         plan = Plan()
         while not plan.refusal:
             page = await self._peers.read(server, asked, through)
