@@ -15,7 +15,7 @@ FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 PROMPTED = re.compile(r"^    \$ (.*)\n((?:    (?!\$ ).*\n|\n(?=    [^$]))*)", re.MULTILINE)
 LISTED = re.compile(r"^    (pyconsul .*?)(?:   +.*)?$", re.MULTILINE)
 """Matches a command without a prompt or output, which an explanation may follow."""
-VARYING = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
+VARYING = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+(?:[.:-]\d+)*")
 
 
 class Transcript:
