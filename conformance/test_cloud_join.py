@@ -1,6 +1,6 @@
 """Cloud auto-join against moto, which plays EC2 and ECS on loopback.
 
-Makes .venv-moto from requirements-moto.lock, which is `echo moto flask flask-cors | xargs -n1 | uv pip compile -
+Makes .venv-moto from requirements/moto.txt, which is `echo moto flask flask-cors | xargs -n1 | uv pip compile -
 --universal --python-version 3.11 --generate-hashes --no-header --no-annotate`. Instance metadata is never asked.
 """
 
@@ -80,7 +80,7 @@ def join(start: Callable[..., Agent], net: str) -> None:
 
 
 def test_instances_and_tasks_are_found_and_joined(start, net, monkeypatch):
-    python = environment(ROOT / ".venv-moto", ROOT / "requirements-moto.lock")
+    python = environment(ROOT / ".venv-moto", ROOT / "requirements/moto.txt")
     for name in [name for name in os.environ if name.startswith(("AWS_", "ECS_"))]:
         monkeypatch.delenv(name)
     keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}

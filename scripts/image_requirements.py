@@ -1,4 +1,4 @@
-"""Derive the image's dependencies from pyproject.toml and requirements.lock, using only the standard library.
+"""Derive the image's dependencies from pyproject.toml and requirements/runtime.txt, using only the standard library.
 
 image_requirements.py DIR      writes DIR/requirements.txt (pyproject's dependencies) and
                                DIR/constraints.txt (the lock's versions)
@@ -22,7 +22,7 @@ def locked() -> dict[str, tuple[str, set[str]]]:
     """Map each locked package to its version and the SHA-256 hashes of its files."""
     found: dict[str, tuple[str, set[str]]] = {}
     name = ""
-    for line in (ROOT / "requirements.lock").read_text().splitlines():
+    for line in (ROOT / "requirements/runtime.txt").read_text().splitlines():
         start = re.match(r"([A-Za-z0-9][\w.-]*)\s*==\s*([\w.+!-]+)", line)
         if start:
             name = canonical(start[1])
@@ -43,7 +43,7 @@ def main() -> int:
             not in lock.get(canonical(file.name.split("-")[0]), ("", set()))[1]
         ]
         if bad:
-            print(f"these files do not match requirements.lock: {', '.join(sorted(bad))}", file=sys.stderr)
+            print(f"these files do not match requirements/runtime.txt: {', '.join(sorted(bad))}", file=sys.stderr)
         return 1 if bad else 0
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     (target / "requirements.txt").write_text("".join(f"{line}\n" for line in wanted))

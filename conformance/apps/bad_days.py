@@ -30,7 +30,7 @@ node_prefix "" { policy = "read" }
 
 def recipes_python() -> str:
     """Return the interpreter of an environment that has the examples' libraries installed."""
-    return environment(ROOT / ".venv-recipes", ROOT / "requirements-recipes.lock")
+    return environment(ROOT / ".venv-recipes", ROOT / "requirements/recipes.txt")
 
 
 class Site:

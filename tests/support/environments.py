@@ -41,7 +41,7 @@ def environment(
     if _is_complete(done, wanted):
         return str(made)
     if not quiet:
-        print(f"making {folder} from {lock.name}", flush=True)
+        print(f"making {folder} from {lock.parent.name}/{lock.name}", flush=True)
     try:
         with folder.with_name(f"{folder.name}.lock").open("w") as turn:
             fcntl.flock(turn, fcntl.LOCK_EX)  # another run may be building the environment

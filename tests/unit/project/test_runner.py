@@ -73,10 +73,10 @@ def test_an_environment_that_lost_a_file_is_made_again(lost, tmp_path, monkeypat
     monkeypatch.setattr(environments, "_make", make)
     monkeypatch.setattr(environments, "_run", lambda command: None)
     for _ in range(2):
-        environments.environment(venv, ROOT / "requirements.lock")
+        environments.environment(venv, ROOT / "requirements/runtime.txt")
     assert len(made) == 1
     (venv / lost).unlink()
-    environments.environment(venv, ROOT / "requirements.lock")
+    environments.environment(venv, ROOT / "requirements/runtime.txt")
     assert len(made) == 2
 
 

@@ -44,7 +44,7 @@ def test_a_newer_python_passes_what_depends_on_its_asyncio():
     if not (found := newest()):
         pytest.skip("this machine has no newer Python")
     venv = ROOT / f".venv-{found.rpartition('python')[2]}"
-    python = environment(venv, ROOT / "requirements-test.lock", python=found)
+    python = environment(venv, ROOT / "requirements/test.txt", python=found)
     files = sorted(path for pattern in NEXT_TO_ASYNCIO for path in (ROOT / "tests" / "unit").glob(pattern))
     succeeds(python, "-m", "pytest", "-m", "not (process or long)", *files)
     succeeds(python, "-m", "pyconsul_agent.simulate", "--seeds", "2", "-q")
