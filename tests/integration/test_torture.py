@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from scripts.torturing.inside import why_not
+from scripts.lib.torture.inside import why_not
 from tests.support.processes import ROOT
 from tests.support.programs import Missing
 from tests.support.tiers import fresh, in_ci, in_full

@@ -2,8 +2,8 @@
 
 import pytest
 
-from scripts.scaling.fanout import SEEN_WITHIN_S, fan_out
-from scripts.scaling.growth import CAUSES, growths
+from scripts.lib.scaling.fanout import SEEN_WITHIN_S, fan_out
+from scripts.lib.scaling.growth import CAUSES, growths
 
 
 @pytest.mark.parametrize("cause", CAUSES)

@@ -10,7 +10,7 @@ import pytest
 
 from pyconsul_agent import Consul, Entry, sync
 from pyconsul_agent.api.operations import Group
-from scripts.references import signatures
+from scripts.lib.reference import signatures
 
 ROOT = Path(__file__).resolve().parents[3]
 FORMS = {"Awaited": Consul, "Blocking": sync.Consul}

@@ -40,5 +40,7 @@ def test_an_environment_that_is_linked_from_another_checkout_is_never_made_again
     (other / "bin").mkdir(parents=True)
     (other / "bin" / "python").touch()
     (tmp_path / ".venv").symlink_to(other)
-    assert environment(tmp_path / ".venv", ROOT / "requirements/runtime.txt") == str(tmp_path / ".venv" / "bin" / "python")
+    assert environment(tmp_path / ".venv", ROOT / "requirements/runtime.txt") == str(
+        tmp_path / ".venv" / "bin" / "python"
+    )
     assert [path.name for path in other.iterdir()] == ["bin"]

@@ -373,7 +373,7 @@ def test_no_file_imports_a_test_file():
 
 def test_every_subject_of_the_bench_can_be_imported():
     """Nothing else runs them in CI."""
-    names = [f"scripts.benches.{path.stem}" for path in (ROOT / "scripts" / "benches").glob("*.py")]
+    names = [f"scripts.lib.bench.{path.stem}" for path in (ROOT / "scripts/lib/bench").glob("*.py")]
     subprocess.run([sys.executable, "-c", f"import {', '.join(names)}"], cwd=ROOT, check=True)
 
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.torturing.judge import Circumstances, judge
-from scripts.torturing.plant import PLANTS, planted
-from scripts.torturing.record import read_lines
+from scripts.lib.torture.judge import Circumstances, judge
+from scripts.lib.torture.plant import PLANTS, planted
+from scripts.lib.torture.record import read_lines
 from tests.recorded_history import recorded
 
 RECORDED = Path(__file__).with_name("torture_history.jsonl")

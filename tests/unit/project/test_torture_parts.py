@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.sim.history import Operation, Violation
-from scripts.torturing import inside, main
-from scripts.torturing.damage import WAYS, Known, damage, known
-from scripts.torturing.disks import Disks
-from scripts.torturing.faults import DECK, draw
-from scripts.torturing.finish import missing
-from scripts.torturing.record import Generation, Recorder, line, read_lines
+from scripts.lib.torture import inside, main
+from scripts.lib.torture.damage import WAYS, Known, damage, known
+from scripts.lib.torture.disks import Disks
+from scripts.lib.torture.faults import DECK, draw
+from scripts.lib.torture.finish import missing
+from scripts.lib.torture.record import Generation, Recorder, line, read_lines
 from tests.recorded_history import recorded
 from tests.support.checkers import holders, real_time, register, watched
 

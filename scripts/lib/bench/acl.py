@@ -1,0 +1,170 @@
+"""Measure the overhead of ACLs on reads and DNS, and the cost of having many tokens.
+
+    scripts/bench acl [--rounds 5] [--seconds 3] [--tokens 10000] [--policies 1000]
+
+Each implementation runs two servers, one without ACLs and one that denies by default. The token's rules list the
+resources that are read, so results are filtered row by row. Ratios are with / without ACLs, per round.
+
+Limits: reads and DNS must keep 0.85 of their rate, and a repeated read may take at most 5 us more CPU time. The tokens
+and policies, each used once, may take at most 30 MiB. With all of them loaded, logging in and using the new token must
+take under 50 ms.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import http.client
+import json
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+from scripts.lib.bench import dns
+from scripts.lib.bench.frame import (
+    OURS,
+    START_TIMEOUT_S,
+    Fleet,
+    Make,
+    Server,
+    fleet,
+    makes,
+    need_wrk,
+    parser,
+    spread,
+    until,
+    wrk,
+)
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.certificates import p256_key
+from tests.support.identity_provider import jwt, public_pem
+from tests.support.processes import HTTP_PORT
+
+RATE_MIN, TOKEN_US_MAX, MEMORY_MIB_MAX, LOGIN_MS_MAX = 0.85, 5.0, 30.0, 50.0
+KEYS, LOGINS, WRITERS = 5000, 21, 8
+ACLS = f'-hcl=acl{{enabled=true default_policy="deny" tokens{{master="{ROOT}" agent="{ROOT}" default="{ROOT}"}}}}'
+RULES = rule("key_prefix", "bench", "read") + rule("service", "web", "read") + rule("node_prefix", "golden", "read")
+EACH_KEY = f'n = 0\nfunction request() n = n + 1 return wrk.format("GET", "/v1/kv/bench" .. n % {KEYS}) end\n'
+READS = {
+    "one key": ("/v1/kv/bench0", ""),
+    "many keys": ("/", EACH_KEY),
+    "health": ("/v1/health/service/web", ""),
+    "health, consistent": ("/v1/health/service/web?consistent", ""),
+}
+"""The path and wrk script for each case. Only the first and third cases let the server reuse a response."""
+
+
+def ask(server: Server, line: str, body: object = None, token: str = ROOT) -> Any:
+    """Send a request that must succeed, and return its JSON response."""
+    method, path = line.split()
+    with contextlib.closing(http.client.HTTPConnection(server.address, HTTP_PORT, timeout=30)) as connection:
+        connection.request(method, path, None if body is None else json.dumps(body), {"X-Consul-Token": token})
+        reply = connection.getresponse()
+        text = reply.read()
+    if reply.status != 200:
+        raise RuntimeError(f"{server.name}: {line}: {reply.status} {text!r}")
+    return json.loads(text or "null")
+
+
+def start(agents: Fleet, make: Make) -> tuple[Server, Server, str]:
+    """Start two servers with the same data, without and with ACLs. Return them and a token that can read the data."""
+    (plain,), (guarded,) = agents.cluster(make), agents.cluster(make, 1, [ACLS])
+    until(lambda: guarded.tried("GET", "/v1/acl/policies")[0] == 200, START_TIMEOUT_S, f"{make.label} has no ACLs")
+    for server in (plain, guarded):
+        dns.fill(server)
+        for first in range(0, KEYS, 50):
+            ask(server, "PUT /v1/txn", [{"KV": {"Verb": "set", "Key": f"bench{first + at}"}} for at in range(50)])
+    ask(guarded, "PUT /v1/acl/policy", {"Name": "reader", "Rules": RULES})
+    secret = ask(guarded, "PUT /v1/acl/token", {"Policies": [{"Name": "reader"}]})["SecretID"]
+    ask(guarded, "PUT /v1/agent/token/default", {"Token": secret})
+    return plain, guarded, secret
+
+
+def in_turn(plain: Server, guarded: Server, rounds: int, measure: Callable[[Server], Any]) -> list[tuple[Any, Any]]:
+    """Return each round's results without and with ACLs, after one warm-up round."""
+    found = []
+    for number in range(rounds + 1):
+        order = 1 if number % 2 else -1
+        without, with_acls = [measure(server) for server in (plain, guarded)[::order]][::order]
+        found.append((without, with_acls))
+    return found[1:]
+
+
+def rates(plain: Server, guarded: Server, secret: str, chosen: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
+    """Measure the request rates. Each result has a title, the measurement and whether it is within its limit."""
+
+    def read(path: str, script: str, server: Server) -> Any:
+        header = f'wrk.headers["X-Consul-Token"] = "{secret}"\n' if server is guarded else ""
+        load = wrk([server], path, chosen.seconds, script=header + script)
+        if load.errors:
+            raise RuntimeError(f"{server.name}: {load.errors} errors for {path}")
+        return load
+
+    for subject, (path, script) in READS.items():
+        loads = in_turn(plain, guarded, chosen.rounds, partial(read, path, script))
+        ratios = [on.rate / off.rate for off, on in loads]
+        more_us = statistics.median(on.cpu_us - off.cpu_us for off, on in loads)
+        base_us = statistics.median(off.cpu_us for off, _ in loads)
+        kept = statistics.median(ratios) >= RATE_MIN and (subject != "one key" or more_us <= TOKEN_US_MAX)
+        yield subject, f"with/without {spread(ratios)}, cpu {base_us:.1f} {more_us:+.1f} us a request", kept
+    pairs = in_turn(plain, guarded, chosen.rounds, lambda at: dns.rate(at, "web.service.consul A", 1, chosen.seconds))
+    ratios = [on / off for off, on in pairs]
+    yield "DNS", f"with/without {spread(ratios)}", statistics.median(ratios) >= RATE_MIN
+
+
+def size(server: Server, chosen: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
+    """Measure memory use and login time with many tokens. The results have the same form as in `rates`."""
+
+    def policy(number: int) -> None:
+        rules = RULES + rule("key_prefix", f"team{number}/", "write") + rule("service", f"team{number}", "write")
+        ask(server, "PUT /v1/acl/policy", {"Name": f"p{number}", "Rules": rules})
+
+    def token(number: int) -> None:
+        made = ask(server, "PUT /v1/acl/token", {"Policies": [{"Name": f"p{number % chosen.policies}"}]})
+        secrets.append(made["SecretID"])
+
+    secrets: list[str] = []
+    before = server.memory_kib()
+    with ThreadPoolExecutor(WRITERS) as pool:
+        list(pool.map(policy, range(chosen.policies)))
+        list(pool.map(token, range(chosen.tokens)))
+        list(pool.map(partial(ask, server, "GET /v1/kv/bench0", None), secrets))
+    grown = (server.memory_kib() - before) / 1024
+    yield "memory", f"{grown:.1f} MiB for {chosen.tokens} tokens, {chosen.policies} policies", grown <= MEMORY_MIB_MAX
+
+    key = p256_key()
+    config = {"JWTValidationPubKeys": [public_pem(key)], "ClaimMappings": {"sub": "name"}}
+    ask(server, "PUT /v1/acl/auth-method", {"Name": "m", "Type": "jwt", "Config": config})
+    ask(server, "PUT /v1/acl/binding-rule", {"AuthMethod": "m", "BindType": "service", "BindName": "${value.name}"})
+    times_ms = []
+    for number in range(LOGINS):
+        login = {"AuthMethod": "m", "BearerToken": jwt(key, {"sub": f"s{number}", "iat": int(time.time())})}
+        began = time.perf_counter()
+        ask(server, "GET /v1/health/service/web", token=ask(server, "POST /v1/acl/login", login, "")["SecretID"])
+        times_ms.append((time.perf_counter() - began) * 1e3)
+    yield "login to use", f"{spread(times_ms)} ms", statistics.median(times_ms) < LOGIN_MS_MAX
+
+
+def main(arguments: list[str]) -> int:
+    """Measure each implementation in turn. Return 1 if pyconsul misses a limit."""
+    options = parser(__doc__, rounds=5, seconds=3)
+    options.add_argument("--tokens", type=int, default=10_000)
+    options.add_argument("--policies", type=int, default=1000)
+    chosen = options.parse_args(arguments)
+    need_wrk()
+    missed = []
+    with makes(chosen) as found:
+        for make in found:
+            with fleet(chosen) as agents:
+                plain, guarded, secret = start(agents, make)
+                # Measure memory first, because a process does not release memory that it has used.
+                for part in (size(guarded, chosen), rates(plain, guarded, secret, chosen)):
+                    for subject, text, kept in part:
+                        print(f"acl {subject:<20} {make.label:<8} {text}", flush=True)
+                        if make.label == OURS and not kept:
+                            missed.append(subject)
+    print(f"missed: {'; '.join(missed)}" if missed else "all limits met", flush=True)
+    return int(bool(missed))

@@ -1,0 +1,152 @@
+"""Measure the cost of many blocking HTTP queries on one server, and how fast a write wakes them.
+
+scripts/bench watches [--watches 10000] [--keys 100] [--writes 50] [--against REV]
+
+Watches are spread over the keys, so one write wakes exactly WATCHES / KEYS of them. The bytes per watch are derived
+from the growth in the server's resident memory. Wake-up time runs from just before the write until the watcher receives
+its response. The watchers run in this process and share the server's CPUs. At the end, all connections are closed
+simultaneously.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import sys
+import time
+
+from scripts.lib.bench.frame import HTTP_PORT, Make, Server, fleet, makes, parser
+
+SETTLE_S = 3.0
+GONE_TIMEOUT_S = 30.0
+DIALS_AT_ONCE = 100
+SPARE_FILES = 2
+"""An allowance for other files that the server opens during the run."""
+
+
+class Watch(asyncio.Protocol):
+    """A blocking query that is repeated with the new index after each response."""
+
+    def __init__(self, host: str, key: str, index: int) -> None:
+        self._ask = f"GET /v1/kv/{key}?index=%d&wait=600s HTTP/1.1\r\nHost: {host}\r\n\r\n"
+        self.key, self.index = key, index
+        self.woken_at = 0.0
+        self.transport: asyncio.Transport | None = None
+        self._seen = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self.transport = transport
+        self.ask()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the watch is connected and has not received a response yet."""
+        return not (self._seen or self.woken_at or self.transport is None or self.transport.is_closing())
+
+    def ask(self) -> None:
+        """Send a query that blocks until there is a change after the last index seen."""
+        assert self.transport is not None
+        self._seen = b""
+        self.transport.write((self._ask % self.index).encode())
+
+    def data_received(self, data: bytes) -> None:
+        self._seen += data
+        head, end, body = self._seen.partition(b"\r\n\r\n")
+        if not end or not body.endswith(b"]"):
+            return
+        self.woken_at = time.perf_counter()
+        line = next(line for line in head.split(b"\r\n") if line.lower().startswith(b"x-consul-index:"))
+        self.index = int(line.partition(b":")[2])
+        self.ask()
+
+
+async def watch(server: Server, watches: int, keys: int, writes: int) -> list[tuple[str, float]]:
+    """Run the benchmark on one server and return the results."""
+    names = [f"watch/{number}" for number in range(keys)]
+    indexes = {}
+    for name in names:
+        server.request("PUT", f"/v1/kv/{name}", b"x")
+        _, body = server.request("GET", f"/v1/kv/{name}")
+        indexes[name] = int(json.loads(body)[0]["ModifyIndex"])
+    await asyncio.sleep(SETTLE_S)
+    files, before = server.descriptors(), server.memory_kib()
+    made = await dial(server, [(names[number % keys], indexes[names[number % keys]]) for number in range(watches)])
+    await asyncio.sleep(SETTLE_S)
+    each = (server.memory_kib() - before) / watches
+    delays, others = await wakes(server, names, made, writes)
+    for waiting in made:
+        assert waiting.transport is not None
+        waiting.transport.abort()
+    began = time.perf_counter()
+    while server.descriptors() > files + SPARE_FILES and time.perf_counter() - began < GONE_TIMEOUT_S:
+        await asyncio.sleep(0.02)
+    return [
+        ("KiB each", each),
+        ("wake-up p50 ms", delays[len(delays) // 2] * 1000),
+        ("wake-up p99 ms", delays[len(delays) * 99 // 100] * 1000),
+        ("missed in 0.5 s", float(writes * watches // keys - len(delays))),
+        ("others woken", float(others)),
+        (f"gone s (of {GONE_TIMEOUT_S:.0f})", time.perf_counter() - began),
+    ]
+
+
+async def dial(server: Server, wanted: list[tuple[str, int]]) -> list[Watch]:
+    """Open a connection with a blocking query for each (key, index)."""
+    loop = asyncio.get_running_loop()
+    made: list[Watch] = []
+    for begin in range(0, len(wanted), DIALS_AT_ONCE):
+        part = [Watch(server.address, *each) for each in wanted[begin : begin + DIALS_AT_ONCE]]
+        await asyncio.gather(
+            *(loop.create_connection(lambda each=each: each, server.address, HTTP_PORT) for each in part)
+        )
+        made += part
+    return made
+
+
+async def wakes(server: Server, names: list[str], made: list[Watch], writes: int) -> tuple[list[float], int]:
+    """Return the sorted wake-up delays of the affected watchers, and the number of other watchers that woke."""
+    delays: list[float] = []
+    others = 0
+    for number in range(writes):
+        name, began = names[number % len(names)], time.perf_counter()
+        await asyncio.to_thread(server.request, "PUT", f"/v1/kv/{name}", b"y%d" % number)
+        await asyncio.sleep(0.5)
+        woken = [each for each in made if each.woken_at > began]
+        delays += [each.woken_at - began for each in woken if each.key == name]
+        others += sum(each.key != name for each in woken)
+    return sorted(delays) or [float("inf")], others
+
+
+def allow_connections(count: int) -> None:
+    """Raise the open file limit so that this process and its agents can open `count` connections, or exit."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = count + 2000
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        sys.exit(f"bench: needs {needed} open files, the limit is {hard}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+
+
+def main(arguments: list[str]) -> int:
+    """Measure each implementation."""
+    options = parser(__doc__, rounds=1, seconds=0)
+    options.add_argument("--watches", type=int, default=10_000)
+    options.add_argument("--keys", type=int, default=100)
+    options.add_argument("--writes", type=int, default=50)
+    chosen = options.parse_args(arguments)
+    allow_connections(chosen.watches)
+    with makes(chosen) as found, fleet(chosen) as agents:
+
+        def measure(make: Make) -> list[tuple[str, float]]:
+            (server,) = agents.cluster(
+                make, extra=[f"-hcl=limits {{ http_max_conns_per_client = {chosen.watches + 200} }}"]
+            )
+            rows = asyncio.run(watch(server, chosen.watches, chosen.keys, chosen.writes))
+            agents.stop(server)
+            return rows
+
+        for make in found:
+            for name, value in measure(make):
+                print(f"watches {make.label:<8} {name:<18} {value:10.2f}", flush=True)
+    return 0
