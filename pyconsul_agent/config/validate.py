@@ -197,7 +197,8 @@ class _Expander:
         if found and found[0].startswith("unix://"):
             raise ConfigError(f"{key} cannot be a unix socket")
         if text.strip() and not found:
-            self.warnings.append(f"{key}: {text} matches no address, so {fallback} is used")
+            used = "the default" if fallback in ANY_ADDRESSES else fallback
+            self.warnings.append(f"{key}: {text} matches no address, so {used} is used")
         return found[0] if found else fallback
 
     def bind(self, text: str) -> str:
@@ -238,7 +239,7 @@ def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Opti
     advertise = single("advertise_addr", options.advertise_addr, single(f"advertise_addr_{family}", own_lan, bind))
     missing_network = ""
     if advertise in ANY_ADDRESSES:
-        if options.advertise_addr:
+        if expander.texts("advertise_addr", options.advertise_addr):
             raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]")
         bind, advertise, missing_network = _own_address(options, bind, interfaces, expander.warnings.append)
     advertise_wan = single(

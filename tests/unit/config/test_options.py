@@ -353,6 +353,12 @@ def test_an_address_that_is_none_is_named():
         options({"serf_lan": "10.0.0.1 10.0.0.2"})
 
 
+def test_an_advertise_template_without_a_match_falls_back_to_the_private_address():
+    found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}'})
+    assert found.resolved.advertise == "172.17.0.2"
+    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so the default is used' in found.warnings
+
+
 def test_a_template_that_finds_nothing_is_told():
     found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}', "bind_addr": "10.1.0.2"})
     assert found.resolved.advertise == "10.1.0.2"
