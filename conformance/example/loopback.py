@@ -201,4 +201,5 @@ def require_free(net: str, ports: Ports, numbers: Sequence[int]) -> None:
                 try:
                     probe.bind((f"{net}.{number}", port))
                 except OSError as error:
-                    raise Missing(f"{net}.{number}:{port} cannot be used: {error.strerror}") from None
+                    advice = f"to use other ports, pass --port-base {ports.server + 1000}"
+                    raise Missing(f"{net}.{number}:{port} cannot be used: {error.strerror}; {advice}") from None

@@ -5,6 +5,7 @@ import json
 import os
 import pty
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -102,10 +103,12 @@ def test_closing_the_terminal_ends_the_agents(terminal):
 
 
 def test_the_secure_cluster_denies_by_default_and_its_hint_opens_it(tmp_path):
-    terminal = Terminal(own("127.0.184"), tmp_path, "--secure")
+    terminal = Terminal(own("127.0.184"), tmp_path / "my cluster", "--secure")
     try:
-        terminal.shows("to log in with a browser: ")
-        exported = dict(each.split("=") for each in re.search(r"export (.*)", terminal.text)[1].split())
+        terminal.shows("to log in with a browser: .*\n")
+        login = re.search(r"with a browser: (.*\S)", terminal.text)[1]
+        assert "/ui/#login=" in subprocess.run(login, shell=True, cwd=tmp_path, capture_output=True, text=True).stdout
+        exported = dict(word.split("=") for word in shlex.split(re.search(r"export (.*)", terminal.text)[1]))
         put = [sys.executable, "-m", "pyconsul_agent", "kv", "put", "a", "b"]
         bare = os.environ | {"CONSUL_HTTP_ADDR": exported["CONSUL_HTTP_ADDR"]}
         assert "Permission denied" in subprocess.run(put, env=bare, capture_output=True, text=True).stderr
