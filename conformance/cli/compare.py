@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.http.compare import UUID
+from pyconsul_agent.cli.failures import NO_AGENT_ADVICE
 from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
 
 USAGE = "{{USAGE}}"
@@ -34,6 +35,8 @@ WITHOUT_TOKEN = frozenset({"acl-deny-catalog", "denied-intention-list", "denied-
 
 See docs/reference/differences.md.
 """
+NO_AGENT = re.compile(r'(?:Get|Put) "http://[^"]+": dial tcp \S+ connect: connection refused\n\Z')
+"""The error after which pyconsul says how to start or reach an agent."""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
 """Runs that were recorded while a member was leaving, or just after it was stopped."""
 UNORDERED = {"exec", "keyring"}
@@ -62,6 +65,8 @@ def problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """Describe how a run differs from its recording. The result is empty if they match."""
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
+    if NO_AGENT.search(run["stderr"]):
+        run = {**run, "stderr": f"{run['stderr']}{NO_AGENT_ADVICE}\n"}
     return differences(run, ours, hostname)
 
 

@@ -105,14 +105,18 @@ def with_fallbacks(
 
     Missing settings come from the environment. Raises ConfigError.
     """
-    urls = _split(url or environ.get("CONSUL_HTTP_ADDR", "")) if isinstance(url, str) or url is None else list(url)
+    urls = (
+        split_addresses(url or environ.get("CONSUL_HTTP_ADDR", ""))
+        if isinstance(url, str) or url is None
+        else list(url)
+    )
     if not urls or (len(urls) > 1 and not all(urls)):
         raise ConfigError("the list of Consul addresses is empty or contains an empty item")
     first, *others = (from_environment(environ, each, token, tls) for each in urls)
     return replace(first, fallbacks=tuple(others))
 
 
-def _split(text: str) -> list[str]:
+def split_addresses(text: str) -> list[str]:
     """Split a list of addresses. A password or a path may contain a comma, so a URL ends only before another URL."""
     if "://" in text or "@" in text:
         return re.split(r"\s*,\s*(?=(?:https?|unix)://)", text)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
 from pyconsul_agent import patterns
-from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.failures import Contact, Failure
 from pyconsul_agent.cli.flags import Flag, Value, after_mistake, usage
 from pyconsul_agent.cli.terminal import RED, colored, paint
 
@@ -102,6 +102,7 @@ class Context:
     usage: str = ""
     about_flag: Callable[[str], str] = str
     """A callable that returns the text to print after an error about the named flag."""
+    contact: Contact = field(default_factory=Contact)
 
     def say(self, text: str = "") -> None:
         """Print a line to stdout."""
@@ -166,7 +167,7 @@ class Context:
         """Return the HTTP client configured by the flags and the environment. Raises SetupError."""
         from pyconsul_agent.cli.http_api import api_of
 
-        return api_of(self.values, self.environ, self.err)
+        return api_of(self.values, self.environ, self.err, self.contact)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,17 @@ from contextlib import contextmanager
 
 from pyconsul_agent.errors import reason_of
 
+NO_AGENT_ADVICE = (
+    "No agent is reachable at that address. To use a running agent, pass -http-addr or set CONSUL_HTTP_ADDR.\n"
+    "To start one for development, run `pyconsul agent -dev`. For an installed one, see `systemctl status pyconsul`."
+)
+
+
+class Contact:
+    """Records whether a command's latest request failed because it could not connect to the agent."""
+
+    has_failed = False
+
 
 class Failure(Exception):
     """Raised to abort a command with an error message and exit code 1."""

@@ -15,18 +15,18 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ParamSpec, TextIO
 from urllib.parse import quote, unquote, urlencode
 
 from pyconsul_agent.api import errors
 from pyconsul_agent.api.calls import Call, Query, Unchecked
-from pyconsul_agent.api.connection import BadVariable, Connection, from_environment
+from pyconsul_agent.api.connection import BadVariable, Connection, from_environment, split_addresses
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply, reply_of
 from pyconsul_agent.api.transports.blocking import FAILURES, PIECE_BYTES, HTTPTransport, Readable
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import Contact, failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -75,6 +75,7 @@ class API:
     """The timeout of each read, for commands that must finish even if the agent hangs."""
     limited_s: float | None = None
     """How long to retry a read while the agent returns 429. Defaults to the full `timeout_s`."""
+    contact: Contact = field(default_factory=Contact, compare=False)
 
     @property
     def scheme(self) -> str:
@@ -100,6 +101,7 @@ class API:
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
                 return reply_of(answer.status, answer.getheader, answer.read())
+        self.contact.has_failed = False
         transport, target, timeout_s = HTTPTransport(self.connection, idle_max=0), self.target(call), self.timeout_s
         try:
             if self.limited_s is not None and self.limited_s < timeout_s:
@@ -174,6 +176,7 @@ class API:
         shared = {name: value for name, value in self.shared_query.items() if name != "stale"}
         if shared:
             target += ("&" if "?" in target else "?") + urlencode(shared)
+        self.contact.has_failed = False
         return HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout, token=token)
 
     def explain(self, error: ConsulError) -> str:
@@ -198,6 +201,7 @@ class API:
     @contextmanager
     def _exchange(self, call: Call[Any], file: Readable | None = None) -> Iterator[http.client.HTTPResponse]:
         target, transport = self.target(call), HTTPTransport(self.connection, idle_max=0)
+        self.contact.has_failed = False
         try:
             with transport.exchange(call.method, target, file or call.body or None) as answer:
                 yield answer
@@ -212,6 +216,7 @@ class API:
             yield answer
 
     def _describe(self, method: str, target: str, error: Exception) -> str:
+        self.contact.has_failed = _is_dial_failure(error)
         return f'{method.capitalize()} "{self.scheme}://{self.host}{target}": {self._reason(error)}'
 
     def _reason(self, error: Exception) -> str:
@@ -270,6 +275,14 @@ def _pieces(answer: http.client.HTTPResponse) -> Iterator[bytes]:
 _DIAL_ERRORS = {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EADDRNOTAVAIL}
 
 
+def _is_dial_failure(error: Exception) -> bool:
+    """Return whether the error means that nothing listens at the address. ENOENT is a missing Unix socket."""
+    if isinstance(error, ssl.SSLError):  # its errno is OpenSSL's
+        return False
+    number = error.errno if isinstance(error, OSError) else None
+    return isinstance(error, socket.gaierror) or number in (*_DIAL_ERRORS, errno.ENOENT)
+
+
 # --- flags and environment -----------------------------------------------------------------------------------------
 
 
@@ -290,7 +303,7 @@ _FAILED_STEPS = {
 }
 
 
-def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO) -> API:
+def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO, contact: Contact | None = None) -> API:
     """Build the client from a command's flags and environment. Raises SetupError."""
     settings = {**environ, **{variable: str(values[flag]) for flag, variable in VARIABLES.items() if values.get(flag)}}
     # compat: this follows Consul 1.16; in 1.10, CONSUL_HTTP_TOKEN_FILE overrides -token.
@@ -299,6 +312,9 @@ def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO)
     for name in ("CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY"):
         if environ.get(name):
             settings[name] = str(_boolean(name, environ[name], err))
+    if (count := len(split_addresses(settings.get("CONSUL_HTTP_ADDR", "")))) > 1:
+        source = "-http-addr" if values.get("http-addr") else "CONSUL_HTTP_ADDR"
+        raise SetupError(f"{source} lists {count} agents, but a command uses only one: pass its address in -http-addr")
     scheme, separator, _ = settings.get("CONSUL_HTTP_ADDR", "").partition("://")
     if separator and scheme not in ("http", "https", "unix"):
         raise SetupError(f"Unknown protocol scheme: {scheme}")
@@ -307,7 +323,7 @@ def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO)
         connection = from_environment({**settings, "CONSUL_CLIENT_CERT": ""} if is_half_a_pair else settings)
     if is_half_a_pair and connection.tls is not None:
         raise SetupError("both client cert and client key must be provided")
-    return API(connection, _shared_query(values, environ))
+    return API(connection, _shared_query(values, environ), contact=contact or Contact())
 
 
 @contextmanager

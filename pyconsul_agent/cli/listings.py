@@ -19,9 +19,9 @@ ANONYMOUS_ADVICE = (
 )
 
 
-def read_listing(context: Context, failed: str, listing: Call[Any]) -> Any:
+def read_listing(context: Context, failed: str, listing: Call[Any], api: API | None = None) -> Any:
     """Return the decoded response, and warn if it is empty and ACLs may be the cause. Raises Failure."""
-    api = context.api()
+    api = api or context.api()
     with failing(failed, APIError):
         reply = expect_ok(api.reply(listing))
         rows = decoded(reply.body)

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.command import Command, Context, without_join_tokens
 from pyconsul_agent.cli.examples import EXAMPLES
-from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, Failure
 from pyconsul_agent.cli.flags import HelpAsked, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import reason_of
 from pyconsul_agent.wire.go.gotypes import quote
@@ -27,6 +27,8 @@ NAMES = ("consul", "pyconsul")
 """The names under which the program is installed. If invoked by another name, it uses the first."""
 HELP_FLAGS = ("-h", "-help", "--help")
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+EXPLAIN_A_MISSING_AGENT = ("install", "upgrade", "troubleshoot")
+"""The commands that give their own advice if they cannot reach the agent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,6 +281,16 @@ COMMANDS: dict[str, Entry] = {
     "watch": Entry("Watches cluster data for changes", "watch:WATCH"),
 }
 
+TASKS = {
+    "Run an agent": "agent validate reload install upgrade version",
+    "Inspect the cluster": "status ui members catalog history troubleshoot monitor",
+    "Manage services": "services maint intention connect config peering",
+    "Store and coordinate": "kv lock watch event exec export apply",
+    "Manage machines": "cluster join leave force-leave operator snapshot notify migrate",
+    "Secure the cluster": "acl login logout tls keygen keyring",
+}
+"""The sections of the top-level help. A command that is in none of them is listed under "Other commands"."""
+
 
 def main(
     arguments: Sequence[str] | None = None,
@@ -424,6 +436,8 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         code = context.complain(str(failure))
     except SetupError as error:
         return context.complain(f"Error connecting to Consul agent: {error}")
+    if code and context.contact.has_failed and name not in EXPLAIN_A_MISSING_AGENT:
+        context.complain(NO_AGENT_ADVICE)
     known = {flag.name for flag in flags}
     misplaced = [word for word in unparsed if word.startswith("-") and word.lstrip("-").partition("=")[0] in known]
     if code and misplaced and not command.flags_follow:
@@ -451,8 +465,8 @@ def _find(words: Sequence[str]) -> tuple[str, list[str]]:
     return name, list(words[used:])
 
 
-def _listing(names: Sequence[str]) -> str:
-    width = max(len(name.split()[-1]) for name in names)
+def _listing(names: Sequence[str], aligned_with: Sequence[str] = ()) -> str:
+    width = max(len(name.split()[-1]) for name in (*names, *aligned_with))
     return "".join(f"    {name.split()[-1]:<{width}}    {COMMANDS[name].synopsis}\n" for name in names)
 
 
@@ -476,7 +490,13 @@ def _unknown(program: str, group: str, words: Sequence[str]) -> str:
 
 def _top_usage(program: str) -> str:
     names = _below("")
-    return f"Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{_listing(names)}\n"
+    sections = {task: commands.split() for task, commands in TASKS.items()}
+    sections["Other commands"] = sorted(set(names).difference(*sections.values()))
+    return (
+        f"Usage: {program} [--version] [--help] <command> [<args>]\n\n"
+        f"To try it out, run `{program} agent -dev`, and then `{program} status` in another terminal.\n\n"
+        + "".join(f"{task}:\n{_listing(commands, names)}\n" for task, commands in sections.items())
+    )
 
 
 def _group_usage(program: str, name: str, entry: Entry) -> str:

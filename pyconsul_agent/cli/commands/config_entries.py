@@ -11,6 +11,7 @@ from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs import config_kinds
 from pyconsul_agent.wire.go import gojson
@@ -65,7 +66,7 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
         context.complain(doubt)
     named = f"{entry['Kind']}/{entry.get('Name', '')}"
     write = call(ConfigEntries.put, {}, cas=context.number("modify-index") if context.on("cas") else None)
-    if not context.api().perform(f"Error writing config entry {named}", write.with_body(entry)):
+    if not admin_client(context).perform(f"Error writing config entry {named}", write.with_body(entry)):
         return context.complain(f"Config entry not updated: {named}")
     context.say(f"Config entry written: {named}")
     return 0
@@ -119,7 +120,7 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one config entry."""
     context.wants_json()  # both formats are JSON
     kind, name = _required(context, "kind"), _required(context, "name")
-    entry = context.api().read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
+    entry = admin_client(context).read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
     context.say(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
     return 0
 
@@ -127,9 +128,8 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of the entries of one kind."""
     kind = _required(context, "kind")
-    entries = (
-        read_listing(context, f'Error listing config entries for kind "{kind}"', call(ConfigEntries.all, kind)) or []
-    )
+    failed = f'Error listing config entries for kind "{kind}"'
+    entries = read_listing(context, failed, call(ConfigEntries.all, kind), admin_client(context)) or []
     if context.wants_json():
         context.say_json(entries)
         return 0
@@ -141,7 +141,7 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry. A missing entry is not an error."""
     kind, name = _required(context, "kind"), _required(context, "name")
-    context.api().perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
+    admin_client(context).perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
     context.say(f"Config entry deleted: {kind}/{name}")
     return 0
 
@@ -160,6 +160,7 @@ WRITE = Command(
     "input.",
     run_write,
     (
+        ADMIN_DATA_DIR,
         Flag(
             "cas",
             "bool",
@@ -173,20 +174,20 @@ READ = Command(
     "consul config read [options] -kind <config kind> -name <config name>",
     "Shows a central configuration entry.",
     run_read,
-    (FORMAT, KIND, NAME),
+    (ADMIN_DATA_DIR, FORMAT, KIND, NAME),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 LIST = Command(
     "consul config list [options] -kind <config kind>",
     "Lists the names of the central configuration entries of a kind.",
     run_list,
-    (FORMAT, KIND),
+    (ADMIN_DATA_DIR, FORMAT, KIND),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
     "consul config delete [options] -kind <config kind> -name <config name>",
     "Deletes a central configuration entry.",
     run_delete,
-    (KIND, NAME),
+    (ADMIN_DATA_DIR, KIND, NAME),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

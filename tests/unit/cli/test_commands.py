@@ -16,7 +16,7 @@ from cryptography import x509
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.commands.config_entries import entry_of
 from pyconsul_agent.cli.commands.services import body_of
-from pyconsul_agent.cli.main import COMMANDS, main
+from pyconsul_agent.cli.main import COMMANDS, TASKS, main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import naming, reason_of
 from pyconsul_agent.structs.base import duration
@@ -237,7 +237,7 @@ def test_a_mistake_is_named_first_and_last_with_little_between(words, code, firs
     lines = err.rstrip("\n").split("\n")
     assert (ended, out) == (code, "")
     assert lines[0].startswith(first) and lines[-1].startswith(last), err
-    assert len(lines) < len({name.split()[0] for name in COMMANDS}) + 10
+    assert len(lines) < len({name.split()[0] for name in COMMANDS}) + 2 * len(TASKS) + 10
 
 
 FULL = "/dev/full"

@@ -1,0 +1,58 @@
+"""The command line helps a newcomer: the top-level help, a missing agent, and tokens that it can find."""
+
+import re
+
+import pytest
+
+from pyconsul_agent.cli.failures import NO_AGENT_ADVICE
+from pyconsul_agent.cli.main import COMMANDS
+from tests.unit.cli.commands_support import ask
+from tests.unit.cli.golden_support import CLOSED
+
+
+def test_the_top_level_help_lists_each_command_once_under_a_task():
+    code, out, _, _ = ask(["-help"])
+    assert code == 0
+    assert sorted(re.findall(r"^    (\S+)", out, re.MULTILINE)) == sorted(name for name in COMMANDS if " " not in name)
+    assert "Run an agent:\n    agent " in out
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["status", "members", "kv put a b", "ui", "history", "catalog services", "acl token list", "peering list"],
+)
+@pytest.mark.parametrize("address", [CLOSED, "unix:///nonexistent/agent.sock"])
+def test_a_command_without_an_agent_says_how_to_start_or_reach_one(command, address):
+    code, _, err, _ = ask(command.split(), CONSUL_HTTP_ADDR=address)
+    assert code == 1
+    assert err.endswith(f"\n{NO_AGENT_ADVICE}\n")
+
+
+def test_a_connection_error_in_an_agents_response_gets_no_advice():
+    code, _, err, _ = ask(["join", "node2"], lambda *_: (500, "dial tcp: connect: connection refused"))
+    assert code == 1
+    assert NO_AGENT_ADVICE not in err
+
+
+@pytest.mark.parametrize("addresses", [f"{CLOSED},{CLOSED}", f"http://me:hush@{CLOSED}, http://{CLOSED}"])
+def test_a_list_of_agents_is_refused_by_name(addresses):
+    code, _, err, _ = ask(["members"], CONSUL_HTTP_ADDR=addresses)
+    assert code == 1
+    assert "CONSUL_HTTP_ADDR lists 2 agents" in err
+    assert "hush" not in err
+
+
+@pytest.mark.parametrize(
+    "command", ["write -", "list -kind=mesh", "read -kind=mesh -name=m", "delete -kind=mesh -name=m"]
+)
+def test_config_commands_find_the_admin_token_of_a_server(command, tmp_path, monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_FOLDERS", (str(tmp_path),))
+    (tmp_path / "admin.token").write_text("admin\n")
+    tokens = []
+
+    def respond(method, target, body, headers):
+        tokens.append(headers.get("X-Consul-Token"))
+        return 200, [] if method == "GET" else True
+
+    assert ask(["config", *command.split()], respond, stdin=b'Kind = "mesh"')[0] == 0
+    assert tokens == ["admin"]
