@@ -1,17 +1,23 @@
 """Every test must leave the process as it found it: no thread, no file descriptor, no event loop running."""
 
 import asyncio
+import contextlib
 import gc
 import os
+import stat
 import threading
 import time
 
 import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
+from tests.support.platforms import HAS_PROC
+
 collect_ignore = ["support"]
 """It has no tests, and to import its sitecustomize.py would take the calls of Linux away."""
 CLOSING_S = 30.0
+DESCRIPTORS_SCANNED = 256
+"""Without /proc, a leak is found only among the lowest descriptors, which the system hands out first."""
 
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
@@ -29,6 +35,12 @@ def pytest_collection_finish(session):
 def open_descriptors():
     """Descriptor -> what it is. The one that lists the directory is gone again, so it is left out."""
     found = {}
+    if not HAS_PROC:
+        for number in range(DESCRIPTORS_SCANNED):
+            with contextlib.suppress(OSError):
+                status = os.fstat(number)
+                found[str(number)] = f"{stat.filemode(status.st_mode)[0]}:[{status.st_ino}]"
+        return found
     for name in os.listdir("/proc/self/fd"):
         try:
             found[name] = os.readlink(f"/proc/self/fd/{name}")

@@ -12,7 +12,6 @@ import functools
 import os
 import socket
 import struct
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -33,7 +32,7 @@ def _enter(namespace: int) -> None:
 @functools.cache
 def _own() -> int | None:
     global _outer
-    if sys.platform != "linux":
+    if not os.path.exists(CURRENT):
         return None
     outer = os.open(CURRENT, os.O_RDONLY)
     if ctypes.CDLL(None).unshare(CLONE_NEWNET):

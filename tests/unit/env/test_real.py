@@ -19,6 +19,7 @@ from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 from tests.support.addresses import own
 from tests.support.loops import run_async
+from tests.support.platforms import needs_loopback_addresses, needs_proc
 from tests.support.processes import is_running
 from tests.support.waiting import wait_for
 
@@ -218,6 +219,7 @@ def test_a_connected_socket_hears_its_peer_only_and_learns_that_nobody_listens(u
 @both_loops
 @pytest.mark.parametrize("bound", [LOCAL, "0.0.0.0", "::"])
 @pytest.mark.parametrize("on_the_spot", [True, False])
+@needs_loopback_addresses
 def test_a_question_is_answered_from_the_address_that_it_came_to(uvloop, bound, on_the_spot):
     """A connected client hears that address only; nobody else's reply reaches it."""
 
@@ -362,6 +364,7 @@ def test_a_process_group_is_killed_as_a_whole(uvloop, cancelled, tmp_path):
 
 
 @pytest.mark.parametrize("stdin", [None, b"words"], ids=["no input", "input"])
+@needs_proc
 def test_a_child_that_finds_too_few_descriptors_leaves_none_open(stdin):
     """Popen of Python 3.11.2 forgot the ones that it had opened."""
 
@@ -545,6 +548,7 @@ def test_writing_after_the_peers_reset_is_told_by_drain_alone(uvloop):
     with_env(test, uvloop=uvloop)
 
 
+@needs_loopback_addresses
 def test_what_is_sent_to_a_group_is_heard_by_all_who_are_in_it_until_they_close():
     group = ("239.255.83.3", 28303)
 

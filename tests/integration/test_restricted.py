@@ -1,0 +1,15 @@
+"""The quick tier passes for a user without root, /proc or extra loopback addresses, as on a Mac."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.support.processes import ROOT
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can set up the restrictions")
+def test_the_quick_tier_passes_with_the_restrictions_of_a_mac():
+    done = subprocess.run(["nice", ROOT / "tests/support/restricted"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout[-8000:] + done.stderr
