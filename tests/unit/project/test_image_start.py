@@ -14,6 +14,7 @@ import pytest
 
 from pyconsul_agent.cli.commands.agent import FLAGS
 from pyconsul_agent.cli.main import COMMANDS
+from tests.support.platforms import needs_proc
 
 ROOT = Path(__file__).resolve().parents[3]
 IMAGE_CONFIG = {"pyconsul.json": (ROOT / "docker" / "config" / "pyconsul.json").read_text()}
@@ -42,6 +43,7 @@ class Host:
         self.uid, self.capabilities, self.is_init = uid, capabilities, is_init
         self._configs = {"/config": IMAGE_CONFIG} if configs is None else configs
         self._files, self._docker = files, docker
+        self.groups = {uid}
 
     def user(self, name):
         if name != "pyconsul":
@@ -210,17 +212,34 @@ def test_a_folder_that_the_user_cannot_write_is_refused_by_name(tmp_path):
     tmp_path.chmod(0o755)
     owner = os.stat(tmp_path).st_uid
     with pytest.raises(start.Refused, match=rf"{tmp_path} belongs to uid {owner} and is not writable for uid 4321"):
-        start.examine(str(tmp_path), 4321, 4321, may_all=False)
-    start.examine(str(tmp_path), owner, 4321, may_all=False)
-    start.examine(str(tmp_path), 4321, 4321, may_all=True)
+        start.examine(str(tmp_path), 4321, [4321], may_all=False)
+    start.examine(str(tmp_path), owner, [4321], may_all=False)
+    start.examine(str(tmp_path), 4321, [4321], may_all=True)
     with pytest.raises(start.Refused, match="cannot be used: No such file or directory"):
-        start.examine(str(tmp_path / "none"), 4321, 4321, may_all=True)
+        start.examine(str(tmp_path / "none"), 4321, [4321], may_all=True)
+
+
+def test_a_directory_that_a_supplementary_group_may_write_is_accepted(tmp_path):
+    group = tmp_path.stat().st_gid
+    tmp_path.chmod(0o775)
+    start.examine(str(tmp_path), 4321, [4321, group], may_all=False)
+    tmp_path.chmod(0o755)
+    with pytest.raises(start.Refused, match="is not writable for uid 4321"):
+        start.examine(str(tmp_path), 4321, [4321, group], may_all=False)
+
+
+def test_the_agent_keeps_the_containers_groups_except_root():
+    host = Host(uid=0, capabilities=ALL_CAPABILITIES)
+    host.groups = {0, 2000}
+    plan = start.command_of(["-server"], host)
+    assert "--groups=850,2000" in plan.command
+    assert plan.groups == [850, 2000]
 
 
 def test_a_read_only_folder_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(start.os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
     with pytest.raises(start.Refused, match=f"{tmp_path} is read-only: mount it without :ro"):
-        start.examine(str(tmp_path), 0, 0, may_all=True)
+        start.examine(str(tmp_path), 0, [0], may_all=True)
 
 
 def test_secret_configuration_is_for_the_agent_alone(tmp_path):
@@ -245,6 +264,7 @@ def test_configuration_of_the_environment_needs_no_right_to_change_owners(monkey
     assert (found.st_uid, found.st_mode & 0o777, os.geteuid()) == (850, 0o600, 0)
 
 
+@needs_proc
 def test_a_refusal_is_one_line_and_exit_code_1():
     done = subprocess.run(
         [sys.executable, "-IS", str(ROOT / "docker" / "start"), "no-such-program"], capture_output=True, text=True
