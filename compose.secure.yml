@@ -1,8 +1,13 @@
-# Three servers and a client with TLS, ACLs and gossip encryption: `docker compose -f compose.secure.yml up`. Build the
-# image first: scripts/docker-build. `docker exec server1 cat /data/admin.token` prints a management token.
+# Three servers and a client with TLS, ACLs and gossip encryption:
+#
+#   docker compose -f compose.secure.yml up --build
+#   docker exec server1 pyconsul ui                  prints a link that logs a browser in
+#   docker exec server1 cat /data/admin.token        prints a management token
+#
 # `prepare` generates the secrets once. Each agent receives only its own secret, and needs it only on first start.
 x-agent: &agent
   image: pyconsul
+  pull_policy: never
   restart: unless-stopped
   stop_grace_period: 15s
   depends_on:
@@ -13,6 +18,7 @@ x-joining: &joining
 services:
   prepare:
     image: pyconsul
+    build: .
     network_mode: none
     healthcheck: {disable: true}
     command:
@@ -29,31 +35,32 @@ services:
     hostname: server1
     container_name: server1
     command: [-init, -init-file, /secret/init.secret, -retry-join, server2, -retry-join, server3]
-    volumes: ["server1:/data", "founder:/secret:ro"]
+    # A login link is valid only on the agent that created it, and only a server has admin.token.
+    ports: ["${PUBLISH_ON:-127.0.0.1}:8500:8500"]
+    volumes: ["secure-server1:/data", "founder:/secret:ro"]
   server2:
     <<: *joining
     hostname: server2
     container_name: server2
-    volumes: ["server2:/data", "servers:/secret:ro"]
+    volumes: ["secure-server2:/data", "servers:/secret:ro"]
   server3:
     <<: *joining
     hostname: server3
     container_name: server3
-    volumes: ["server3:/data", "servers:/secret:ro"]
+    volumes: ["secure-server3:/data", "servers:/secret:ro"]
   client1:
     <<: *joining
     hostname: client1
     container_name: client1
     ports:
-      - "${PUBLISH_ON:-127.0.0.1}:8500:8500"
       - "${PUBLISH_ON:-127.0.0.1}:8600:53/udp"
       - "${PUBLISH_ON:-127.0.0.1}:8600:53/tcp"
-    volumes: ["client1:/data", "clients:/secret:ro"]
+    volumes: ["secure-client1:/data", "clients:/secret:ro"]
 volumes:
   founder:
   servers:
   clients:
-  server1:
-  server2:
-  server3:
-  client1:
+  secure-server1:
+  secure-server2:
+  secure-server3:
+  secure-client1:

@@ -1,16 +1,21 @@
-# Three servers and a client: `docker compose up` (or docker-compose 1.29). Build the image first: scripts/docker-build.
+# Three servers and a client: `docker compose up --build` (or docker-compose 1.29).
 # The servers can be started and restarted in any order. Ports are published on localhost only.
 # To expose them to other machines, run `PUBLISH_ON=0.0.0.0 docker compose up`.
 x-agent: &agent
   image: pyconsul
   restart: unless-stopped
   stop_grace_period: 15s
+  # server1 builds the image for all services.
+  pull_policy: never
+  depends_on: [server1]
 x-server: &server
   <<: *agent
   command: [-server, -bootstrap-expect, "3", -retry-join, server1, -retry-join, server2, -retry-join, server3]
 services:
   server1:
     <<: *server
+    build: .
+    depends_on: []
     hostname: server1
     container_name: server1
     volumes: ["server1:/data"]

@@ -1,14 +1,16 @@
 #!/bin/sh
-# Build the Dockerfile's two base images from a Debian package mirror, without an image registry.
+# Build a substitute for the Dockerfile's base image, for a host that cannot reach an image registry.
 #
 #   scripts/docker-base.sh [--name pyconsul-base] [--suite bookworm] [--mirror URL] [--keep DIR] [--force]
+#   docker build --build-arg BASE_IMAGE=pyconsul-base:bookworm -t pyconsul .
 #
-# NAME:SUITE is a small Debian system with Python and venv, for the build stage. NAME:SUITE-slim is the runtime image. It
-# omits files that a running agent never opens (perl, apt, pip's wheels, test suites, character tables, time zones).
-# Both have the same interpreter at the same path, so a virtual environment created in one works in the other.
-# If both images exist, nothing is built unless you pass --force. --keep DIR keeps the unpacked system for reuse.
-# Needs root, a running Docker engine and debootstrap, which is installed with apt-get if missing. Takes about a minute.
+# NAME:SUITE is a small Debian system with Python. It already contains the Debian packages and the wheels that the
+# Dockerfile installs, so that build needs no network. An image that is up to date is rebuilt only with --force.
+# --keep DIR keeps the unpacked system for reuse. Needs root, a running Docker engine, a Debian mirror, the Python
+# package index and debootstrap, which is installed with apt-get if missing. Takes about a minute.
 set -eu
+checkout=$(cd "$(dirname "$0")/.." && pwd)
+packages=ca-certificates,python3,python3-venv,busybox,curl,dumb-init,gosu,iptables,jq,openssl,wget
 
 name=pyconsul-base suite=bookworm mirror='' keep='' force=''
 while [ $# -gt 0 ]; do
@@ -23,10 +25,10 @@ while [ $# -gt 0 ]; do
     esac
 done
 
-have_image() { docker image inspect "$1" >/dev/null 2>&1; }
-
-if [ -z "$force" ] && have_image "$name:$suite" && have_image "$name:$suite-slim"; then
-    echo "docker-base: $name:$suite and $name:$suite-slim already exist"
+inputs=$(cat "$0" "$checkout/requirements/runtime.txt" "$checkout/requirements/build.txt" | cksum | tr ' ' -)
+built_from=$(docker image inspect -f '{{index .Config.Labels "pyconsul.inputs"}}' "$name:$suite" 2>/dev/null) || true
+if [ -z "$force" ] && [ "$built_from" = "$inputs" ]; then
+    echo "docker-base: $name:$suite is up to date"
     exit 0
 fi
 [ "$(id -u)" = 0 ] || { echo "docker-base: debootstrap needs root" >&2; exit 1; }
@@ -40,32 +42,28 @@ if [ -n "$keep" ]; then
     root=$keep
 else
     root=$(mktemp -d "${TMPDIR:-/var/tmp}/pyconsul-base.XXXXXX")
+    chmod 755 "$root"
     trap 'rm -rf "$root"' EXIT
     trap 'exit 130' INT TERM
 fi
 if [ ! -x "$root/usr/bin/python3" ]; then
-    debootstrap --variant=minbase --include=ca-certificates,python3,python3-venv "$suite" "$root" $mirror \
+    debootstrap --variant=minbase --include="$packages" "$suite" "$root" $mirror \
         >"$root.log" 2>&1 || { tail -n 20 "$root.log" >&2; echo "docker-base: debootstrap failed" >&2; exit 1; }
     rm -f "$root.log"
 fi
 
-# Exclude files that neither image needs.
-set -- --exclude=./var/cache --exclude=./var/lib/apt/lists --exclude=./var/log --exclude=./usr/share/doc \
-    --exclude=./usr/share/man --exclude=./usr/share/info --exclude=./usr/share/locale --exclude='__pycache__' \
-    --exclude=./usr/share/lintian --exclude=./usr/share/bug
-tar -C "$root" -c "$@" . | docker import --change 'CMD ["python3"]' - "$name:$suite" >/dev/null
+# Download the wheels for the image's Python, which may differ from the host's.
+python=$(readlink "$root/usr/bin/python3") machine=$(uname -m)
+rm -rf "$root/opt/wheels"
+python3 -m pip download -q --disable-pip-version-check -d "$root/opt/wheels" --python-version "${python#python}" \
+    --implementation cp --platform "manylinux_2_28_$machine" --platform "manylinux_2_17_$machine" \
+    --platform "manylinux2014_$machine" --only-binary=:all: --require-hashes \
+    -r "$checkout/requirements/runtime.txt" -r "$checkout/requirements/build.txt"
 
-# Exclude files that a running agent does not need. Keep the package database so that scanners can identify versions.
-lib=./usr/lib/$(ls "$root/usr/lib" | grep -- '-linux-gnu$' | head -n 1)
-set -- "$@" --exclude='./usr/bin/perl*' --exclude="$lib/perl-base" --exclude="$lib/perl" --exclude=./usr/share/perl5 \
-    --exclude='./usr/bin/apt*' --exclude=./usr/lib/apt --exclude="$lib/libapt-*" --exclude=./usr/share/bash-completion \
-    --exclude=./usr/share/python-wheels --exclude="$lib/gconv" --exclude=./usr/share/zoneinfo --exclude=./usr/share/i18n \
-    --exclude=./usr/share/gcc --exclude=./usr/share/gdb --exclude=./usr/lib/udev --exclude=./usr/lib/systemd \
-    --exclude="$lib/e2fsprogs" --exclude='./usr/sbin/*e2*' --exclude='./usr/sbin/mkfs*' --exclude='./usr/sbin/fsck*' \
-    --exclude='./usr/lib/python3*/ensurepip' --exclude='./usr/lib/python3*/lib2to3' --exclude='./usr/lib/python3*/pydoc*' \
-    --exclude='./usr/lib/python3*/idlelib' --exclude='./usr/lib/python3*/turtledemo' --exclude='./usr/lib/python3*/tkinter' \
-    --exclude='./usr/lib/python3*/unittest' --exclude='./usr/lib/python3*/distutils' --exclude='./usr/lib/python3*/config-*' \
-    --exclude='./usr/lib/python3*/test'
-tar -C "$root" -c "$@" . | docker import --change 'CMD ["python3"]' - "$name:$suite-slim" >/dev/null
-
-docker images --format '{{.Repository}}:{{.Tag}} {{.Size}}' "$name" | grep -F ":$suite"
+# Without sources.list, the Dockerfile's `apt-get update` contacts no mirror.
+tar -C "$root" -c --exclude=./etc/apt/sources.list --exclude='./var/cache/*' --exclude='./var/lib/apt/lists/*' \
+    --exclude='./var/log/*' --exclude=./usr/share/doc --exclude=./usr/share/man --exclude=./usr/share/info \
+    --exclude=./usr/share/locale --exclude=__pycache__ . \
+    | docker import --change 'CMD ["python3"]' --change 'ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/opt/wheels' \
+        --change "LABEL pyconsul.inputs=$inputs" - "$name:$suite" >/dev/null
+echo "docker-base: built $name:$suite"

@@ -77,11 +77,13 @@ def section_holds(file: str, section: str) -> str:
             return f"exit code {done.returncode}: {done.stdout.strip()[-600:]}"
         until(lambda: catalog(names[-1]) == sorted(names), PATIENCE_S)  # the commands may have waited for another node
         nodes = catalog(names[-1])
-        asked = re.search(r'^\[\{"ID".*\]$', done.stdout, flags=re.MULTILINE)
+        asked = re.search(r'\[\{"ID".*\]$', done.stdout, flags=re.MULTILINE)
         if "/v1/catalog/nodes" in script:
             nodes = sorted(node["Node"] for node in json.loads(asked[0])) if asked else []
         if nodes != sorted(names):
             return f"the catalog has {nodes}, not {sorted(names)}"
+        if "/v1/status/leader" in script and not re.search(r'"[\d.]+:8300"', done.stdout):
+            return "no leader is reported"
         answer = re.search(r"^\S+\.node\.consul\.\s+\d+\s+IN\s+A\s+[\d.]+$", done.stdout, flags=re.MULTILINE)
         return "" if answer or "dig " not in script else "the DNS has no answer"
 
@@ -92,20 +94,20 @@ def as_admin(container: str, command: str) -> str:
     return run(["docker", "exec", container, "sh", "-c", script]).stdout
 
 
-def compose_holds(file: str) -> str:
-    """What is wrong with a compose file, "" if nothing."""
+@contextmanager
+def composed(file: str) -> Iterator[list[str]]:
+    """Run a compose file until its four agents are members. Provides the compose command for that file."""
     compose = [*(["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]), "-f", file]
     try:
         for command in (
-            [*compose, "up", "-d"],
+            [*compose, "up", "--build", "-d"],
             ["docker", "exec", "client1", "pyconsul", "troubleshoot", "-wait", "60s"],
         ):
             done = run(command)
-            if done.returncode:
-                return f"{' '.join(command)}: {done.stdout.strip()[-600:]}"
+            assert done.returncode == 0, done.stdout
         members = partial(as_admin, "server1", "members")
-        is_whole = until(lambda: members().count(" alive ") == 4, PATIENCE_S)
-        return "" if is_whole else f"members are\n{members()}"
+        assert until(lambda: members().count(" alive ") == 4, PATIENCE_S), members()
+        yield compose
     finally:
         run([*compose, "down", "-v"])
 
@@ -121,12 +123,19 @@ def test_the_commands_of_a_section_make_a_cluster(name, round_):
 
 @pytest.mark.parametrize("round_", ROUNDS)
 def test_the_compose_file_makes_a_cluster(round_):
-    assert compose_holds("compose.yml") == ""
+    with composed("compose.yml"):
+        assert catalog("client1")
 
 
 @pytest.mark.long
-def test_the_secure_compose_file_makes_a_cluster():
-    assert compose_holds("compose.secure.yml") == ""
+def test_the_secure_compose_file_starts_after_the_plain_one_and_its_login_link_works():
+    with composed("compose.yml") as plain:
+        run([*plain, "down"])
+        with composed("compose.secure.yml"):
+            printed = run(["docker", "exec", "server1", "pyconsul", "ui"]).stdout
+            origin, code = re.search(r"^(http://\S+)/ui/#login=(\S+)", printed, re.MULTILINE).groups()
+            response = run(["curl", "-sS", "-d", code, f"{origin}/v1/internal/ui/login"])
+            assert "SecretID" in response.stdout
 
 
 def holds_on(servers: list[str], value: str) -> bool:

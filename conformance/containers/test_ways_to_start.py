@@ -28,6 +28,9 @@ AGENTS = [
     ("", "agent -dev -client=0.0.0.0", 850, 1),
     ("--read-only -e CONSUL_BIND_INTERFACE=eth0 -e CONSUL_CLIENT_INTERFACE=eth0", OFFICIAL, 850, 1),
     ("""--read-only -e 'CONSUL_LOCAL_CONFIG={"ports": {"http": 8555}}'""", OFFICIAL, 850, 1),
+    ("--user consul", OFFICIAL, 100, 1),
+    ("--user 100:1000", OFFICIAL, 100, 1),
+    ("--user 850:850", OFFICIAL, 850, 1),
     ("-e 'CONSUL_LOCAL_CONFIG=leave_on_terminate = true'", OFFICIAL, 850, 0),
 ]
 """Docker's flags, the image's words, the agent's user, its exit code. Servers of the official image do not leave."""

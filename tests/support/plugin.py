@@ -19,10 +19,9 @@ pytest.register_assert_rewrite("conformance", "tests.support.agents")
 from pyconsul_agent import pytest_plugin  # noqa: E402
 from pyconsul_agent.embed import instance  # noqa: E402
 from pyconsul_agent.env.gc_pause import without_collections  # noqa: E402
-from tests.support import network, programs  # noqa: E402
+from tests.support import images, network, programs  # noqa: E402
 from tests.support.addresses import claimed_net  # noqa: E402
 from tests.support.agents import Agent, Program, cluster  # noqa: E402
-from tests.support.downloads import run_download  # noqa: E402
 from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
@@ -170,12 +169,11 @@ def own_network() -> None:
 
 
 @pytest.fixture(scope="session")
-def image() -> str:
-    """The name of the image, built from this checkout."""
+def image() -> Iterator[str]:
+    """The name of the image, built from this checkout with the README's command."""
     programs.call(ROOT / "scripts" / "docker-engine")
-    built = run_download([ROOT / "scripts" / "docker-build", "--tag", "pyconsul"])
-    assert built.returncode == 0, built.stdout + built.stderr
-    return "pyconsul"
+    with images.base_image():
+        yield images.build("pyconsul")
 
 
 @pytest.fixture(scope="session", autouse=True)

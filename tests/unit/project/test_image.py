@@ -3,16 +3,15 @@
 import asyncio
 import json
 import os
+import re
 import runpy
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
-import pytest
+import yaml
 
 from conformance.example.backend import IMAGE_CONFIG
-from tests.support.cloud import web_server
 from tests.support.docker_engine import fake_engine
 from tests.support.loops import run_async
 
@@ -23,17 +22,16 @@ def test_programs_of_the_image_use_the_interpreter_that_every_base_image_has():
     """The environment's: python:3.13-slim, for one, has no /usr/bin/python3."""
     dockerfile = (ROOT / "Dockerfile").read_text()
     python = "/opt/pyconsul/bin/python3"
-    assert "python3 -m venv /opt/pyconsul " in dockerfile
-    assert f"'#!{python}\\nimport sys" in dockerfile
+    assert "python3 -m venv --without-pip /opt/pyconsul " in dockerfile
     first = {path.name: path.read_text().partition("\n")[0] for path in (ROOT / "docker").iterdir() if path.is_file()}
     programs = {name: line for name, line in first.items() if "python" in line}
-    assert programs == dict.fromkeys(["check-container", "probe", "pyconsul-init", "start"], f"#!{python} -IS")
+    assert programs == dict.fromkeys(["check-container", "pyconsul-init", "start"], f"#!{python} -IS")
 
 
 def test_the_entry_point_has_the_names_of_both_images():
     dockerfile = (ROOT / "Dockerfile").read_text()
-    for place in ("/bin/", "/usr/local/bin/docker-entrypoint.sh"):
-        assert f"COPY docker/start {place}\n" in dockerfile
+    for place in ("/bin/start", "/usr/local/bin/docker-entrypoint.sh"):
+        assert f"install start {place} " in dockerfile
 
 
 def test_servers_of_the_image_find_each_other_at_any_address():
@@ -90,31 +88,14 @@ def test_the_init_does_not_repeat_a_ctrl_c_of_the_terminal():
         assert init.stdout.read() == "SIGTERM\n"
 
 
-def test_the_image_has_every_dependency(tmp_path):
-    """Without aiohttp it could not ask the engine for containers."""
-    subprocess.run([sys.executable, ROOT / "scripts/image_requirements.py", tmp_path], check=True)
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    assert (tmp_path / "requirements.txt").read_text().splitlines() == declared
+def test_the_dockerfile_copies_only_files_that_a_clone_has():
+    allowed = re.findall(r"^!(.*)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
+    lines = re.findall(r"^COPY (?!--from)(.*) \S+$", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
+    sources = " ".join(lines).split()
+    assert "pyconsul_agent" in sources
+    assert [name for name in sources if not (ROOT / name).exists() or name.partition("/")[0] not in allowed] == []
 
 
-@pytest.mark.parametrize(
-    ("line", "code", "printed"),
-    [
-        ("curl -f http://HOST/200", 0, "leader"),
-        ("curl -fsS -m 3 HOST/500", 22, ""),
-        ("curl HOST/500 --silent", 0, "leader"),
-        ("curl -sf -o /dev/null -H X-Consul-Token:t HOST/200", 0, ""),
-        ("curl -X PUT HOST/200", 2, ""),
-        ("curl file:///etc/passwd", 2, ""),
-        ("wget -qO- http://HOST/200", 0, "leader"),
-        ("wget --no-verbose --tries=1 --spider http://HOST/200", 0, ""),
-        ("wget -nv --spider HOST/404", 8, ""),
-    ],
-)
-def test_health_checks_by_curl_and_wget_end_as_with_the_real_programs(line, code, printed, capfd, monkeypatch):
-    monkeypatch.setenv("no_proxy", "*")
-    probe = runpy.run_path(str(ROOT / "docker/probe"))["main"]
-    with web_server(lambda path, *_: (int(path[1:]), "leader")) as url:
-        assert probe(line.replace("HOST", url.removeprefix("http://")).split()) == code
-    out, err = capfd.readouterr()
-    assert (out, "stand-in for health checks" in err) == (printed, code == 2)
+def test_the_compose_files_share_no_volume():
+    plain, secure = (yaml.safe_load((ROOT / name).read_text()) for name in ("compose.yml", "compose.secure.yml"))
+    assert plain["volumes"].keys().isdisjoint(secure["volumes"])

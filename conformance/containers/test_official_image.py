@@ -1,0 +1,78 @@
+"""Setups for the official image work with the `consul` target when only the image's name changes."""
+
+import os
+import subprocess
+
+import pytest
+
+from conformance.containers.engine import docker
+from tests.support import images
+from tests.support.environments import environment
+from tests.support.processes import ROOT
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.docker
+
+WITH_TESTCONTAINERS = """
+import sys
+from urllib.request import Request, urlopen
+from testcontainers.core.container import DockerContainer
+from testcontainers.core.wait_strategies import LogMessageWaitStrategy
+
+ready = LogMessageWaitStrategy("Consul agent running!")
+with DockerContainer(sys.argv[1]).with_exposed_ports(8500).waiting_for(ready) as consul:
+    url = f"http://127.0.0.1:{consul.get_exposed_port(8500)}/v1/kv/color"
+    urlopen(Request(url, b"blue", method="PUT"))
+    print(urlopen(f"{url}?raw").read().decode())
+"""
+
+
+@pytest.fixture(scope="module")
+def official(image):
+    return images.build(f"{image}:consul", "--target", "consul")
+
+
+@pytest.fixture
+def start_container(official):
+    """`start_container(flags, arguments)` returns the ID of a container whose agent is running."""
+    started = []
+
+    def start(flags=(), arguments=()):
+        started.append(container := docker("run", "-d", "--network=none", *flags, official, *arguments))
+        wait_for(lambda: "agent running" in docker("logs", container), "the agent runs")
+        return container
+
+    yield start
+    docker("rm", "-fv", *started, check=False)
+
+
+def test_without_arguments_a_development_agent_runs_with_the_official_user_paths_and_tools(start_container):
+    container = start_container()
+    script = """
+        curl -fs -X PUT -d blue localhost:8500/v1/kv/color >/dev/null
+        wget -qO- localhost:8500/v1/kv/color | jq -r '.[0].Key'
+        dumb-init su-exec consul:consul /bin/consul kv get color
+        nc -w 1 127.0.0.1 8500 </dev/null
+        id consul
+    """
+    printed = docker("exec", container, "sh", "-ec", script).splitlines()
+    assert printed == ["color", "blue", "uid=100(consul) gid=1000(consul) groups=1000(consul)"]
+    assert {row.split()[1] for row in docker("top", container, "-o", "pid,uid").splitlines()[1:]} == {"100"}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another group")
+@pytest.mark.parametrize(("user", "path"), [("1234", "/consul/data"), ("0", "/srv/consul")])
+def test_a_server_starts_on_a_volume_that_only_a_supplementary_group_may_write(user, path, start_container, tmp_path):
+    os.chown(tmp_path, 0, 2000)
+    tmp_path.chmod(0o2770)
+    flags = [f"--user={user}", "--group-add=2000", f"--volume={tmp_path}:{path}"]
+    start_container(flags, ["agent", "-server", "-bootstrap", "-bind=127.0.0.1", f"-data-dir={path}"])
+    assert (tmp_path / "node-id").exists()
+
+
+@pytest.mark.long
+def test_testcontainers_starts_the_image_and_writes_a_key(official):
+    python = environment(ROOT / ".venv-testcontainers", ROOT / "requirements/testcontainers.txt")
+    variables = os.environ | {"TESTCONTAINERS_RYUK_DISABLED": "true"}  # Ryuk's image needs a registry
+    done = subprocess.run([python, "-c", WITH_TESTCONTAINERS, official], env=variables, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (0, "blue\n"), done.stderr
