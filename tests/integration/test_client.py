@@ -14,8 +14,11 @@ from pyconsul_agent import Agent, APIError, Consul, ConsulError, LockLost, NoAns
 from tests.support.addresses import WORKER
 from tests.support.certificates import SERVER, ServerFiles
 from tests.support.loops import until_clean
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import AgentProcess, words_of
 from tests.support.programs import Missing, real_consul
+
+pytestmark = needs_loopback_addresses
 
 HOST = f"127.21.9.{WORKER + 1}"
 URL = f"http://{HOST}:8500"

@@ -8,8 +8,11 @@ import pytest
 
 from tests.support.addresses import own
 from tests.support.certificates import ServerFiles
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import OURS, ROOT, AgentProcess
 from tests.support.waiting import wait_for
+
+pytestmark = needs_loopback_addresses
 
 ADDRESS = own("127.0.31.31")
 

@@ -22,6 +22,7 @@ import pyconsul_agent
 from pyconsul_agent import Agent, Cluster, ConsulError, sync
 from pyconsul_agent.env.loopback import free_place
 from pyconsul_agent.errors import ConfigError
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.waiting import SLOWNESS
 
 
@@ -55,6 +56,7 @@ async def test_an_agent_ends_with_its_block_even_when_that_fails():
         port.bind(where)
 
 
+@needs_loopback_addresses
 async def test_a_start_that_fails_says_why():
     async with Agent() as first:
         host, port = first.http
@@ -139,6 +141,7 @@ async def test_agents_are_collected():
     assert instance() is None
 
 
+@needs_loopback_addresses
 def test_agents_listen_where_the_environment_says():
     free = {"http": 0}
     assert free_place(free, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"}).address in ("127.21.7.1", "127.21.7.2")
@@ -147,6 +150,7 @@ def test_agents_listen_where_the_environment_says():
             free_place(free, {"PYCONSUL_LOOPBACK": text})
 
 
+@needs_loopback_addresses
 def test_a_port_that_another_program_has_on_every_address_is_not_taken():
     with socket.socket() as other:
         other.bind(("127.21.7.1", 0))
@@ -167,6 +171,7 @@ def test_a_killed_agent_still_tells_where_it_was(consul):
     assert (consul.url, consul.dns) == before
 
 
+@needs_loopback_addresses
 async def test_a_cluster_takes_ports_and_refuses_what_it_decides_itself():
     with pytest.raises(ConfigError, match="sets these options for each of its agents: bind_addr, node_name"):
         Cluster(node_name="a", bind_addr="127.0.0.1")

@@ -15,7 +15,7 @@ from pyconsul_agent.env.loop_thread import TurnableLoop
 from tests.support.loops import run_async
 from tests.support.waiting import SLOWNESS
 
-HOST = "127.21.8.1"
+HOST = "127.0.0.1"
 
 
 async def test_a_check_given_as_a_dict_has_the_durations_of_the_http_api(consul):
