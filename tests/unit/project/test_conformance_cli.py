@@ -8,6 +8,7 @@ import pytest
 
 from conformance.cli import replay as cli
 from conformance.cli.compare import Result, problems
+from tests.support.platforms import needs_proc
 
 TABLE = {"name": "x", "argv": ["consul", "members"], "exit": 0, "stdout": "Node  DC\na     dc1\n", "stderr": ""}
 
@@ -92,6 +93,7 @@ def test_runs_that_end_agents_come_last(setup):
     assert last == [name for name in cli.LAST[setup] if name in names]
 
 
+@needs_proc
 def test_a_monitor_is_ended_only_when_it_is_connected(tmp_path):
     run = {"argv": ["consul", "monitor"], "stdout": "", "stderr": ""}
     with open(tmp_path / "out", "w+b") as out:

@@ -13,6 +13,7 @@ from conformance.mixed import api as mixed_api
 from conformance.mixed import client as mixed_client
 from conformance.mixed import dns as mixed_dns
 from tests.support.addresses import NETS_APART, claimed_net
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import LAN_PORT
 
 ROUTES = (
@@ -175,6 +176,7 @@ def test_a_client_may_complain_of_what_was_asked_but_not_of_what_it_does_by_itse
     assert bool(mixed_client.CLIENT_MAY_SAY.search(line)) is may
 
 
+@needs_loopback_addresses
 def test_two_programs_never_have_one_net():
     try:
         with claimed_net("127.0.5") as first, claimed_net("127.0.5") as second:
