@@ -15,6 +15,7 @@ from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 
 BUSY_TIMEOUT_S = 5.0
+WAL_BYTES_KEPT = 8 * 1024 * 1024
 ROWS_PER_STATEMENT = 64
 """The maximum number of entries per INSERT, because SQLite limits the number of parameters in a statement.
 
@@ -54,12 +55,17 @@ def connect(path: str) -> sqlite3.Connection:
         cached_statements=2 * ROWS_PER_STATEMENT,
     )
     try:
+        if not os.path.getsize(path):  # this can be chosen only before the first page is written (see `log_space`)
+            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
         if mode != "wal":
             raise StorageError(f"raft storage: {path} cannot use write-ahead logging ({mode})")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("PRAGMA fullfsync = ON")  # see env.durable; no effect outside macOS
         connection.execute("PRAGMA temp_store = MEMORY")  # so that no writable temporary directory is needed
+        # Debian's default writes zeros for every deleted page, so a truncation would need as much space as it frees.
+        connection.execute("PRAGMA secure_delete = FAST")
+        connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT}")
         for suffix in ("-wal", "-shm"):
             if os.path.exists(path + suffix):
                 os.chmod(path + suffix, 0o600)

@@ -168,6 +168,9 @@ class SimRaftStorage:
             raise StorageError(f"raft snapshots: {name or 'any'} does not exist")
         return SimSource(*self._disk.snapshots[name])
 
+    async def release_space(self) -> None:
+        """Do nothing, because deleted entries take no space here."""
+
     async def close(self) -> None:
         """Close the storage. The simulated disk keeps its contents."""
         self._closed = True
@@ -313,6 +316,9 @@ class SimSource:
     def chunks(self) -> Iterable[bytes]:
         """Read the whole snapshot in chunks."""
         return _chunks(self._data)
+
+    async def release_space(self) -> None:
+        """Do nothing, because deleted entries take no space here."""
 
     async def close(self) -> None:
         """Close the snapshot."""

@@ -98,6 +98,9 @@ class RaftStorage(Protocol):
     async def open_snapshot(self, snapshot_id: str) -> SnapshotSource:
         """Open a stored snapshot, or the newest if the ID is empty. Raises StorageError if it is missing or damaged."""
 
+    async def release_space(self) -> None:
+        """Return the space of deleted entries to the file system. Commits continue in the meantime."""
+
     async def close(self) -> None:
         """Close the storage and release its resources. Idempotent."""
 
@@ -269,6 +272,24 @@ class SqliteRaftStorage:
         """Open a stored snapshot, or the newest one if `snapshot_id` is empty."""
         return await self._snapshots.open(snapshot_id)
 
+    async def release_space(self) -> None:
+        """Return the space of deleted entries to the file system, in steps between commits."""
+        from pyconsul_agent.runtime.raft.log_space import release_step
+
+        writer = self._connection()
+
+        def step() -> bool:
+            with storage_errors("release free space"):
+                try:
+                    return release_step(writer)
+                except sqlite3.OperationalError as error:
+                    if error.sqlite_errorcode != sqlite3.SQLITE_FULL:  # only that is certain to have been rolled back
+                        raise
+                    return False
+
+        while await self._exclusively(step):
+            pass
+
     async def close(self) -> None:
         """Close the database and release its resources. Idempotent."""
         async with self._order:
@@ -346,6 +367,8 @@ class SqliteRaftStorage:
                 self._check_entries(writer, snapshot)
                 state = self._state(writer, snapshot)
                 mark.rise(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
+                if not fresh:
+                    self._rebuild_if_mostly_free(writer)
             except BaseException:
                 writer.close()
                 mark.close()
@@ -354,6 +377,12 @@ class SqliteRaftStorage:
                 sync_directory(self._directory)
             self._writer = writer
             return state
+
+    def _rebuild_if_mostly_free(self, writer: sqlite3.Connection) -> None:
+        from pyconsul_agent.runtime.raft.log_space import rebuild_if_mostly_free
+
+        if rebuild_if_mostly_free(writer, self._path):
+            self._log.info("rebuilt the raft log to return its free space", bytes=os.path.getsize(self._path))
 
     def _prepare(self, writer: sqlite3.Connection) -> None:
         (version,) = writer.execute("PRAGMA user_version").fetchone()
