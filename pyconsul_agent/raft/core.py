@@ -225,9 +225,9 @@ class Raft:
             s.verifies.append((ticket, s.sequence))
         return ticket
 
-    def snapshot_taken(self, meta: SnapshotMeta, now: float) -> None:
+    def snapshot_taken(self, meta: SnapshotMeta, now: float, keep_after: int = 0) -> None:
         """Record that the driver stored a snapshot at `meta.index`, which allows the log to be compacted."""
-        snapshotting.taken(self._s, meta)
+        snapshotting.taken(self._s, meta, keep_after)
 
     def begin_restore(self, now: float) -> SnapshotMeta:
         """Start restoring a user's snapshot, and refuse proposals until `restored` is called.

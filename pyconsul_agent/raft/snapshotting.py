@@ -23,15 +23,18 @@ from pyconsul_agent.raft.types import InitialState, Role
 from pyconsul_agent.structs.raft import SnapshotMeta
 
 
-def taken(s: State, meta: SnapshotMeta) -> None:
-    """Compact the log after a snapshot is durable, keeping `trailing_logs` entries for slow followers."""
+def taken(s: State, meta: SnapshotMeta, keep_after: int = 0) -> None:
+    """Compact the log after a snapshot is durable, keeping `trailing_logs` entries for slow followers.
+
+    Entries up to `keep_after` are not kept for them, because the later ones are large enough.
+    """
     if meta.index <= s.log.snapshot_index:
         return  # a newer snapshot was installed while this one was being written
     assert meta.index <= s.handed, (meta.index, s.handed)
     assert s.log.term(meta.index) == meta.term, (meta.index, meta.term)
     s.snapshot = meta
     s.log.snapshot_index, s.log.snapshot_term = meta.index, meta.term
-    s.log.compact(min(meta.index, s.log.last - s.config.trailing_logs, s.log.stable))
+    s.log.compact(min(meta.index, max(s.log.last - s.config.trailing_logs, keep_after), s.log.stable))
 
 
 def begin_restore(s: State) -> SnapshotMeta:

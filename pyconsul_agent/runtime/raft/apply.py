@@ -22,6 +22,8 @@ SLICE_S = 0.005
 SLICE_ENTRIES = 64
 BACKLOG_MAX = 4096
 """The number of unapplied entries above which no more are fetched from the Raft core."""
+MARK_BYTES = 1024 * 1024
+MARKS_MAX = 4096
 
 
 class StateMachine(Protocol):
@@ -65,6 +67,31 @@ class _Batch(MutableRecord):
     answers: tuple[Answer, ...]
 
 
+class AppliedBytes:
+    """Counts the bytes of applied commands, so that the log can be limited by size."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.next_mark = MARK_BYTES
+        self.grown = asyncio.Event()
+        """Set at each mark."""
+        self._marks: deque[tuple[int, int]] = deque(maxlen=MARKS_MAX)
+
+    def mark(self, index: int) -> None:
+        """Record the total at `index`, which has reached `next_mark`."""
+        self._marks.append((index, self.total))
+        self.next_mark = self.total + MARK_BYTES
+        self.grown.set()
+
+    def forget_marks(self) -> None:
+        """Forget the indexes, because a snapshot has replaced the log."""
+        self._marks.clear()
+
+    def index_before(self, size_bytes: int) -> int:
+        """Return the latest known index that at least `size_bytes` of commands follow, or 0."""
+        return max((index for index, total in self._marks if self.total - total >= size_bytes), default=0)
+
+
 class Applier:
     """The queue between consensus and state machine."""
 
@@ -81,6 +108,7 @@ class Applier:
         """The last applied index; 0 until a stored snapshot has been restored."""
         self.term = 0
         """The term of the last applied entry."""
+        self.bytes = AppliedBytes()
         self.backlog = 0
         self.put_count = 0
         self.done_count = 0
@@ -152,7 +180,7 @@ class Applier:
             self._on_room()
 
     async def _apply(self, entries: tuple[LogEntry, ...]) -> None:
-        began, count = self._clock.monotonic(), 0
+        began, count, applied = self._clock.monotonic(), 0, self.bytes
         for entry in entries:
             if entry.index <= self.index:
                 # The leader's entries may overlap a snapshot that was just installed.
@@ -160,6 +188,9 @@ class Applier:
                 continue
             if entry.type == EntryType.COMMAND:
                 result = self._machine.apply(entry)
+                applied.total += len(entry.data or b"")
+                if applied.total >= applied.next_mark:
+                    applied.mark(entry.index)
                 if self._proposals:
                     self._results[entry.index] = result
             elif entry.type in (EntryType.NOOP, EntryType.BARRIER):
@@ -187,6 +218,7 @@ class Applier:
     def jump(self, index: int, term: int) -> None:
         """Record that a snapshot at (index, term) has replaced the state."""
         self.index, self.term = index, term
+        self.bytes.forget_marks()
         self.on_jump(index)
         self._results.clear()
         self._progress.set()

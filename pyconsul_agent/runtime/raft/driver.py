@@ -152,6 +152,7 @@ class RaftNode(RaftStatus):
             ("raft storage", self._store_all),
             ("raft apply", lambda: self._apply_all(initial.snapshot)),
             ("raft snapshots", self._snapshotter.run_periodically),
+            ("raft snapshots by size", self._snapshotter.run_by_size),
         ):
             self._tasks.start(self._essential(work), name)
 
@@ -183,6 +184,20 @@ class RaftNode(RaftStatus):
         if self.running:
             self._snapshotter.follow(policy)
             self._raft.keep_trailing(trailing_logs)
+
+    def note_free_space(self, free_bytes: int) -> None:
+        """Keep the log small enough for a disk with this much free space."""
+        self._snapshotter.disk_free_bytes = free_bytes
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """The size of the newest snapshot, or 0."""
+        return self._raft.snapshot.size if self._raft.snapshot else 0
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the commands that were applied since the newest snapshot."""
+        return self._snapshotter.log_bytes
 
     def _make_snapshotter(self) -> Snapshotter:
         return Snapshotter(

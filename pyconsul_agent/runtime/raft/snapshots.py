@@ -23,6 +23,17 @@ from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.telemetry.server_meters import RaftMeter
 
+MIB = 1024 * 1024
+LOG_BYTES = 32 * MIB
+"""The size of the new entries that cause a snapshot, and of the entries that are kept after it.
+
+Both are at least as large as the last snapshot. Otherwise snapshots of a large state would take most of the disk's
+bandwidth, and a follower could fall behind again while it installs one.
+"""
+FREE_SPACE_PARTS = 8
+"""Neither size exceeds this fraction of the free disk space."""
+RETRY_S = 5.0
+
 
 class SnapshotPolicy(GoStruct):
     """When to snapshot automatically: checked every one to two intervals, and taken after `threshold` new entries."""
@@ -87,25 +98,54 @@ class Snapshotter:
         self._policy = policy
         self._all_stored = all_stored
         self._one_at_a_time = asyncio.Lock()
+        self.disk_free_bytes: int | None = None
+        self._snapshot_total = 0
+        """The total size of the applied commands when the last snapshot was started."""
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the commands that were applied since the last snapshot."""
+        return self._applier.bytes.total - self._snapshot_total
+
+    def _log_bytes_max(self) -> int:
+        newest = self._raft.snapshot
+        wanted = max(LOG_BYTES, newest.size if newest else 0)
+        if self.disk_free_bytes is None:
+            return wanted
+        return min(wanted, max(self.disk_free_bytes // FREE_SPACE_PARTS, MIB))
 
     def follow(self, policy: SnapshotPolicy) -> None:
         """Use a new policy, starting with the next check."""
         self._policy = policy
 
     async def run_periodically(self) -> None:
-        """Take snapshots according to the policy, until cancelled."""
+        """Take snapshots by the number of new entries, and return free space to the disk, until cancelled."""
         while True:
+            total = self._applier.bytes.total
             await sleep(self._random.uniform(self._policy.interval_s, 2 * self._policy.interval_s))
             newest = self._raft.snapshot
-            if self._raft.last_index - (newest.index if newest else 0) < self._policy.threshold:
-                continue
-            try:
-                await self.take()
-            except (
-                RaftError,
-                StorageError,
-            ) as error:  # the log still has every entry, and its next write will detect a broken disk
-                self._log.warn("raft snapshot not taken", error=str(error))
+            if self._raft.last_index - (newest.index if newest else 0) >= self._policy.threshold:
+                await self._try_to_take()
+            if self._applier.bytes.total - total < LOG_BYTES:  # a busier log is about to reuse its free pages
+                await self._disk.storage.release_space()
+
+    async def run_by_size(self) -> None:
+        """Take a snapshot as soon as the new entries are too large, until cancelled."""
+        grown = self._applier.bytes.grown
+        while True:
+            await grown.wait()
+            grown.clear()
+            if self.log_bytes >= self._log_bytes_max() and not await self._try_to_take():
+                await sleep(RETRY_S)
+
+    async def _try_to_take(self) -> bool:
+        try:
+            await self.take()
+        except (RaftError, StorageError) as error:
+            # The log still has every entry, and its next write will detect a broken disk.
+            self._log.warn("raft snapshot not taken", error=str(error))
+            return False
+        return True
 
     async def take(self) -> SnapshotMeta:
         """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
@@ -119,6 +159,7 @@ class Snapshotter:
             if self._raft.unproven:
                 raise RaftError("cannot take snapshot now, a restored one is not committed yet")
             if newest is not None and newest.index >= index:
+                self._snapshot_total = self._applier.bytes.total
                 return newest
             configuration_index, configuration = self._raft.committed_configuration
             if configuration_index > index:
@@ -131,15 +172,17 @@ class Snapshotter:
             )
             now, meter = self._clock.monotonic, self._meter
             began = now()
-            image = self._machine.snapshot()
+            image, total = self._machine.snapshot(), self._applier.bytes.total
             frozen = now()
             stored = await self._disk.storage.create_snapshot(meta, image)
+            self._snapshot_total = total
             meter.rare("raft.fsm.snapshot", frozen - began)
             meter.rare("raft.snapshot.persist", now() - frozen)
             meter.rare("raft.snapshot.takeSnapshot", now() - began)
             newest = self._raft.snapshot
             if newest is None or newest.index < stored.index:
-                self._raft.snapshot_taken(stored, self._clock.boottime())
+                keep_after = self._applier.bytes.index_before(self._log_bytes_max())
+                self._raft.snapshot_taken(stored, self._clock.boottime(), keep_after)
                 self._driver.kick()
             self._log.info("raft snapshot taken", id=stored.id, index=stored.index, bytes=stored.size)
             return stored
