@@ -236,6 +236,22 @@ def test_large_values_push_out_older_values_and_no_change_of_health():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("busy_key", ["web/state", "vault/{number}"])
+def test_busy_key_or_prefix_uses_up_its_own_history_first(busy_key):
+    async def scenario(site):
+        api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**18})
+        for color in ("blue", "mistake"):
+            await api.ok("PUT /v1/kv/web/color", color)
+        for number in range(40):
+            await api.ok(f"PUT /v1/kv/{busy_key.format(number=number)}", f"{number:02}" * 5000)
+            await asyncio.sleep(1.5)
+        assert [row["HasValue"] for row in await changes(api, "key=web/color")] == [True, True]
+        assert api.node.server._core.history.journal.sizes[1] <= 2**18
+        assert b"00" * 5000 not in stored(api) and b"38" * 5000 in stored(api)
+
+    simulate(scenario)
+
+
 def test_a_journal_that_cannot_be_written_says_so_and_how_far_back_it_reaches():
     async def scenario(site):
         api = await site.server()

@@ -26,7 +26,13 @@ from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
 from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
-from pyconsul_agent.server.history.metadata import Term, is_forgotten
+from pyconsul_agent.server.history.metadata import (
+    Term,
+    ValueOwner,
+    is_forgotten,
+    largest_owners,
+    without_owner,
+)
 from pyconsul_agent.server.history.row_types import (
     TIME_NS,
     Row,
@@ -56,6 +62,8 @@ class Segment(MutableRecord, eq=False):
     index_bytes: int = 0
     newest_ns: int | None = None
     """The timestamp of the segment's newest row, or None until `Folder.is_older` has read it."""
+    value_owners: dict[ValueOwner, int] | None = None
+    """The keys and prefixes with the most value bytes, or None until `Folder.value_owners` has read them."""
     ends_at_gap: bool = False
     """Whether a snapshot replaced the state at `through`."""
 
@@ -357,6 +365,25 @@ class Folder:
     async def erase_all(self, segment: Segment) -> None:
         """Erase every value in a segment."""
         await self._do(partial(self._scrub, segment, None))
+
+    async def value_owners(self, segment: Segment) -> dict[ValueOwner, int]:
+        """Return the keys and prefixes with the most value bytes in a closed segment. A damaged one has none."""
+
+        def read() -> dict[ValueOwner, int]:
+            try:
+                decoded = blocks.decode(self._read_if_there(segment.name) or b"")
+                return largest_owners(row for block in decoded for row in block.rows())
+            except DecodeError:
+                return {}
+
+        if segment.value_owners is None:
+            segment.value_owners = await self._do(read)
+        return segment.value_owners
+
+    async def erase_owner(self, segment: Segment, owner: ValueOwner) -> None:
+        """Erase the values of one key or prefix from a segment."""
+        await self._do(partial(self._scrub, segment, lambda index, key: not owner.covers(key), [owner.name]))
+        segment.value_owners = without_owner(segment.value_owners or {}, owner)
 
     async def is_older(self, segment: Segment, time_ns: int) -> bool:
         """Return whether all rows of a closed segment are older than `time_ns`. A damaged segment counts as older."""

@@ -24,7 +24,7 @@ from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES
 from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
 from pyconsul_agent.server.history.lookup import Wanted
-from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms
+from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms, busiest_owner
 from pyconsul_agent.server.history.row_types import (
     INDEX,
     TIME_NS,
@@ -71,6 +71,8 @@ FORGOTTEN_PREFIXES_MAX = 64
 UNWRITTEN_GAPS_MAX = 16
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
 SEGMENT_BYTES = MIB
+DISK_PARTS, VALUE_BYTES_MIN = 4, 8 * MIB
+"""Values take at most a quarter of the disk space that is available to them, if that is more than the minimum."""
 PARTS = 16
 """A segment takes at most 1/PARTS of each size limit and of `max_age`."""
 FILE_BYTES_MIN = 4096
@@ -128,6 +130,7 @@ class Journal:
         agreed: AgreedTime | None = None,
     ) -> None:
         self.values = KeptValues(config.kv_prefixes)
+        self.disk_free_bytes: int | None = None
         self.setting: setting.Setting | None = None
         """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
@@ -668,18 +671,38 @@ class Journal:
             self._due.set()
 
     async def _keep_value_limit(self) -> None:
-        """Erase the values of the oldest segments that exceed the limit for values, or `max_age`.
+        """Erase the values that exceed `max_age`, and then those that exceed the size limit.
 
         Age is checked here too because a segment is dropped by the start time of the next one, which is late if the
-        server was down.
+        server was down. For the size limit, a busy key or prefix loses its oldest values before any other key does.
         """
         oldest_ns = self._expired_ns
         for segment in [segment for segment in self._segments if segment.value_bytes]:
             may_be_aged = segment.began_ns < oldest_ns and segment is not self._open
-            is_aged = may_be_aged and await self._folder.is_older(segment, oldest_ns)
-            if not is_aged and self.sizes[1] <= self._config.value_bytes_max:
+            if not (may_be_aged and await self._folder.is_older(segment, oldest_ns)):
+                break
+            await self._folder.erase_all(segment)
+        while self._exceeds_value_limit() and await self._erase_busiest():
+            pass
+        for segment in [segment for segment in self._segments if segment.value_bytes]:
+            if not self._exceeds_value_limit():
                 return
             await self._folder.erase_all(segment)
+
+    def _exceeds_value_limit(self) -> bool:
+        value_bytes, limit = self.sizes[1], self._config.value_bytes_max
+        if self.disk_free_bytes is not None:
+            limit = min(limit, max((self.disk_free_bytes + value_bytes) // DISK_PARTS, VALUE_BYTES_MIN))
+        return value_bytes > limit
+
+    async def _erase_busiest(self) -> bool:
+        """Erase the oldest values of a busy key or prefix. Return False if there is none."""
+        closed = [segment for segment in self._segments if segment.value_bytes and segment is not self._open]
+        owners = {segment: await self._folder.value_owners(segment) for segment in closed}
+        if (busiest := busiest_owner(owners.values(), self.sizes[1])) is None:
+            return False
+        await self._folder.erase_owner(next(segment for segment in closed if busiest in owners[segment]), busiest)
+        return True
 
     def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
         """Return whether a segment is large or old enough to be closed."""

@@ -6,10 +6,14 @@ This module does no I/O.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from operator import itemgetter
+from typing import NamedTuple
 
 from pyconsul_agent import patterns
+from pyconsul_agent.server.history.row_types import FORM, KEY, KEY_SET, Row
+from pyconsul_agent.server.history.rows import value_bytes_of
 
 TERMS_MAX = 1024
 UNKNOWN = (-1, -1)
@@ -134,3 +138,50 @@ class KeptValues:
 def is_forgotten(prefixes: Mapping[bytes, int], index: int, key: bytes) -> bool:
     """Return whether a change is under a forgotten prefix, and happened no later than the request to forget it."""
     return any(index <= through and key.startswith(prefix) for prefix, through in prefixes.items())
+
+
+OWNERS_PER_SEGMENT_MAX = 16
+BUSY_SHARE = 4
+"""A key or a prefix is busy if it has at least a quarter of all kept values."""
+
+
+class ValueOwner(NamedTuple):
+    """A key, or a top-level prefix, that kept values are attributed to."""
+
+    name: bytes
+    is_prefix: bool
+
+    def covers(self, key: bytes) -> bool:
+        """Return whether this key's values belong to the owner."""
+        return key.startswith(self.name) if self.is_prefix else key == self.name
+
+
+def largest_owners(rows: Iterable[Row]) -> dict[ValueOwner, int]:
+    """Return the keys and top-level prefixes that have the most value bytes in these rows."""
+    sizes: Counter[ValueOwner] = Counter()
+    for row in rows:
+        if row[FORM] == KEY_SET and (size := value_bytes_of((row,))):
+            directory, slash, _ = row[KEY].partition(b"/")
+            sizes[ValueOwner(row[KEY], is_prefix=False)] += size
+            if slash:
+                sizes[ValueOwner(directory + slash, is_prefix=True)] += size
+    return dict(sizes.most_common(OWNERS_PER_SEGMENT_MAX))
+
+
+def without_owner(sizes: Mapping[ValueOwner, int], erased: ValueOwner) -> dict[ValueOwner, int]:
+    """Return what `largest_owners` would find after one owner's values have been erased."""
+    left = {owner: size for owner, size in sizes.items() if not erased.covers(owner.name)}
+    return {
+        owner: remaining
+        for owner, size in left.items()
+        if (remaining := size - (sizes.get(erased, 0) if owner.covers(erased.name) else 0)) > 0
+    }
+
+
+def busiest_owner(segments: Iterable[Mapping[ValueOwner, int]], total_bytes: int) -> ValueOwner | None:
+    """Return the busy key with the most value bytes, or else the busy prefix with the most, or None."""
+    sizes: Counter[ValueOwner] = Counter()
+    for owners in segments:
+        sizes.update(owners)
+    busy = [owner for owner, size in sizes.items() if size * BUSY_SHARE >= total_bytes]
+    return max(busy, key=lambda owner: (not owner.is_prefix, sizes[owner]), default=None)
