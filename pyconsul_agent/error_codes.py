@@ -21,6 +21,7 @@ class ErrorCode(enum.StrEnum):
 
     # pyconsul's own errors
     UNSUPPORTED = "unsupported"
+    QUOTA_EXCEEDED = "quota-exceeded"
     LIVENESS_UNKNOWN = "liveness-unknown"
     UNKNOWN_CHANGE_KIND = "unknown-change-kind"
 
@@ -85,6 +86,7 @@ class ErrorCode(enum.StrEnum):
 _MESSAGES = {
     ErrorCode.UNSUPPORTED: "keys cannot expire in this cluster|a server runs an older release",
     ErrorCode.UNKNOWN_TO_0_3_0: 'unknown field "RetireAfter"|only gossip and ca',
+    ErrorCode.QUOTA_EXCEEDED: "storage quota exceeded: ",
     ErrorCode.LIVENESS_UNKNOWN: "it is not certain yet that the machine is gone",
     ErrorCode.UNKNOWN_CHANGE_KIND: "unknown kind",
     ErrorCode.ACLS_DISABLED: "ACL support disabled",

@@ -17,6 +17,7 @@
     │   │   ├── PermissionDenied  "Permission denied", by this agent
     │   │   └── TokenNotFound     "ACL not found", by this agent
     │   ├── Unsupported         an agent or server is Consul or an older release, and lacks the feature
+    │   ├── QuotaExceeded       the servers have no room for more data
     │   ├── LivenessUnknown     a machine may still be running
     │   ├── ACLsDisabled, UnknownMethod, NotRegistered, LeaderBusy
     │   ├── UnknownMember, UnknownQuery, UnknownEntryKind, LegacyIDRefused, BootstrapOver
@@ -138,6 +139,12 @@ class Unsupported(RPCError):
     """The call needs a feature that an agent or a server lacks, because it is Consul or an older release."""
 
     error_code = ErrorCode.UNSUPPORTED.value
+
+
+class QuotaExceeded(RPCError):
+    """The write would add data that a quorum of servers has no room for. It had no effect."""
+
+    error_code = ErrorCode.QUOTA_EXCEEDED.value
 
 
 class LivenessUnknown(RPCError):
@@ -268,6 +275,7 @@ _CLASSES: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.UNKNOWN_ENTRY_KIND: UnknownEntryKind,
     ErrorCode.LEGACY_ID_REFUSED: LegacyIDRefused,
     ErrorCode.BOOTSTRAP_OVER: BootstrapOver,
+    ErrorCode.QUOTA_EXCEEDED: QuotaExceeded,
     ErrorCode.UNSUPPORTED: Unsupported,
     ErrorCode.LIVENESS_UNKNOWN: LivenessUnknown,
     ErrorCode.STREAM_CLOSED: Disconnected,

@@ -27,6 +27,7 @@ from pyconsul_agent.errors import (
     Disconnected,
     NoServers,
     NotRegistered,
+    QuotaExceeded,
     Refused,
     RPCError,
     UnknownMethod,
@@ -311,10 +312,14 @@ class AntiEntropy:
         checks: its error is raised at the end.
         """
         failed: list[tuple[Write, RPCError]] = []
+        over_quota: list[tuple[Write, RPCError]] = []
 
         async def attempt(write: Write) -> None:
             try:
                 await self._write_one(write, is_full)
+            except QuotaExceeded as error:  # health updates of the registered services must still be sent
+                self._note(write, error)
+                over_quota.append((write, error))
             except RPCError as error:
                 if type(error) is RPCError:
                     self._note(write, error)
@@ -331,8 +336,8 @@ class AntiEntropy:
                 # A whole batch failed, so the servers are probably unreachable.
                 if len(failed) - before == WRITES_AT_ONCE:
                     break
-        if failed:
-            write, error = failed[0]
+        if over_quota or failed:
+            write, error = (over_quota or failed)[0]
             self._log.warn("Registration failed", write=_name(write), error=str(error))
             raise error
 

@@ -228,6 +228,7 @@ def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
     error = kind(text, status)
     error.method, error.target, error.body = method, target, body
     is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not had_no_effect
+    is_doubtful &= not find_code(said, ErrorCode.QUOTA_EXCEEDED)
     error.outcome_unknown = is_doubtful and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED
     return error
 

@@ -18,6 +18,7 @@ from pyconsul_agent.server.directory import address_of, servers_by_id
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.gauges import Gauge, ServerMeasures
 from pyconsul_agent.server.metered import MeteredDispatch
+from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.read_shortcuts import ServerReads
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.write_shortcuts import ServerWrites
@@ -63,12 +64,13 @@ class ServerDelegate(LanMember):
         measures: ServerMeasures,
         leader_watch: LeaderWatch,
         tokens: TokenResolver,
+        quota: Quota,
     ) -> None:
         super().__init__(core.config, core.lan, core.env, core.log, lambda: bool(core.raft.leader_address))
         self.tokens = tokens
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
         self.rows = CatalogRows(core, dispatcher, service.limiter, tokens, self.reads)
-        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens, self.rows.serve)
+        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens, quota, self.rows.serve)
         self.unheld = FailFastCalls(dispatcher, service)
         self._config = core.config
         self._store = core.store

@@ -50,11 +50,13 @@ from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
+from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.restore_record import RestoreRecord
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
 from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.operator import Headroom
 from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.telemetry.instruments import Instruments
 
@@ -107,6 +109,9 @@ class ServerNode(ServerDelegate):
         def server_states() -> Mapping[str, ServerState]:
             return if_recent(autopilot.server_states, env.clock.monotonic())
 
+        self._quota = quota = Quota(
+            config, env, core.store, core.raft, log.named("quota"), server_states, self._note_resources
+        )
         self._access = access = access_control(core, remote, web)
         methods = offered(
             core,
@@ -130,7 +135,7 @@ class ServerNode(ServerDelegate):
             core, autopilot, timers, methods, access, self._leader_wait.news, self.peering.lead, self._enrolling
         )
         dispatcher: Dispatcher = Dispatcher(
-            metered(methods.endpoints, core.meters.rpc, env.clock),
+            metered([*map(quota.guarded, methods.endpoints)], core.meters.rpc, env.clock),
             consistency,
             forwarder,
             self._leader_wait,
@@ -159,7 +164,7 @@ class ServerNode(ServerDelegate):
         diverging = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
         ).lines
-        self.observer = ServerObserver(core, server_states, diverging, self._enrolling, self.peering)
+        self.observer = ServerObserver(core, server_states, diverging, self._enrolling, self.peering, quota.status)
         super().__init__(
             core,
             dispatcher,
@@ -182,6 +187,7 @@ class ServerNode(ServerDelegate):
                 diverging,
             ),
             access.tokens,
+            quota,
         )
         core.raft.on_leader_change(self._leader_changed)
         self._watcher = PoolWatcher(
@@ -197,6 +203,13 @@ class ServerNode(ServerDelegate):
         self._streaming, self._rpc = self._make_ports(core)
 
     # --- parts ------------------------------------------------------------------------------------------------
+
+    def _note_resources(self, headroom: Headroom, disk_free_bytes: int) -> None:
+        core = self._core
+        core.evidence.headroom = headroom
+        core.raft.note_free_space(disk_free_bytes)
+        if core.history.journal is not None:
+            core.history.journal.disk_free_bytes = disk_free_bytes
 
     def _make_limiter(self, core: Core) -> RequestLimiter:
         rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")
@@ -304,6 +317,7 @@ class ServerNode(ServerDelegate):
         self._tasks.start(self._leader_watch.run(), "leader watch")
         self._tasks.start(self._core.evidence.run(), "health data collection")
         self._tasks.start(self._state_watch.run(), "state watch")
+        self._tasks.start(self._quota.run(), "storage quota")
         self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")
         # Leader duties need the gossip pool, so they start only now, even if this server was elected earlier.
         self._raft.on_leadership(self._leader.leadership)

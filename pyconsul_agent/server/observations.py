@@ -16,7 +16,7 @@ from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_c
 from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.observations import BrokenLink, JudgedServer, Lifetime, ServerObservations
+from pyconsul_agent.structs.observations import BrokenLink, JudgedServer, Lifetime, QuotaStatus, ServerObservations
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
 
@@ -40,7 +40,9 @@ class ServerObserver:
         divergence: Callable[[], tuple[str, ...]],
         enrolling: ServerEnrollment | None,
         peering: PeeringSwitch,
+        quota_status: Callable[[], QuotaStatus | None],
     ) -> None:
+        self._quota_status = quota_status
         self._peering = peering
         self._enrolling = enrolling
         self._core = core
@@ -75,6 +77,7 @@ class ServerObserver:
             is_stray=core.raft.is_stray,
             foreign_servers=tuple(self._foreign_servers()),
             divergence=self._diverging,
+            quota=self._quota_status() if leads else None,
             journal_fails=bool(core.history.trouble),
             lacks_connect_ca=leads and self._lacks_connect_ca(),
             lifetimes=self._lifetimes,

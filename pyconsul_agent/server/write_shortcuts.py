@@ -10,11 +10,12 @@ from functools import partial
 from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.errors import DecodeError, QuotaExceeded, RPCError
 from pyconsul_agent.runtime.rpc.served_streams import ServePlain
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED, held_by_another
+from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.read_shortcuts import known_caller
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.structs.commands import CommandType
@@ -34,7 +35,13 @@ class ServerWrites:
     """Proposes KV writes like `KVS.Apply`, and counts them like `server.metered`. `others` serves all other methods."""
 
     def __init__(
-        self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver, others: ServePlain
+        self,
+        core: Core,
+        dispatcher: Dispatcher,
+        limiter: RequestLimiter,
+        tokens: TokenResolver,
+        quota: Quota,
+        others: ServePlain,
     ) -> None:
         self.datacenter = core.config.datacenter
         self._raft = core.raft
@@ -47,6 +54,7 @@ class ServerWrites:
         self._dispatcher = dispatcher
         self._limiter = limiter
         self._tokens = tokens
+        self._quota = quota
         self._others = others
         self._has_acls = core.config.acl is not None
 
@@ -81,12 +89,17 @@ class ServerWrites:
             return False
         if not entry.key or (request.op == "lock" and not self._is_free(entry)):
             return False
-        extensions = None
+        extensions, actor = None, ""
         if self._has_acls:
             who = known_caller(self._tokens, request.token)
             if who is None or not may_set_key(who.authorizer, entry.key):
                 return False
             extensions = one_piece(actor) if (actor := who.actor) else None
+        if self._quota.is_tight:
+            try:
+                self._quota.admit(KVS_APPLY.name, request, actor)
+            except QuotaExceeded:  # the general path reports it
+                return False
         self._proposed.remember(body, request)
         return self._raft.propose(_COMMAND + body, ended, extensions)
 

@@ -117,6 +117,14 @@ class TakeoverStatus(Record, kw_only=True):
     """A restored server that this machine does not join, because its own cluster may have a quorum."""
 
 
+class QuotaStatus(Record, kw_only=True):
+    """The leader's view of a storage quota that is exceeded or almost used up. `usage` names the largest data."""
+
+    is_exceeded: bool
+    cause: str
+    usage: str
+
+
 class ServerObservations(Record, kw_only=True):
     """The observations that only a server can make."""
 
@@ -143,6 +151,7 @@ class ServerObservations(Record, kw_only=True):
     """The names of the servers that recently rejected this server, or were rejected by it, over mismatched logs."""
     divergence: tuple[str, ...] = ()
     journal_fails: bool = False
+    quota: QuotaStatus | None = None
     lacks_connect_ca: bool = False
     lifetimes: tuple[Lifetime, ...] = ()
     unattended: Mapping[str, str] = field(default_factory=dict)

@@ -117,6 +117,16 @@ class RaftConfigurationResponse(GoStruct):
     index: int = wire("Index", default=0)
 
 
+class Headroom(GoStruct):
+    """By how many bytes a server's state can still grow, and which resource limits that. It may be negative."""
+
+    growth_bytes: int = wire("GrowthBytes", default=0)
+    resource: str = wire("Resource", default="")
+    free_bytes: int = wire("FreeBytes", default=0)
+    index: int = wire("Index", default=0)
+    """The last log entry that was applied before the measurement."""
+
+
 class ServerEvidence(GoStruct):
     """Extra diagnostics that a pyconsul server adds to its `RaftStats`. Consul ignores them."""
 
@@ -124,6 +134,7 @@ class ServerEvidence(GoStruct):
     links: Mapping[str, str] | None = wire("Links", default=None)
     """The recent connection attempts to other servers by ID: an error, or an empty string for success."""
     commits_stalled: bool = wire("CommitsStalled", default=False)
+    headroom: Headroom | None = later("Headroom", default=None)
 
 
 class RaftStats(GoStruct):

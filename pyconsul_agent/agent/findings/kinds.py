@@ -28,6 +28,7 @@ class Kind(Record):
     public: str = ""
 
 
+_MAKE_ROOM = "Stop the application that leaks data and delete that data, or give the servers more disk space or memory."
 _NEW_CERTIFICATE = Kind("Give the agent a new certificate and reload it.")
 _NEW_CA = Kind("Create a new CA, give every agent the CA file and a certificate signed by it, and reload the agents.")
 _ROTATE = Kind("Rotate the CA with `connect ca set-config`, or repair the provider that renews its intermediate.")
@@ -45,6 +46,8 @@ _REJOIN = Kind(
 KINDS: Mapping[str, Kind] = {
     "clock-skew": Kind("Synchronize the machine's clock."),
     "disk-space": Kind("Free up space on the disk, or enlarge it."),
+    "quota-low": Kind(_MAKE_ROOM, HOLD_S, "The servers will soon refuse new data. Run `troubleshoot` on the leader."),
+    "quota-exceeded": Kind(_MAKE_ROOM, public="The servers are refusing new data. Run `troubleshoot` on the leader."),
     "disk-stalled": Kind(
         "Check the disk and the kernel log. If the agent is a server, stop it until the disk is working again."
     ),

@@ -85,6 +85,16 @@ def links(seen: Observations) -> Iterator[Fault]:
         yield Fault("link-broken", WARNING, seen.node, summary)
 
 
+def quota(seen: Observations) -> Iterator[Fault]:
+    """Yield a fault if the leader refuses new data, or soon will."""
+    if (status := seen.server.quota) is None:
+        return
+    if status.is_exceeded:
+        yield Fault("quota-exceeded", CRITICAL, "", f"New data is refused: {status.cause}. {status.usage}".strip())
+    else:
+        yield Fault("quota-low", WARNING, "", f"New data will soon be refused: {status.cause}. {status.usage}".strip())
+
+
 def disk_writes(seen: Observations) -> Iterator[Fault]:
     """Report a data directory whose writes hang, fail or are slow."""
     if seen.disk_stalled_s:

@@ -352,6 +352,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     progress_rules.logs,
     progress_rules.links,
     progress_rules.disk_writes,
+    progress_rules.quota,
     progress_rules.applications,
     progress_rules.proxies,
     _unseen,

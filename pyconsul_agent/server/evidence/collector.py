@@ -13,7 +13,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.evidence.commits import CommitProbe
 from pyconsul_agent.server.evidence.links import LinkProbe
-from pyconsul_agent.structs.operator import RaftStats, ServerEvidence
+from pyconsul_agent.structs.operator import Headroom, RaftStats, ServerEvidence
 from pyconsul_agent.structs.raft import Server
 
 
@@ -32,6 +32,7 @@ class EvidenceCollector:
         self._own_id = config.node_id
         self._raft = raft
         self._now = clock.monotonic
+        self.headroom: Headroom | None = None
         self.commits = CommitProbe(raft, clock, log, has_disk=bool(config.data_dir))
         self.links = LinkProbe(self._peers, directory, RPCPool(dialer, clock, log), clock)
 
@@ -44,6 +45,7 @@ class EvidenceCollector:
         evidence = ServerEvidence(
             durable_index=self._raft.durable_index,
             links=self.links.links(),
+            headroom=self.headroom,
             commits_stalled=self._raft.is_leader and self.commits.stopwatch.stalled_s(self._now()) > 0,
         )
         return replace(self._raft.position(), evidence=evidence)

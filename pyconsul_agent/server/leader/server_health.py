@@ -23,6 +23,7 @@ from pyconsul_agent.structs.operator import (
     AutopilotServerStats,
     AutopilotStability,
     AutopilotState,
+    Headroom,
     RaftStats,
 )
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
@@ -90,6 +91,7 @@ class ServerState(Record):
     judged_at: float = 0.0
     awaited: AwaitedEntry | None = None
     commits_stalled: bool = False
+    headroom: Headroom | None = None
     links: Mapping[str, str] | None = None
     """The server's link check results (see `ServerEvidence`).
 
@@ -211,6 +213,7 @@ def _judge_one(
         judged_at=now.monotonic,
         awaited=awaited,
         commits_stalled=evidence is not None and evidence.commits_stalled,
+        headroom=None if evidence is None else evidence.headroom,
         links=None if evidence is None else evidence.links or {},
     )
 

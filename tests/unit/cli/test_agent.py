@@ -372,7 +372,7 @@ def test_a_plain_start_stays_within_its_budget_of_modules_and_standard_dataclass
     )
     told = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     modules, classes = map(int, told.split())
-    assert modules <= 610
+    assert modules <= 615
     assert classes <= 5
 
 

@@ -159,6 +159,7 @@ FOLDERS: dict[str, set[str]] = {
     "server.endpoints.acl": {"server", "server.acl", "server.endpoints"},
     "server.enrollment": {"server", "server.endpoints", "server.endpoints.acl", "server.history", "server.leader"},
     "server.evidence": {"server"},
+    "server.quota": {"server", "server.leader"},
     "server.history": {"server"},
     "server.notifications": {"server", "server.endpoints"},
     "server.peering": {"server", "server.ca", "server.endpoints"},

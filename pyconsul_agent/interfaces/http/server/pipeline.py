@@ -25,6 +25,7 @@ from pyconsul_agent.errors import (
     ConsulError,
     LeaderBusy,
     PermissionDenied,
+    QuotaExceeded,
     Refused,
     TokenNotFound,
     TooManyCalls,
@@ -356,6 +357,8 @@ def status_of(error: ConsulError) -> int:
         return 403
     if isinstance(crossed, TooManyCalls):
         return 429
+    if isinstance(crossed, QuotaExceeded):
+        return 507
     return 503 if isinstance(crossed, LeaderBusy) else 500
 
 

@@ -1,0 +1,120 @@
+"""Estimates how many bytes a write would add to the state.
+
+A write that replaces a row with one of about the same size adds nothing. That covers health updates, and the key of a
+lock that already exists. Methods that are not listed in `ESTIMATES` are never refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from pyconsul_agent.state.config_entry import entry_key
+from pyconsul_agent.state.store import Tables, check_key, service_key
+from pyconsul_agent.state.table import Table, fold
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.requests import KVSRequest, RegisterRequest, TxnRequest
+from pyconsul_agent.wire.msgpack import encode
+
+ROW_BYTES = 512
+"""What a row and its index entries cost in addition to its content."""
+SMALL_ROW_BYTES = 4096
+SMALL_TABLE_ROWS = 1000
+"""A small row in a small table is never refused, so that one leak does not stop logins, locks and deployments."""
+SMALL_VALUE_BYTES = 1024
+"""An existing key may always grow to this size, so that a lock can change its holder."""
+WRITING_VERBS = ("set", "cas", "lock", "unlock")
+
+Growth = Iterator[tuple[bytes | str, int]]
+"""The bytes that a write adds, by key or by the name of the table."""
+
+
+def _new_row(table: Table[Any], content: object) -> Growth:
+    size = len(encode(content))
+    if size > SMALL_ROW_BYTES or len(table) >= SMALL_TABLE_ROWS:
+        yield table.name, size + ROW_BYTES
+
+
+def _key(tables: Tables, verb: str, entry: DirEntry) -> Growth:
+    if verb not in WRITING_VERBS:
+        return
+    size, stored = len(entry.value or b""), tables.kvs.get(entry.key)
+    if stored is not None:
+        if size > max(len(stored.value or b""), SMALL_VALUE_BYTES):
+            yield entry.key, size - len(stored.value or b"")
+    elif not (verb == "lock" and size <= SMALL_VALUE_BYTES and len(tables.kvs) < SMALL_TABLE_ROWS):
+        yield entry.key, len(entry.key) + size + ROW_BYTES
+
+
+def _node(tables: Tables, name: str, content: object) -> Growth:
+    if tables.nodes.get(fold(name)) is None:
+        yield from _new_row(tables.nodes, content)
+
+
+def _service(tables: Tables, node: str, service: NodeService) -> Growth:
+    if tables.services.get(service_key(node, service.id or service.service)) is None:
+        yield from _new_row(tables.services, service)
+
+
+def _check(tables: Tables, node: str, check: HealthCheck) -> Growth:
+    if tables.checks.get(check_key(node, check.check_id or check.name)) is None:
+        yield from _new_row(tables.checks, check)
+
+
+def _key_write(tables: Tables, request: KVSRequest) -> Growth:
+    return _key(tables, request.op, request.dir_ent)
+
+
+def _registration(tables: Tables, request: RegisterRequest) -> Growth:
+    yield from _node(tables, request.node, request)
+    if request.service is not None:
+        yield from _service(tables, request.node, request.service)
+    for check in (request.check, *(request.checks or ())):
+        if check is not None:
+            yield from _check(tables, request.node, check)
+
+
+def _transaction(tables: Tables, request: TxnRequest) -> Growth:
+    for op in request.ops or ():
+        if op.kv is not None:
+            yield from _key(tables, op.kv.verb, op.kv.dir_ent)
+        if op.node is not None and op.node.verb in WRITING_VERBS:
+            yield from _node(tables, op.node.node.node, op.node.node)
+        if op.service is not None and op.service.verb in WRITING_VERBS:
+            yield from _service(tables, op.service.node, op.service.service)
+        if op.check is not None and op.check.verb in WRITING_VERBS:
+            yield from _check(tables, op.check.check.node, op.check.check)
+
+
+def _config_entry(tables: Tables, request: Any) -> Growth:
+    entry = request.entry
+    if entry is not None and tables.config_entries.get(entry_key(kind_of(entry), name_of(entry))) is None:
+        yield from _new_row(tables.config_entries, entry)
+
+
+def _creation(table_name: str, is_new: Callable[[Any], object]) -> Callable[[Tables, Any], Growth]:
+    def estimate(tables: Tables, request: Any) -> Growth:
+        if is_new(request):
+            yield from _new_row(getattr(tables, table_name), request)
+
+    return estimate
+
+
+ESTIMATES: dict[str, Callable[[Tables, Any], Growth]] = {
+    "KVS.Apply": _key_write,
+    "KVS.ApplyExpiring": _key_write,
+    "Txn.Apply": _transaction,
+    "Catalog.Register": _registration,
+    "ConfigEntry.Apply": _config_entry,
+    "Session.Apply": _creation("sessions", lambda request: request.op == "create"),
+    "PreparedQuery.Apply": _creation("prepared_queries", lambda request: request.op == "create"),
+    "ACL.TokenSet": _creation("acl_tokens", lambda request: request.create or not request.acl_token.accessor_id),
+    "ACL.TokenClone": _creation("acl_tokens", lambda request: True),
+    "ACL.Login": _creation("acl_tokens", lambda request: True),
+    "ACL.PolicySet": _creation("acl_policies", lambda request: not request.policy.id),
+    "ACL.RoleSet": _creation("acl_roles", lambda request: not request.role.id),
+}
+"""The estimate for each RPC method through which an application can add rows."""

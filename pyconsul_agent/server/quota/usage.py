@@ -1,0 +1,60 @@
+"""Describes what takes up the state, for the quota's findings."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.server.quota.growth import ROW_BYTES, SMALL_TABLE_ROWS
+from pyconsul_agent.state.store import Tables
+from pyconsul_agent.structs.slices import SLICE, Steps
+
+PREFIX_SEGMENTS = 2
+PREFIX_CHARACTERS_MAX = 40
+LISTED_MAX = 3
+WRITERS_MAX = 256
+
+
+def prefix_of(key: bytes) -> str:
+    """Return the first two directories of a key. All keys outside a directory share the empty prefix."""
+    directories = key.split(b"/", PREFIX_SEGMENTS)[:-1]
+    return b"".join(name + b"/" for name in directories).decode(errors="replace")[:PREFIX_CHARACTERS_MAX]
+
+
+def size_text(size_bytes: int) -> str:
+    """Format a size in MiB."""
+    return f"{size_bytes / 2**20:.0f} MiB" if size_bytes >= 10 * 2**20 else f"{size_bytes / 2**20:.1f} MiB"
+
+
+class Usage:
+    """Remembers the last token that added to each prefix and table."""
+
+    def __init__(self) -> None:
+        self._writers: BoundedCache[tuple[bool, str], str] = BoundedCache(WRITERS_MAX)
+
+    def note(self, place: bytes | str, actor: str) -> None:
+        """Record a write to a key, or to the table with this name."""
+        if actor:
+            self._writers.put((True, prefix_of(place)) if isinstance(place, bytes) else (False, place), actor)
+
+    def describe(self, tables: Tables) -> Steps[str]:
+        """Return a sentence that names the largest prefixes and the large tables, with their writers."""
+        sizes: Counter[str] = Counter()
+        for count, entry in enumerate(list(tables.kvs.rows.values()), 1):
+            sizes[prefix_of(entry.key)] += len(entry.key) + len(entry.value or b"") + ROW_BYTES
+            if count % SLICE == 0:
+                yield
+        parts = [
+            f"{prefix or 'top-level keys'} ({size_text(size)}{self._writer(True, prefix)})"
+            for prefix, size in sizes.most_common(LISTED_MAX)
+        ]
+        parts += [
+            f"{table.name} ({len(table):,} rows{self._writer(False, table.name)})"
+            for table in (tables.nodes, tables.services, tables.checks, tables.sessions, tables.acl_tokens)
+            if len(table) >= SMALL_TABLE_ROWS
+        ]
+        return f"The largest data: {', '.join(parts)}." if parts else "The cluster stores little data."
+
+    def _writer(self, is_key: bool, name: str) -> str:
+        actor = self._writers.get((is_key, name))
+        return f", last written by {actor}" if actor else ""

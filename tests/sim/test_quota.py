@@ -1,0 +1,157 @@
+"""The leader refuses growth before a quorum of servers runs out of room, and everything else keeps working."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.error_codes import CODE_HEADER
+from pyconsul_agent.runtime.raft import snapshots
+from pyconsul_agent.server.quota import growth
+from tests.support.acl_cluster import rule, simulate
+
+MIB = 2**20
+LARGE = "x" * 100_000
+
+
+async def set_free_space(api, free_bytes):
+    api.node.host.disk.free_bytes = free_bytes
+    await asyncio.sleep(8)
+
+
+async def status_of(api, line, body=None, **options):
+    return (await api.ask(line, body, **options)).status
+
+
+async def findings(api):
+    return {finding["Kind"]: finding for finding in (await api.ok("GET /v1/status/diagnosis"))["Findings"]}
+
+
+def test_full_server_refuses_growth_but_not_locks_health_updates_or_deletions(monkeypatch):
+    monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 1)
+
+    async def scenario(site):
+        server = await site.server()
+        api = await site.client(server)
+        session = (await api.ok("PUT /v1/session/create", {"TTL": "10m"}))["ID"]
+        await api.ok(f"PUT /v1/kv/lock?acquire={session}", "a")
+        await api.ok("PUT /v1/kv/state", LARGE)
+        await api.ok("PUT /v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10m"}})
+        await set_free_space(server, 20 * MIB)
+
+        refused = await api.ask("PUT /v1/kv/new", "1")
+        assert (refused.status, refused.headers[CODE_HEADER.lower()]) == (507, "quota-exceeded")
+        assert b"server server is running out of disk space (20 MiB free)" in refused.body
+        for line, body in (
+            ("PUT /v1/kv/state", LARGE * 2),
+            ("PUT /v1/kv/new?expire-after=1m", "1"),
+            ("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": "new", "Value": "MQ=="}}]),
+            ("PUT /v1/session/create", {}),
+            ("PUT /v1/acl/token", {}),
+            ("PUT /v1/catalog/register", {"Node": "new", "Address": "10.1.1.1"}),
+        ):
+            assert (line, await status_of(api, line, body)) == (line, 507)
+
+        for number in range(20):
+            await api.ok("PUT /v1/agent/service/register", {"Name": f"leak{number}"})
+        await api.ok("PUT /v1/agent/check/pass/service:web")
+        await asyncio.sleep(1)
+        assert len(await api.ok("GET /v1/health/service/web?passing")) == 1
+        assert set(await api.ok("GET /v1/catalog/services")) == {"consul", "web"}
+        assert await api.ok("PUT /v1/kv/state", LARGE.upper()) is True
+        assert await api.ok(f"PUT /v1/kv/lock?release={session}", "a") is True
+        assert await api.ok(f"PUT /v1/kv/lock?acquire={session}", "another holder") is True
+        await api.ok(f"PUT /v1/session/renew/{session}")
+        assert await api.ok("DELETE /v1/kv/state") is True
+
+        await set_free_space(server, 1024 * MIB)
+        assert await api.ok("PUT /v1/kv/new", "1") is True
+        await asyncio.sleep(60)
+        assert "leak19" in await api.ok("GET /v1/catalog/services")
+        assert "quota-exceeded" not in await findings(server)
+
+    simulate(scenario)
+
+
+def test_small_tables_still_grow_while_keys_are_refused():
+    async def scenario(site):
+        api = await site.server()
+        await set_free_space(api, 20 * MIB)
+        assert await status_of(api, "PUT /v1/kv/new", "1") == 507
+        session = (await api.ok("PUT /v1/session/create", {}))["ID"]
+        assert await api.ok(f"PUT /v1/kv/lock?acquire={session}") is True
+        assert await status_of(api, "PUT /v1/acl/token", {}) == 200
+        assert await status_of(api, "PUT /v1/acl/token", {"Description": LARGE}) == 507
+
+    simulate(scenario)
+
+
+def test_denied_caller_learns_nothing_about_the_quota():
+    async def scenario(site):
+        api = await site.server()
+        await set_free_space(api, 20 * MIB)
+        assert await status_of(api, "PUT /v1/kv/new", "1", token="") == 403
+
+    simulate(scenario)
+
+
+def test_finding_names_the_largest_prefix_and_its_writer_before_writes_are_refused():
+    async def scenario(site):
+        api = await site.server()
+        token = await api.token(rule("key_prefix", "", "write"))
+        accessor = (await api.ok("GET /v1/acl/token/self", token=token))["AccessorID"]
+        await set_free_space(api, 60 * MIB)
+        await api.ok("PUT /v1/kv/web/color", "blue")
+        for number in range(10):
+            await api.ok(f"PUT /v1/kv/jobs/results/{number}/log", LARGE, token=token)
+        await asyncio.sleep(20)
+        summary = (await findings(api))["quota-low"]["Summary"]
+        assert f"The largest data: jobs/results/ (1.0 MiB, last written by {accessor}), web/" in summary
+
+    simulate(scenario)
+
+
+def test_burst_between_two_measurements_cannot_exceed_the_headroom():
+    async def scenario(site):
+        api = await site.server()
+        await set_free_space(api, 34 * MIB)  # 2 MiB above the reserve, which is room for 0.5 MiB of state
+        statuses = await asyncio.gather(*(status_of(api, f"PUT /v1/kv/{number}", LARGE) for number in range(10)))
+        assert sorted(statuses) == [200] * 5 + [507] * 5
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_only_a_quorum_of_full_servers_causes_a_refusal():
+    async def scenario(site):
+        flags = {"server": True, "bootstrap_expect": 3, "retry_join": ["10.0.0.11"]}
+        servers = [await site.agent(f"s{number}", **flags) for number in range(3)]
+        await asyncio.sleep(20)
+        leader_address = await servers[0].ok("GET /v1/status/leader")
+        leader, first, second = sorted(servers, key=lambda api: f"{api.node.ip}:8300" != leader_address)
+        await set_free_space(first, 20 * MIB)
+        assert await status_of(leader, "PUT /v1/kv/a", "1") == 200
+        await set_free_space(second, 20 * MIB)
+        assert await status_of(first, "PUT /v1/kv/b", "1") == 507
+        await set_free_space(second, 1024 * MIB)
+        assert await status_of(leader, "PUT /v1/kv/c", "1") == 200
+        second.node.kill()
+        await asyncio.sleep(8)
+        assert await status_of(leader, "PUT /v1/kv/d", "1") == 507
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("free_bytes", "log_bytes"), [(1024 * MIB, 2 * MIB), (8 * MIB, MIB)])
+def test_rewriting_one_key_keeps_the_log_small(monkeypatch, free_bytes, log_bytes):
+    monkeypatch.setattr(snapshots, "LOG_BYTES", 2 * MIB)
+
+    async def scenario(site):
+        api = await site.server()
+        await api.ok("PUT /v1/kv/state", "-" * 250_000)
+        await set_free_space(api, free_bytes)
+        for number in range(50):
+            await api.ok("PUT /v1/kv/state", f"{number:05}" * 50_000)
+        stored = sum(len(entry.data or b"") for entry in api.node.host.disk.store["raft"].log.values())
+        assert log_bytes <= stored <= 2 * (log_bytes + MIB)
+
+    simulate(scenario)
