@@ -272,7 +272,7 @@ def test_key_operations_reach_every_member_and_count_its_answer():
         await three(cluster, keyring=Keyring((KEY,)), on_keyring=kept.append)
         pool = cluster.pools["a"]
         outcome = await pool.key_operation("install-key", OTHER_KEY)
-        assert (outcome.error, outcome.answers, outcome.nodes) == ("", 3, 3)
+        assert (outcome.error, outcome.answers, outcome.nodes) == (None, 3, 3)
         assert (await pool.key_operation("use-key", OTHER_KEY)).error is None
         outcome = await pool.key_operation("list-keys")
         assert outcome.keys == {key_text(KEY): 3, key_text(OTHER_KEY): 3}
