@@ -188,3 +188,50 @@ def test_last_use_of_a_token_publishes_a_generation_so_that_no_restore_revives_i
     leader = Leader(token)
     assert admit(leader, JOIN) == OK
     assert leader.machine_list.publish.called == is_published
+
+
+def test_machine_is_reported_as_retired_only_behind_the_barrier():
+    leader = Leader()
+
+    async def catch_up():
+        await leader.rows.put(EPHEMERAL)
+
+    leader.while_waiting = catch_up
+    assert admit(leader, EPHEMERAL_RETURN) == OK
+
+
+def test_running_holder_keeps_its_name_against_a_join_token_in_any_generation():
+    leader = Leader(EPHEMERAL_TOKEN, PREDECESSOR, **RESTORED)
+    leader.presence.is_alive.return_value, leader.presence.generation.return_value = True, 5
+    with pytest.raises(LivenessUnknown):
+        admit(leader, JOIN)
+
+
+@pytest.mark.parametrize(
+    ("rows", "asked", "calls"),
+    [
+        pytest.param([EPHEMERAL_TOKEN, PREDECESSOR], JOIN, ["count_departure"], id="successor"),
+        pytest.param(
+            [replace(SERVER_TOKEN, uses_max=1), CLIENT],
+            replace(JOIN, promotes=True),
+            ["keep_use", "publish"],
+            id="promotion",
+        ),
+        pytest.param(
+            [replace(TOKEN, uses_max=1), replace(CLIENT, join_token=TOKEN.id, signs_nonce=False)],
+            request(),
+            [],
+            id="upgraded machine",
+        ),
+    ],
+)
+def test_replacing_a_row_updates_only_the_affected_counters(rows, asked, calls):
+    leader = Leader(*rows)
+    assert admit(leader, asked).startswith("admitted")
+    assert [name for name, _, _ in leader.machine_list.method_calls] == calls
+
+
+def test_unsigned_request_does_not_mark_a_machine_as_signing_nonces():
+    leader = Leader(replace(CLIENT, signs_nonce=False))
+    admit(leader, request(signs_nonce=False))
+    assert not leader.rows.machine("m").signs_nonce
