@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.agent.cache import CA_ROOTS
@@ -38,7 +38,6 @@ from pyconsul_agent.app.settings import (
     tls_settings,
 )
 from pyconsul_agent.client.node import ClientNode
-from pyconsul_agent.config.notifications import parse_receivers
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.base import Env
@@ -55,7 +54,6 @@ from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
-from pyconsul_agent.structs.notifications import Receiver
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
@@ -250,7 +248,6 @@ class Agent:
         self._log.info(options.presented.summary)
         with locating(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
-            receivers = parse_receivers(options.notifications)
             self._registry.kept.load()
             load(self._registry, Definitions(options.services, options.checks))
         self._tasks.start(self._registry.kept.run(), "statuses of checks")
@@ -274,7 +271,7 @@ class Agent:
             self._tasks.start(self._external.run(), "external checks")
         self._tasks.start(self._certificates.run(), "certificates")
         self._tasks.start(self._findings.run(), "findings")
-        self._notify(receivers)
+        self._notify()
         if options.server and options.connect.enabled and options.presented.servers_cache_roots:
             roots = self._cache.prefetch(CA_ROOTS, DCSpecificRequest(datacenter=options.datacenter))
             self._tasks.start(roots, "first CA roots")
@@ -482,7 +479,6 @@ class Agent:
         options = reloaded(self.options, fresh)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
-        receivers = parse_receivers(options.notifications)
         try:
             contexts = self._contexts(options)
         except ConfigError as error:
@@ -516,18 +512,18 @@ class Agent:
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
         self._watches.exchange(watches)
-        self._notify(receivers)
+        self._notify()
 
     def _failing_recursors(self) -> dict[str, str]:
         return self._dns.failing_recursors()
 
-    def _notify(self, receivers: Sequence[Receiver]) -> None:
-        """Send notifications to these receivers, if this is a server."""
+    def _notify(self) -> None:
+        """Send notifications to the configured receivers, if this is a server."""
         if not isinstance(self.delegate, ClientNode):
-            from pyconsul_agent.app.notifications import post_notification
+            from pyconsul_agent.app.notifications import post_notification, receivers_of
 
             post = functools.partial(post_notification, self._handler_client)
-            self.delegate.notifier.use(receivers, post, self._findings.latest)
+            self.delegate.notifier.use(receivers_of(self.options), post, self._findings.latest)
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the sections of `consul info`."""

@@ -2,14 +2,33 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlsplit
+
 from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import NetError, NetTimeout
 from pyconsul_agent.server.notifications.messages import Message
+from pyconsul_agent.structs.notifications import Receiver
 
 TIMEOUT_S = 10.0
 RESPONSE_BYTES_READ = 1024
+
+
+def receivers_of(options: Options) -> list[Receiver]:
+    """Return the receivers of validated options."""
+    return [
+        Receiver(
+            label=f"notifications[{number}] ({urlsplit(block.url).hostname})",
+            url=block.url,
+            format=block.format,
+            after_s=block.after,
+            severity=block.severity,
+            services=block.services,
+        )
+        for number, block in enumerate(options.notifications)
+    ]
 
 
 async def post_notification(client: Client, url: str, message: Message) -> str:

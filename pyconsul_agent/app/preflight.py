@@ -20,7 +20,6 @@ from pyconsul_agent.app.joins import cloud_warnings, missing_servers
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
 from pyconsul_agent.app.unsupported import without_effect
 from pyconsul_agent.config.definitions import port_problem
-from pyconsul_agent.config.notifications import parse_receivers
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.config.validate import NO_START
@@ -37,7 +36,6 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
             checked_node_id(options.node_id)
         bootstrap_entries(options.config_entries)
         parse_watches(options.watches, environ)
-        parse_receivers(options.notifications)
         dns_config(options, OwnTokens())
         socket_owner(options)
         if problem := port_problem(options.services, (options.ports.sidecar_min_port, options.ports.sidecar_max_port)):

@@ -262,11 +262,24 @@ def _check_section(
                 continue
             inner = _schema(type(option.default))
             kept[key] = _check_section(_lower(block), inner, f"{path}.", unknown, wrong, warnings)
+        elif "element" in option.metadata:
+            kept[key] = [
+                _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown, wrong, warnings)
+                for index, block in enumerate(_blocks(path, value, wrong))
+            ]
         else:
             kept[key] = _CHECKERS[option.metadata["kind"]](path, value, wrong)
             if VALUES_WITHOUT_EFFECT.get(path) is value:
                 warnings.append(f'"{path}" has no effect in this agent')
     return kept
+
+
+def _check_element(
+    block: Raw, element: type[Any], prefix: str, unknown: list[str], wrong: list[str], warnings: list[str]
+) -> dict[str, Any]:
+    """Check one block of a list. A key that is not a word is not shown, because it may be a misplaced secret URL."""
+    named = {key if key.replace("-", "_").isidentifier() else "(hidden)": value for key, value in block.items()}
+    return _check_section(_lower(named), _schema(element), prefix, unknown, wrong, warnings)
 
 
 def _refuse(path: str, value: Any) -> None:
@@ -408,6 +421,10 @@ def _convert(kind: str, value: Any, option: Field, path: str, wrong: list[str]) 
     if kind == "section":
         default: Any = option.default
         return replace(default, **_section_values(value, type(default), f"{path}.", wrong))
+    if element := option.metadata.get("element"):
+        return tuple(
+            element(**_section_values(block, element, f"{path}[{index}].", wrong)) for index, block in enumerate(value)
+        )
     if kind == "duration":
         return _seconds(value, path, wrong)
     if kind == "duration_map":

@@ -119,3 +119,9 @@ def derived(default: Any) -> Any:
 def section(default: Any, **more: Unpack[FieldOptions]) -> Any:
     """Declare a nested block with its own keys."""
     return _option("section", default, more)
+
+
+def sections(element: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
+    """Declare a list of blocks that each have the keys of `element`."""
+    declared: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "element": element, **more})
+    return declared

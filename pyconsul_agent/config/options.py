@@ -25,6 +25,7 @@ from pyconsul_agent.config.fields import (
     optional_texts,
     secret,
     section,
+    sections,
     text,
     text_map,
     texts,
@@ -434,6 +435,16 @@ class UnixSockets(Record, kw_only=True):
     user: str = text(debug="UnixSocketUser")
 
 
+class ReceiverOptions(Record, kw_only=True):
+    """One block of `notifications`."""
+
+    url: str = secret()
+    format: str = text("json")
+    after: float = duration(30.0)
+    severity: str = text("warning")
+    services: tuple[str, ...] = texts()
+
+
 class Options(Record, kw_only=True):
     """An agent's complete configuration."""
 
@@ -573,7 +584,7 @@ class Options(Record, kw_only=True):
     old_scripts: tuple[str, ...] = derived(())
     """The paths of the checks in files that use the pre-1.0 `script` key."""
     watches: tuple[Raw, ...] = blocks(reloads=True)
-    notifications: tuple[Raw, ...] = blocks(reloads=True)
+    notifications: tuple[ReceiverOptions, ...] = sections(ReceiverOptions, reloads=True)
     config_entries: Raw = block()
 
     # log and metrics

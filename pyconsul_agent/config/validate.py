@@ -10,18 +10,21 @@ import ipaddress
 import re
 from collections.abc import Callable, Sequence
 from operator import attrgetter
+from urllib.parse import urlsplit
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.definitions import problems, startup_warnings
-from pyconsul_agent.config.options import Options, Performance, Resolved
+from pyconsul_agent.config.options import DAY_S, Options, Performance, Resolved
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.config.tls import settled
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
+from pyconsul_agent.structs.diagnosis import SEVERITIES
 from pyconsul_agent.structs.later_fields import unavailable
+from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.cloud_join import is_cloud
@@ -70,6 +73,7 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
     _security(options)
     options = settled(options)
     _definitions(options)
+    _notifications(options)
     _unique_addresses(options)
     return _defaults(options)
 
@@ -480,3 +484,31 @@ def check_choices(options: Options) -> None:
     for key, least_s in TIMEOUTS_S_MIN.items():
         if 0 < (given := attrgetter(key)(options)) < least_s:
             raise ConfigError(f"{key} must be at least {least_s}s, was: {given:g}s")
+
+
+def _notifications(options: Options) -> None:
+    if len(options.notifications) > RECEIVERS_MAX:
+        raise ConfigError(f"notifications: there are more than {RECEIVERS_MAX} receivers")
+    for number, receiver in enumerate(options.notifications):
+        key = f"notifications[{number}]"
+        _check_secret_url(f"{key}: url", receiver.url)
+        for name, allowed in (("format", FORMATS), ("severity", SEVERITIES)):
+            if getattr(receiver, name) not in allowed:
+                raise ConfigError(f"{key}: {name} must be one of {', '.join(allowed)}")
+        if not 0 <= receiver.after <= DAY_S:
+            raise ConfigError(f'{key}: after must be a duration from "0s" to "24h", such as "30s"')
+        if not all(receiver.services):
+            raise ConfigError(f'{key}: services must be a list of names, such as ["web"]')
+
+
+def _check_secret_url(key: str, url: str) -> None:
+    """Raise ConfigError unless `url` is an HTTP URL. The message does not include it."""
+    if not url:
+        raise ConfigError(f"{key} is required")
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme in ("http", "https") and parts.port != 0 and url.isprintable() and " " not in url
+    except ValueError:
+        raise ConfigError(f"{key} has an invalid host or port") from None
+    if not is_valid or not parts.hostname:
+        raise ConfigError(f"{key} must start with http:// or https://, include a host, and contain no spaces")

@@ -7,6 +7,7 @@ from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.requests import WriteRequest
 
+RECEIVERS_MAX = 16
 FORMATS = ("json", "slack", "ntfy")
 SERVICE, NODE, FINDING = "service", "node", "finding"
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from pyconsul_agent.config.notifications import parse_receivers
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.messages import ZERO_WIDTH_SPACE, render
 from pyconsul_agent.structs.notifications import FIRING, Incident, Problem
+from tests.unit.config.option_table_support import configured
 
 WEB = Problem(kind="service", name="web", severity="critical", summary="Service web is failing.")
 HOSTILE = "<!channel> @here <@U1> #general [x](https://evil.example.com) www.evil.example\r\nX-Attach: y \x1b[2J"
@@ -75,21 +75,22 @@ def test_names_and_output_cause_no_mention_link_or_header(form):
     ("block", "error"),
     [
         ({}, "url is required"),
-        ({"https://example.com/s3cr3t": {}}, "unknown key; the keys are"),
+        ({"https://example.com/s3cr3t": {}}, r"\(hidden\)"),
         ({"url": "hooks.example.com/s3cr3t"}, "url must start with http"),
         ({"url": "https://user:s3cr3t@example.com:port/"}, "invalid host or port"),
         ({"url": "https://example.com/s3cr3t\r\n"}, "contain no spaces"),
         ({"url": "https://example.com/s3cr3t", "format": "teams"}, "format must be one of json, slack, ntfy"),
-        ({"url": "https://example.com/s3cr3t", "after": 30}, "after must be a duration"),
-        ({"url": "https://example.com/s3cr3t", "services": "web"}, "services must be a list"),
-        ({"url": "https://example.com/s3cr3t", "service": ["web"]}, "unknown key 'service'"),
+        ({"url": "https://example.com/s3cr3t", "after": 30}, "after' expected type 'string'"),
+        ({"url": "https://example.com/s3cr3t", "after": "25h"}, "after must be a duration"),
+        ({"url": "https://example.com/s3cr3t", "services": "web"}, "services': source data must be an array"),
+        ({"url": "https://example.com/s3cr3t", "service": ["web"]}, "service"),
     ],
 )
 def test_a_wrong_receiver_is_refused_without_repeating_its_url(block, error):
-    with pytest.raises(ConfigError, match=rf"notifications\[0\]: .*{error}") as raised:
-        parse_receivers([block])
+    with pytest.raises(ConfigError, match=rf"notifications\[0\].*{error}") as raised:
+        configured({"notifications": [block]})
     assert "s3cr3t" not in str(raised.value)
 
 
 def test_a_receiver_does_not_show_its_url():
-    assert "s3cr3t" not in repr(parse_receivers([{"url": "https://user:s3cr3t@example.com/s3cr3t"}]))
+    assert "s3cr3t" not in repr(configured({"notifications": [{"url": "https://user:s3cr3t@example.com/s3cr3t"}]}))
