@@ -364,6 +364,10 @@ class NetError(ConsulError):
     """A network operation failed; `env` maps the operating system's errors to this family."""
 
 
+class DeliveryError(ConsulError):
+    """A receiver did not accept a notification. The message contains neither its URL nor its response."""
+
+
 class IDTaken(NetError):
     """A join was refused because another live node has this node's ID."""
 

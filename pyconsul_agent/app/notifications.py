@@ -8,7 +8,7 @@ from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.errors import NetError, NetTimeout
+from pyconsul_agent.errors import DeliveryError, NetError, NetTimeout
 from pyconsul_agent.server.notifications.messages import Message
 from pyconsul_agent.structs.notifications import Receiver
 
@@ -31,8 +31,8 @@ def receivers_of(options: Options) -> list[Receiver]:
     ]
 
 
-async def post_notification(client: Client, url: str, message: Message) -> str:
-    """Send a notification, and return an error message or "". The error never contains the URL or the response.
+async def post_notification(client: Client, url: str, message: Message) -> None:
+    """Send a notification. Raises DeliveryError.
 
     A redirect counts as a failure: following it would turn the POST into a GET, and lose the message.
     """
@@ -40,8 +40,10 @@ async def post_notification(client: Client, url: str, message: Message) -> str:
     try:
         response = await client.ask(request, Head(RESPONSE_BYTES_READ), timeout_s=TIMEOUT_S)
     except NetTimeout:
-        return f"no response within {TIMEOUT_S:.0f} s"
+        raise DeliveryError(f"no response within {TIMEOUT_S:.0f} s") from None
     except NetError as error:
         # Use the cause, because the client's own error message includes the URL.
-        return str(error.__cause__) if isinstance(error.__cause__, NetError) else "the response is not valid HTTP"
-    return "" if 200 <= response.status < 300 else f"status {response.status}"
+        reason = str(error.__cause__) if isinstance(error.__cause__, NetError) else "the response is not valid HTTP"
+        raise DeliveryError(reason) from None
+    if not 200 <= response.status < 300:
+        raise DeliveryError(f"status {response.status}")

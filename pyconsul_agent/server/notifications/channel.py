@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
@@ -26,8 +26,8 @@ from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, SERVICE, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
-Post = Callable[[str, Message], Awaitable[str]]
-"""A function that posts a message to a URL with a timeout. It returns an error without the URL, or "" on success."""
+Post = Callable[[str, Message], Awaitable[None]]
+"""A function that posts a message to a URL with a timeout. It raises DeliveryError."""
 
 POLL_S = 1.0
 RETRY_S, RETRY_S_MAX = 1.0, 60.0
@@ -120,11 +120,11 @@ class Channel:
         """Return an incident with a new ID."""
         return Incident(id=self._core.env.uuid(), problem=problem, since=self._time(age_s))
 
-    async def send(self, status: str, incident: Incident) -> str:
-        """Send one message. Return the error, or an empty string on success."""
+    async def send(self, status: str, incident: Incident) -> None:
+        """Send one message. Raises DeliveryError."""
         config = self._core.config
         message = render(self.receiver.format, status, incident, datacenter=config.datacenter, sender=config.node_name)
-        return await self._post(self.receiver.url, message)
+        await self._post(self.receiver.url, message)
 
     async def deliver(self) -> None:
         """Deliver pending messages until cancelled.
@@ -159,12 +159,15 @@ class Channel:
 
     async def _deliver(self, incident: Incident) -> bool:
         status = RESOLVED if incident.delivered_severity == incident.problem.severity else FIRING
-        error = await self.send(status, incident)
-        if error and error != self._error:
-            self._core.log.warn("failed to send a notification", receiver=self.receiver.label, error=error)
-        self._error = error
-        if error:
+        try:
+            await self.send(status, incident)
+        except DeliveryError as error:
+            reason = str(error)
+            if reason != self._error:
+                self._core.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
+            self._error = reason
             return False
+        self._error = ""
         try:
             await self._mark_delivered(status, incident)
         except ConsulError as failure:

@@ -11,7 +11,7 @@ from pyconsul_agent.capabilities import (
 )
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
@@ -77,11 +77,8 @@ class Notifier(Family):
         """Send a test message to every receiver, whatever its filters."""
         name = self._core.config.node_name
         problem = Problem(kind=TEST, name=TEST, summary=f"This is a test message from the leader {name}.")
-        channels = list(self._channels)
-        errors = await asyncio.gather(*(channel.send(TEST, channel.new_incident(problem)) for channel in channels))
-        pairs = zip(channels, errors, strict=True)
-        results = tuple(ReceiverResult(receiver=channel.receiver.label, error=error) for channel, error in pairs)
-        return NotificationTest(sender=name, results=results)
+        results = await asyncio.gather(*(_send_test(channel, problem) for channel in self._channels))
+        return NotificationTest(sender=name, results=tuple(results))
 
     async def _track(self, findings: Callable[[], Sequence[Finding]]) -> None:
         while True:
@@ -139,3 +136,11 @@ class Notifier(Family):
         elif now - self._orphans_since >= ORPHANS_KEPT_S:
             for row_id in orphans:
                 await INCIDENTS.delete(core.raft, row_id)
+
+
+async def _send_test(channel: Channel, problem: Problem) -> ReceiverResult:
+    try:
+        await channel.send(TEST, channel.new_incident(problem))
+    except DeliveryError as error:
+        return ReceiverResult(receiver=channel.receiver.label, error=str(error))
+    return ReceiverResult(receiver=channel.receiver.label)
