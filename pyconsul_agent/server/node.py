@@ -45,6 +45,7 @@ from pyconsul_agent.server.leader.server_health import ServerState, if_recent
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
+from pyconsul_agent.server.notifications.channel import Sender
 from pyconsul_agent.server.notifications.notifier import Notifier
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.peering.switch import PeeringSwitch
@@ -127,7 +128,7 @@ class ServerNode(ServerDelegate):
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
         if self._enrolling is not None:
             methods.endpoints.extend(self._enrolling.endpoints())
-        self.notifier = Notifier(core, lambda: core.raft.is_leader and self._leader.ready)
+        self.notifier = self._make_notifier(core)
         methods.endpoints.extend(self.notifier.endpoints())
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
@@ -210,6 +211,17 @@ class ServerNode(ServerDelegate):
         core.raft.note_free_space(disk_free_bytes)
         if core.history.journal is not None:
             core.history.journal.disk_free_bytes = disk_free_bytes
+
+    def _make_notifier(self, core: Core) -> Notifier:
+        sender = Sender(
+            name=core.config.node_name,
+            datacenter=core.config.datacenter,
+            env=core.env,
+            log=core.log,
+            store=core.store,
+            is_leading=lambda: core.raft.is_leader and self._leader.ready,
+        )
+        return Notifier(sender, core.raft, core.config.node_id, core.lan.members)
 
     def _make_limiter(self, core: Core) -> RequestLimiter:
         rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")

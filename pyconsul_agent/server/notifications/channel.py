@@ -11,16 +11,19 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DeliveryError
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
 from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.incidents import IncidentRows
 from pyconsul_agent.server.notifications.messages import Message, render
 from pyconsul_agent.server.notifications.problems import failing_on_failed_nodes, is_worse, problems_for, resolution_of
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, SERVICE, Incident, Problem, Receiver
@@ -35,22 +38,33 @@ STANDSTILL_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
 
 
-class Channel:
-    """One receiver's timers, incidents and delivery. `is_leading` is true once this server is a caught-up leader."""
+class Sender(Record, kw_only=True):
+    """The server that sends notifications."""
 
-    def __init__(self, receiver: Receiver, core: Core, post: Post, is_leading: Callable[[], bool]) -> None:
+    name: str
+    datacenter: str
+    env: Env
+    log: Log
+    store: Store
+    is_leading: Callable[[], bool]
+    """Returns whether this server is a caught-up leader."""
+
+
+class Channel:
+    """One receiver's timers, incidents and delivery."""
+
+    def __init__(self, receiver: Receiver, sender: Sender, proposer: Proposer, post: Post) -> None:
         self.receiver = receiver
-        self.rows = IncidentRows(core.store, core.raft, receiver)
-        self._core = core
+        self.rows = IncidentRows(sender.store, proposer, receiver)
+        self._sender = sender
         self._post = post
-        self._is_leading = is_leading
         self._episodes = Episodes(receiver.after_s)
         self._writing = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
         self._standstill: Incident | None = None
         """The incident for a cluster that cannot write. It is kept in memory, because it cannot be stored."""
         self._error = ""
-        self._generation = core.store.generation
+        self._generation = sender.store.generation
         self._seen_as_leader: Sequence[Incident] = ()
         self._lost: list[Incident] = []
         """The incidents to store again after a restore."""
@@ -67,13 +81,13 @@ class Channel:
         self._problems = problems
         self._notice_restore()
         reported = [incident.problem for incident in (*self.rows.all(), *self._lost) if not incident.resolved_at]
-        wanted = problems_for(self.receiver, problems, self._core.store)
-        self._episodes.update(wanted, reported, self._core.env.clock.monotonic())
+        wanted = problems_for(self.receiver, problems, self._sender.store)
+        self._episodes.update(wanted, reported, self._sender.env.clock.monotonic())
 
     def _notice_restore(self) -> None:
         """Preserve the incidents that a restore has removed, because the receiver still expects their resolution."""
-        generation = self._core.store.generation
-        if not self._is_leading():
+        generation = self._sender.store.generation
+        if not self._sender.is_leading():
             self._seen_as_leader, self._lost = (), []
             return
         if generation != self._generation:
@@ -93,7 +107,7 @@ class Channel:
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
-        now, store = self._core.env.clock.monotonic(), self._core.store
+        now, store = self._sender.env.clock.monotonic(), self._sender.store
         async with self._writing:
             for incident in list(self._lost):
                 await self.rows.put(incident)
@@ -118,12 +132,12 @@ class Channel:
 
     def new_incident(self, problem: Problem, age_s: float = 0.0) -> Incident:
         """Return an incident with a new ID."""
-        return Incident(id=self._core.env.uuid(), problem=problem, since=self._time(age_s))
+        return Incident(id=self._sender.env.uuid(), problem=problem, since=self._time(age_s))
 
     async def send(self, status: str, incident: Incident) -> None:
         """Send one message. Raises DeliveryError."""
-        config = self._core.config
-        message = render(self.receiver.format, status, incident, datacenter=config.datacenter, sender=config.node_name)
+        sender = self._sender
+        message = render(self.receiver.format, status, incident, datacenter=sender.datacenter, sender=sender.name)
         await self._post(self.receiver.url, message)
 
     async def deliver(self) -> None:
@@ -152,7 +166,7 @@ class Channel:
             failed_in_a_row += 1
 
     def _stored(self) -> Sequence[Incident]:
-        return self.rows.all() if self._is_leading() else ()
+        return self.rows.all() if self._sender.is_leading() else ()
 
     def _in_memory(self) -> Sequence[Incident]:
         return () if self._standstill is None else (self._standstill,)
@@ -164,14 +178,14 @@ class Channel:
         except DeliveryError as error:
             reason = str(error)
             if reason != self._error:
-                self._core.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
+                self._sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error = reason
             return False
         self._error = ""
         try:
             await self._mark_delivered(status, incident)
         except ConsulError as failure:
-            self._core.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
+            self._sender.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
             return False
         return True
 
@@ -186,7 +200,7 @@ class Channel:
                 await self.rows.put(replace(stored, delivered_severity=sent.problem.severity))
 
     def _time(self, ago_s: float = 0.0) -> str:
-        return format_time(GoTime(int(self._core.env.clock.wall_ns() / 1e9 - ago_s)))
+        return format_time(GoTime(int(self._sender.env.clock.wall_ns() / 1e9 - ago_s)))
 
 
 def _undelivered(incidents: Sequence[Incident]) -> list[Incident]:

@@ -17,7 +17,9 @@ def endpoints(connect_enabled=True):
     core = MagicMock(store=Store())
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
     found = offered(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
-    found += Notifier(core, bool).endpoints() + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
+    found += (
+        Notifier(core, core, "", list).endpoints() + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
+    )
     return {endpoint.method.name: endpoint.method for endpoint in found}
 
 
