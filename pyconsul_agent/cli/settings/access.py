@@ -316,4 +316,7 @@ def _perform(api: API, change: Change, body: Document | None, stored: Document |
     except APIError as error:
         if has_code(error, ErrorCode.ALREADY_EXISTS):
             raise Conflict(str(change)) from None
+        # Consul 1.10 reports a deleted policy in the same words as an unknown token.
+        if has_code(error, ErrorCode.UNKNOWN_TOKEN) and allowed(api, [("acl", "", "read")])[0]:
+            raise Conflict(str(change)) from None
         raise
