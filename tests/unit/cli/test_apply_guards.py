@@ -1,0 +1,104 @@
+"""Each guard of `apply` refuses its own kind of mistake, and writes nothing."""
+
+import pytest
+
+from pyconsul_agent.cli.settings import access, keys
+from pyconsul_agent.cli.settings.scope import MANIFEST
+from tests.unit.cli.settings_support import ROOT, site_in
+
+RULES = 'key_prefix "app/" { policy = "write" }\n'
+LARGE = "x" * (keys.BATCH_BYTES_MAX + 1)
+
+
+@pytest.fixture
+def site(tmp_path):
+    with site_in(tmp_path / "settings") as made:
+        yield made
+
+
+def test_each_invalid_access_file_is_named(site):
+    mistakes = {
+        "policies/orphan.meta.json": ("{}", "no valid file with the rules"),
+        "policies/twice.json": ('{"operator": "read"}', "is also defined in"),
+        "policies/a b.hcl": (RULES, "a policy name may only contain"),
+        "policies/twice.meta.json": ('{"Descripton": "x"}', 'unknown key "descripton"'),
+        "roles/a b.json": ("{}", "a role name may only contain"),
+        "roles/renamed.json": ('{"Name": "other"}', "must match its file name"),
+        "roles/misspelled.json": ('{"Polices": ["twice"]}', 'unknown key "polices"'),
+        "roles/by-id.json": ('{"Policies": [{"ID": "1"}]}', "must have a name"),
+        "roles/list.json": ("[]", ""),
+        "roles/repeated.json": ('{"Description": "a", "Description": "b"}', "Description"),
+    }
+    site.write({"kv/app/a": "1", "policies/twice.hcl": RULES} | {name: text for name, (text, _) in mistakes.items()})
+    code, _, err = site.apply()
+    assert (code, site.keys()) == (1, {})
+    for name, (_, problem) in mistakes.items():
+        assert any(name in line and problem in line for line in err.splitlines()), (name, err)
+
+
+def test_file_whose_name_is_no_valid_key_stops_the_run(site):
+    site.write({"kv/app/a": "1", "kv/app/line\nbreak": "1"})
+    code, _, err = site.apply()
+    assert (code, site.keys()) == (1, {}) and "not a valid key" in err
+
+
+def test_expiring_key_with_the_same_value_becomes_permanent(site):
+    site.set({"app/a": "1"}, expire_after="1h")
+    site.write({"kv/app/a": "1"})
+    assert "The key will no longer expire" in site.apply("-dry-run")[1]
+    assert "1 updated" in site.apply()[1]
+    assert "1 unchanged" in site.apply()[1]
+
+
+def test_many_large_values_are_split_into_transactions_that_fit(site):
+    values = {f"app/{number}": b"x" * (keys.BATCH_BYTES_MAX // 2) for number in range(8)}
+    site.write({f"kv/{key}": value for key, value in values.items()})
+    assert (site.apply()[0], site.keys()) == (0, values)
+
+
+def test_large_value_is_not_written_over_a_concurrent_change(site, monkeypatch):
+    commit = keys._commit
+
+    def commit_after_another_write(api, batch, stored):
+        site.agent.client.kv.put("app/large", "newer", token=ROOT)
+        commit(api, batch, stored)
+
+    monkeypatch.setattr(keys, "_commit", commit_after_another_write)
+    site.write({"kv/app/large": LARGE})
+    assert (site.apply()[0], site.keys()) == (1, {"app/large": b"newer"})
+
+
+def test_unchanged_policies_need_no_write_permission(site):
+    site.write({"policies/app.hcl": RULES})
+    assert site.apply()[0] == 0
+    assert site.apply(token=site.token('acl = "read"'))[0] == 0
+
+
+@pytest.mark.parametrize("event", ["created", "changed", "deleted"])
+def test_policy_is_not_written_over_a_concurrent_change(site, monkeypatch, event):
+    perform = access._perform
+    concurrent = {
+        "created": ("create", "-name=app", "-rules", 'operator = "read"'),
+        "changed": ("update", "-name=app", "-rules", 'operator = "read"'),
+        "deleted": ("delete", "-name=app"),
+    }
+
+    def perform_after_another_write(*arguments):
+        assert site.run("acl", "policy", *concurrent[event])[0] == 0
+        perform(*arguments)
+
+    if event != "created":
+        assert site.run("acl", "policy", "create", "-name=app", "-rules", 'keyring = "read"')[0] == 0
+    monkeypatch.setattr(access, "_perform", perform_after_another_write)
+    site.write({"policies/app.hcl": RULES})
+    code, _, err = site.apply()
+    assert code == 1 and "changed" in err
+    assert "key_prefix" not in site.run("acl", "policy", "read", "-name=app")[1]
+
+
+@pytest.mark.parametrize(("field", "kind"), [("Policies", "policy"), ("Roles", "role")])
+def test_manifest_that_owns_only_policies_or_only_roles_prunes_the_last_one(site, field, kind):
+    content = ("-rules", RULES) if kind == "policy" else ("-service-identity", "web")
+    assert site.run("acl", kind, "create", "-name=app", *content)[0] == 0
+    site.write({MANIFEST: f'{{"{field}": ["app"]}}'})
+    assert f"Deleted {kind} app" in site.apply("-prune")[1]
