@@ -93,13 +93,13 @@ class Exporter:
         else:
             self._oversized[name] = problem
 
-    def problem(self) -> str:
-        """Return the reason why an export is not reaching the peer, or an empty string."""
+    def problem(self) -> str | None:
+        """Return the reason why an export is not reaching the peer, or None."""
         if self._oversized:
             return self._oversized[min(self._oversized)]
         for (_, name), reason in self._stream.refused.items():
             return f"the peer failed to store {quote(name) if name else 'an update'}: {quote(reason[:200])}"
-        return ""
+        return None
 
     def _instances_of(self, name: str) -> list[CheckServiceNode]:
         watch = WatchSet()

@@ -100,7 +100,7 @@ class Session:
                 raise StreamError("the peer closed the stream")
             message = stream.receive(data, self._clock.monotonic())
             self._link.received(is_heartbeat=message.heartbeat is not None, is_response=message.response is not None)
-            self._link.problem = self._importer.problem() or self._exporter.problem()
+            self._note_problem()
             self._received += 1
             self._inbox.notify()
             self._has_work.set()
@@ -136,11 +136,14 @@ class Session:
                 count += 1
             await self._flush()
             self._link.exported = self._exporter.names
-            self._link.problem = self._importer.problem() or self._exporter.problem()
+            self._note_problem()
             if count == SERVICES_PER_BATCH:
                 await sleep(0)
             else:
                 await self._has_work.wait()
+
+    def _note_problem(self) -> None:
+        self._link.problem = self._importer.problem() or self._exporter.problem() or ""
 
     async def _flush(self) -> None:
         if messages := self._stream.take_outgoing():
