@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,9 +24,18 @@ class EnrolledCluster:
 
     `install` has completed on each machine. Call `until_well` to wait for the cluster to be healthy. `config` is
     written to a configuration file for every agent. `package` is the directory of another release to run.
+    `prepare_server` is called for each server before its agent is installed.
     """
 
-    def __init__(self, lan: Lan, config: str = "", *, with_client: bool = True, package: Path | None = None) -> None:
+    def __init__(
+        self,
+        lan: Lan,
+        config: str = "",
+        *,
+        with_client: bool = True,
+        package: Path | None = None,
+        prepare_server: Callable[[Machine], None] = lambda server: None,
+    ) -> None:
         self.lan = lan
         self.production = Recipe("production")
         self.servers = [lan.add(f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
@@ -37,6 +46,8 @@ class EnrolledCluster:
         if package is not None:
             for machine in lan.machines:
                 machine.install(package)
+        for server in self.servers:
+            prepare_server(server)
         first, *others = self.servers
         self.production.run("install -init", first)
         joins = [(each, "server") for each in others]

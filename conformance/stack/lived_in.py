@@ -9,6 +9,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.machines import Lan
@@ -46,9 +47,9 @@ class LivedInCluster(EnrolledCluster):
     the lock `jobs/report` and counts in the key COUNTER. Create it with `lived_in_cluster`.
     """
 
-    def __init__(self, lan: Lan, config: str = "") -> None:
+    def __init__(self, lan: Lan, config: str = "", **options: Any) -> None:
         plugins = provide_programs(lan)
-        super().__init__(lan, config)
+        super().__init__(lan, config, **options)
         self.walk = Walk(self, plugins)
         self._passwords = 0
         self._token = ""
@@ -111,9 +112,9 @@ class LivedInCluster(EnrolledCluster):
 
 
 @contextmanager
-def lived_in_cluster(lan: Lan, config: str = "") -> Iterator[LivedInCluster]:
+def lived_in_cluster(lan: Lan, config: str = "", **options: Any) -> Iterator[LivedInCluster]:
     """Yield a cluster whose programs all run. `config` is added to every agent's configuration. Raises Missing."""
-    cluster = LivedInCluster(lan, config)
+    cluster = LivedInCluster(lan, config, **options)
     with billing(cluster.client):
         cluster.move_in()
         yield cluster
