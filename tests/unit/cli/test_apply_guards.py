@@ -102,3 +102,32 @@ def test_manifest_that_owns_only_policies_or_only_roles_prunes_the_last_one(site
     assert site.run("acl", kind, "create", "-name=app", *content)[0] == 0
     site.write({MANIFEST: f'{{"{field}": ["app"]}}'})
     assert f"Deleted {kind} app" in site.apply("-prune")[1]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "problem"),
+    [
+        ("policies/global-management.hcl", RULES, "this policy is built in"),
+        ("policies/builtin/mine.hcl", RULES, "this policy is built in"),
+        ("policies/new.hcl", "", "the policy has no rules"),
+        ("config/nameless.hcl", 'Kind = "service-defaults"\n', 'the entry needs a "Name"'),
+    ],
+)
+def test_file_that_must_not_be_written_stops_the_run(site, name, text, problem):
+    site.write({"kv/app/a": "1", name: text})
+    code, _, err = site.apply()
+    assert (code, site.keys()) == (1, {}) and problem in err
+
+
+def test_changing_a_role_in_use_needs_no_consent_unless_it_is_emptied(site):
+    site.write({"roles/app.json": '{"ServiceIdentities": [{"ServiceName": "web"}]}'})
+    assert site.apply()[0] == 0
+    assert site.run("acl", "token", "create", "-role-name=app")[0] == 0
+    for role, flags, code in (
+        ('{"ServiceIdentities": [{"ServiceName": "api"}]}', (), 0),
+        ("{}", (), 1),
+        ("{}", ("-force",), 0),
+        ('{"Description": "still empty"}', (), 0),
+    ):
+        site.write({"roles/app.json": role})
+        assert site.apply(*flags)[0] == code, role
