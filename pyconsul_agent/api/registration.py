@@ -23,6 +23,7 @@ from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.placement import Placement
 from pyconsul_agent.api.shared_status import SharedStatus
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, despite_interrupt, perform_idempotent, shielded
+from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -106,6 +107,10 @@ class _Registered:
             self._pid = 0
             await shielded(self._caller, self._deregister(self._caller, IN_FLIGHT_S, logging.INFO))
             raise
+
+    def _handle_sigterm(self, task: asyncio.Task[Any] | None = None) -> None:
+        if self._workers is None:  # a `WebService` cooperates with its server's signal handlers instead
+            AT_SIGTERM.enter(self, self._caller, None, task)
 
     async def _register_if_possible(self, workers: Workers) -> None:
         """Try to register, leaving retries to `_keep`. Raises APIError for programming or deployment errors.
@@ -261,6 +266,7 @@ class Registration(_Registered):
     async def __aenter__(self) -> Self:
         await self._enter()
         self._task = asyncio.create_task(self._keep(self._caller), name=f"registration of {self.id}")
+        self._handle_sigterm(asyncio.current_task())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -273,7 +279,10 @@ class Registration(_Registered):
             await asyncio.wait([task])
             await self._deregister(self._caller)
 
-        await shielded(self._caller, leave())
+        try:
+            await shielded(self._caller, leave())
+        finally:
+            AT_SIGTERM.leave(self)
 
     async def set_status(self, status: Status, output: str = "") -> None:
         """Set the service's health status. It remains in effect until this or another worker changes it."""
@@ -293,6 +302,7 @@ class BlockingRegistration(_Registered):
         finish(self._enter())
         try:
             self._thread = Background(f"registration of {self.id}", self._caller, self._keep)
+            self._handle_sigterm()
         except BaseException:
             self.__exit__()
             raise
@@ -307,8 +317,11 @@ class BlockingRegistration(_Registered):
                 thread.stop(limit_s)  # an in-flight renewal would register the service again
             finish(self._deregister(self._caller, limit_s))
 
-        if pid == os.getpid():
-            despite_interrupt(give_back, GOODBYE_S)
+        try:
+            if pid == os.getpid():
+                despite_interrupt(give_back, GOODBYE_S)
+        finally:
+            AT_SIGTERM.leave(self)
 
     def set_status(self, status: Status, output: str = "") -> None:
         """Set the service's health status. It remains in effect until this or another worker changes it."""

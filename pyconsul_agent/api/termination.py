@@ -1,11 +1,12 @@
-"""Releases locks on SIGTERM in programs that do not handle the signal themselves.
+"""Releases locks and removes registrations on SIGTERM in programs that do not handle the signal themselves.
 
 Such a program would exit immediately, leaving its locks held until their sessions expire. Releasing them in the signal
 handler would be unsafe, because the work that they protect may still be running. Instead, the handler interrupts the
 `with` blocks as Ctrl-C would, and the process is killed once the last block has exited.
 
 If a block is still running when its grace period ends, the process releases the locks from another thread and is then
-killed at once. The release has to come first, because nothing runs after the kill.
+killed at once. The release has to come first, because nothing runs after the kill. A registration is
+left to turn critical then, because the program did not stop cleanly.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.errors import ConsulError
 
+GRACE_S = 5.0
+"""The grace period of a program that has a registration, but no lock or election to set one."""
 REQUEST_S = 1.0
 RELEASE_S = 3.0
 """How long the releases at the end of the grace period may delay the kill."""
@@ -34,16 +37,16 @@ RELEASE_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class _Block:
-    """A `with` block of a lock or an election. `task` is set for `async with`."""
+    """A `with` block of a lock, an election or a registration. `task` is set for `async with`."""
 
     caller: Caller
-    hold: Callable[[], Hold]
-    """Returns the current lock. An election has a new one for each term."""
+    hold: Callable[[], Hold] | None
+    """Returns the current lock. An election has a new one for each term, and a registration has none."""
     task: asyncio.Task[Any] | None
 
 
 class _Blocks:
-    """Tracks the lock blocks that the main thread is in."""
+    """Tracks the blocks that the main thread is in."""
 
     def __init__(self) -> None:
         self._blocks: dict[object, _Block] = {}
@@ -51,7 +54,7 @@ class _Blocks:
         self._is_terminating = False
 
     def enter(
-        self, block: object, caller: Caller, hold: Callable[[], Hold], task: asyncio.Task[Any] | None = None
+        self, block: object, caller: Caller, hold: Callable[[], Hold] | None, task: asyncio.Task[Any] | None = None
     ) -> None:
         """Handle SIGTERM until `leave`. Does nothing in other threads, or if the program has its own handler."""
         if threading.current_thread() is not threading.main_thread():
@@ -63,7 +66,7 @@ class _Blocks:
             signal.signal(signal.SIGTERM, self._handle)
 
     def leave(self, block: object) -> None:
-        """Record that a block has released its lock. After SIGTERM, the last block to exit kills the process."""
+        """Record that a block has finished its clean-up. After SIGTERM, the last block to exit kills the process."""
         if self._pid != os.getpid() or block not in self._blocks:
             return
         del self._blocks[block]
@@ -81,7 +84,7 @@ class _Blocks:
             signal.raise_signal(number)
             return
         self._is_terminating = True
-        grace_s = max(block.hold().grace_s for block in self._blocks.values())
+        grace_s = max((block.hold().grace_s for block in self._blocks.values() if block.hold), default=GRACE_S)
         # `threading` takes locks that the interrupted code may hold.
         _thread.start_new_thread(self._release_and_kill, (grace_s,))
         _thread.start_new_thread(_kill_after, (grace_s + RELEASE_S,))
@@ -96,14 +99,15 @@ class _Blocks:
         try:
             LOG.warning("still running %g s after SIGTERM: releasing the locks and exiting", grace_s)
             for block in list(self._blocks.values()):
-                _release(block)
+                if block.hold:
+                    _release(block.hold(), block.caller)
         finally:
             _kill_after(0)
 
 
-def _release(block: _Block) -> None:
+def _release(hold: Hold, caller: Caller) -> None:
     """Release a block's lock over new connections, because its own thread or event loop may be stuck."""
-    hold, connection = block.hold(), block.caller.connection
+    connection = caller.connection
     if connection is None:  # an embedded agent ends with the process
         return
     hold.revoke("the grace period after SIGTERM has ended")

@@ -225,6 +225,37 @@ def test_sigterm_cancels_a_task_then_releases_then_kills(consul):
     assert_released_at_sigterm(consul, run(sys.executable, TERMINATED_TASK, consul.url))
 
 
+REGISTERED = """
+import contextlib, signal, sys, time
+from pyconsul_agent import sync
+consul = sync.Consul(sys.argv[1])
+inner = consul.election("jobs") if sys.argv[2] == "election" else contextlib.nullcontext()
+with consul.registered("shop", port=80), inner:
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(60)
+"""
+REGISTERED_TASK = """
+import asyncio, contextlib, signal, sys
+from pyconsul_agent import Consul
+async def main():
+    async with Consul(sys.argv[1]) as consul:
+        inner = consul.election("jobs") if sys.argv[2] == "election" else contextlib.nullcontext()
+        async with consul.registered("shop", port=80), inner:
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.sleep(60)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("inner", ["election", "nothing"])
+@pytest.mark.parametrize("program", [REGISTERED, REGISTERED_TASK], ids=["blocking", "asyncio"])
+def test_sigterm_deregisters_a_service_before_it_kills(consul, program, inner):
+    done = run(sys.executable, program, consul.url, inner)
+    assert done.returncode == -signal.SIGTERM, done.stderr
+    assert not consul.client.agent.services()
+
+
 def test_a_programs_own_handler_of_sigterm_is_left_alone(consul):
     before = signal.signal(signal.SIGTERM, print)
     try:
