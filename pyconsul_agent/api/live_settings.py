@@ -56,6 +56,7 @@ class _LiveSettings(Generic[S]):
         self._used_keys: list[str] = []
         """The keys that `_value` was built from. If there are none, it has only the model's defaults."""
         self._error: ConsulError | None = None
+        self._watch: Watch[list[Entry]] | None = None
         self._has_warned_of_defaults = False
         self._saved: dict[str, str] | None = None
         self._job: Job | None = None
@@ -83,7 +84,8 @@ class _LiveSettings(Generic[S]):
 
         This is None if `value` reflects those keys.
         """
-        return self._error
+        watch = self._watch
+        return self._error or (None if watch is None else watch.failure)
 
     async def _load(self) -> None:
         """Load the initial value from the leader, falling back to the local copy and then to any server.
@@ -179,7 +181,7 @@ class _LiveSettings(Generic[S]):
         """Apply each change until the client is closed, retrying during outages."""
         call, watch = replace(read_tree(self._keys.folder, {}), warns_if_hidden=False), None
         while True:
-            watch = watch or Watch(caller, call)
+            self._watch = watch = watch or Watch(caller, call)
             try:
                 entries = await watch.next()
                 if await self._accept(caller, entries, watch.is_filtered, {"timeout": START_S}):

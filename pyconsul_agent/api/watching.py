@@ -48,6 +48,8 @@ class Watch(Generic[T]):
         self._last: object = _NOTHING
         self.is_filtered: bool | None = False
         """Whether ACLs filtered out part of the last response."""
+        self.failure: RequestFailed | None = None
+        """The error that `next` is retrying after, or None while Consul responds."""
 
     async def next(self) -> T:
         """Return the next value, retrying during outages.
@@ -64,12 +66,14 @@ class Watch(Generic[T]):
             except RequestFailed as error:
                 if not is_passing(error) or caller.now() >= end:
                     raise
+                self.failure = error
                 if not failures:
                     from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
 
                     LOG.warning("the watch of %s is waiting for Consul: %s", call.path, error)
                 index, pause_s, failures = 0, backoff_s(failures, PAUSE_S, PAUSE_S_MAX), failures + 1
             else:
+                self.failure = None
                 essence = value if call.essence is None else call.essence(value)
                 if essence != self._last:
                     self._last = essence

@@ -84,6 +84,16 @@ def test_the_local_copy_stands_in_for_consul_and_for_invalid_keys(consul, client
         wait_for(lambda: settings.value.capacity == 3, "the new value")
 
 
+def test_an_outage_is_the_error_until_consul_responds_with_the_same_keys(consul, client):
+    client.kv.put("shop/capacity", "2")
+    with client.live_settings(Shop, "shop") as settings:
+        consul.kill()
+        assert isinstance(wait_for(lambda: settings.error, "the error"), NoAnswer)
+        consul.restart()
+        wait_for(lambda: settings.error is None, "the recovery")
+        assert settings.value.capacity == 2
+
+
 @pytest.mark.parametrize("text", [None, "", "[]", '{"prefix": "other/", "keys": {}}', '{"prefix": "shop/", "keys": 1}'])
 def test_without_consul_and_a_usable_copy_there_are_no_settings(consul, client, tmp_path, text):
     if text is not None:
