@@ -56,18 +56,34 @@ class Agents:
         self.connections = (connection, *connection.fallbacks)
         self.active = HOME
         self._probe_at = 0.0
+        self._failed: set[int] = set()
+        """The addresses that have failed since the last response. Retrying them during an outage is not logged."""
+        self._logged = HOME
 
     def note_failure(self, position: int, reason: object) -> None:
         """Fail over from the address at `position`, unless another request has already done so."""
         if self.active == position:
             self._probe_at = boot_clock.now() + PROBE_INTERVAL_S
-            self.use((position + 1) % len(self.connections), reason)
+            self._failed.add(position)
+            self.active = (position + 1) % len(self.connections)
+            if self.active not in self._failed:
+                self._log_switch(reason)
+
+    def note_response(self, position: int) -> None:
+        """Record that the address at `position` has served a request, which ends an outage if it is in use."""
+        if self.active == position:
+            self._failed.clear()
+            self._log_switch("it is available again")
 
     def use(self, position: int, reason: object) -> None:
         """Send later requests to the address at `position`."""
-        if self.active != position:
-            self.active = position
-            LOG.info("switching to the agent at %s: %s", self.connections[position].url, reason)
+        self.active = position
+        self._log_switch(reason)
+
+    def _log_switch(self, reason: object) -> None:
+        if self._logged != self.active:
+            self._logged = self.active
+            LOG.info("switching to the agent at %s: %s", self.connections[self._logged].url, reason)
 
     def claim_probe(self) -> bool:
         """Return whether the caller should probe the home agent now. At worst, two threads both do."""
@@ -165,6 +181,8 @@ class Route:
             self._untried, self._slow = [], None
             self._aim(HOME, elapsed_s)
             return False
+        else:
+            self._agents.note_response(self.position)
         return True
 
 

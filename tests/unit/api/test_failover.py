@@ -89,3 +89,15 @@ def test_a_blocking_query_waits_only_for_its_remaining_time_with_a_new_token(clo
     clock.now += 10.5
     assert delivery.pause_after(Reply(403, 0, b"ACL not found")) == 0
     assert delivery.target == f"{KEY}?index=7&wait=1ms"
+
+
+def test_an_outage_of_all_agents_logs_one_switch_and_the_recovery(agents, caplog):
+    caplog.set_level("INFO", "pyconsul_agent")
+    for _ in range(20):
+        route = Route(agents, "GET", KEY, None)
+        assert route.advance(refused()) and not route.advance(refused())
+    assert len(caplog.messages) == 1
+    assert Route(agents, "GET", KEY, None).is_final(Reply(200, 0, b"[]"))
+    assert caplog.messages[1:] == [f"switching to the agent at {agents.connections[HOME].url}: it is available again"]
+    assert Route(agents, "GET", KEY, None).advance(refused())
+    assert len(caplog.messages) == 3
