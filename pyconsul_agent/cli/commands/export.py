@@ -138,7 +138,7 @@ def _hidden(api: API, scope: Scope) -> list[str]:
 def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
     scope, values = manifest or EVERYTHING, {}
     stored, expiring = read_with_expiries(api, scope.roots, scope)
-    programs = Programs(stored, directory, manifest)
+    programs = Programs(api, stored, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
     export.spared.update(f"{KV}/{key}" for key in owned_files if programs.leaves_out(key))
     for key, pair in stored.items():

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.kv_calls import replace_any_key
+from pyconsul_agent.api.kv_calls import read_key, replace_any_key
 from pyconsul_agent.cli.commands.kv_import import too_large
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
@@ -40,14 +40,26 @@ def value_of(pair: Document) -> bytes:
 class Programs:
     """Decides which keys to leave out as a program's state, by the evidence in the cluster and in the files."""
 
-    def __init__(self, stored: Stored, directory: Directory, manifest: Scope | None) -> None:
+    def __init__(self, api: API, stored: Stored, directory: Directory, manifest: Scope | None) -> None:
+        self._api, self._stored, self._manifest = api, stored, manifest
         files = {file.name: file.data for file in directory.files[KV]}
-        self._finder = ProgramFinder(lambda key: value_of(stored[key]) if key in stored else None, files.get)
+        self._finder = ProgramFinder(self._cluster_value, files.get)
         self._prefixes = manifest.prefixes if manifest else ()
         self._notes: set[str] = set()
 
+    def _cluster_value(self, key: str) -> bytes | None:
+        """Return a key's value. The keys that identify a program may be outside a scope that has some of its state."""
+        if key in self._stored:
+            return value_of(self._stored[key])
+        if self._manifest is None or self._manifest.owns_key(key) or name_problem(key):
+            return None
+        if not allowed(self._api, [("key", key, "read")])[0]:
+            return None
+        pairs = self._api.json(call(read_key, key, {}), absent=404)
+        return value_of(pairs[0]) if pairs else None
+
     def leaves_out(self, key: str) -> bool:
-        """Return whether a key is part of a program's state that no prefix in the manifest names."""
+        """Return whether a key is part of a program's state that no prefix in the manifest names. Raises APIError."""
         state = self._finder.state_of(key)
         if state is None:
             return False
@@ -69,7 +81,7 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     if not (files or prune):
         return
     stored, expiring = _read_stored(api, directory, scope)
-    programs = Programs(stored, directory, directory.manifest)
+    programs = Programs(api, stored, directory, directory.manifest)
     files = {key: file for key, file in files.items() if not programs.leaves_out(key)}
     problems = [f"{file.shown}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))]
     plan.errors += problems

@@ -294,3 +294,18 @@ def test_kv_import_writes_program_state_with_a_warning(site):
     data = [{"key": key, "value": base64.b64encode(value).decode()} for key, value in PROGRAMS.items()]
     code, _, err = site.run("kv", "import", json.dumps(data))
     assert (code, site.keys()) == (0, PROGRAMS) and "overwrites apps/safe/, and Vault keeps its state there" in err
+
+
+def test_a_prefix_inside_program_state_gets_a_warning(site):
+    site.set(PROGRAMS)
+    warning = "Warning: the manifest includes apps/safe/, and Vault keeps its state there"
+    assert warning in site.export("-prefix", "apps/safe/logical")[2]
+    assert warning in site.apply("-dry-run")[2]
+
+
+def test_program_state_is_left_alone_if_the_keys_that_identify_it_are_excluded(site):
+    site.set(PROGRAMS | {"apps/color": "blue"})
+    assert site.export("-prefix", "apps", "-exclude", "apps/safe/core", "-exclude", "apps/pg/initialize")[0] == 0
+    assert set(files_in(site.root)) == {MANIFEST, "kv/apps/color"}
+    assert site.apply("-prune")[0] == 0
+    assert site.keys() == PROGRAMS | {"apps/color": b"blue"}
