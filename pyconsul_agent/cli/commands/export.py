@@ -90,9 +90,8 @@ def _export(context: Context, root: Path) -> int:
         hidden = _hidden(api, scope)
         gaps = [f"The token may not read all {what}" for what in hidden]
         if hidden and not context.on("partial"):
-            advice = (
-                "Use another token, state a scope with -prefix, or pass -partial to export what this token can read"
-            )
+            narrow = f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
+            advice = f"Use another token, {narrow}, or pass -partial to export what this token can read"
             return refuse(context, [*gaps, advice if api.connection.token else NO_TOKEN])
         _add_keys(api, directory, manifest, export)
         if scope.kinds:
@@ -126,9 +125,9 @@ def _manifest(context: Context, existing: Scope | None) -> Scope | None:
 
 
 def _hidden(api: API, scope: Scope) -> list[str]:
-    """Return the kinds of settings in the scope that the token cannot read in full."""
-    sees = {
-        "keys": all(may_read_all(api, "key", prefix) for prefix in scope.roots),
+    """Return the parts of the scope that the token cannot read in full."""
+    sees = {f"keys under {root}" if root else "keys": may_read_all(api, "key", root) for root in scope.roots}
+    sees |= {
         "config entries": all(cluster.sees_all_entries(api, kind) for kind in KINDS if scope.owns_kind(kind)),
         "policies and roles": not (scope.policies or scope.roles) or allowed(api, [("acl", "", "read")])[0],
     }

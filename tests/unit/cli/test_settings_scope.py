@@ -309,3 +309,9 @@ def test_program_state_is_left_alone_if_the_keys_that_identify_it_are_excluded(s
     assert set(files_in(site.root)) == {MANIFEST, "kv/apps/color"}
     assert site.apply("-prune")[0] == 0
     assert site.keys() == PROGRAMS | {"apps/color": b"blue"}
+
+
+def test_export_names_the_prefix_that_the_token_may_not_read(site):
+    code, _, err = site.export("-prefix", "app", "-prefix", "other", token=site.token(RULES))
+    assert code == 1 and "may not read all keys under other/" in err
+    assert "app/" not in err and "state a scope" not in err
