@@ -303,6 +303,13 @@ _FAILED_STEPS = {
 }
 
 
+def require_one_address(text: str, *, is_flag: bool) -> None:
+    """Raise SetupError for a list of addresses, which only the Python client accepts."""
+    if (count := len(split_addresses(text))) > 1:
+        source = "-http-addr" if is_flag else "CONSUL_HTTP_ADDR"
+        raise SetupError(f"{source} lists {count} agents, but a command uses only one: pass its address in -http-addr")
+
+
 def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO, contact: Contact | None = None) -> API:
     """Build the client from a command's flags and environment. Raises SetupError."""
     settings = {**environ, **{variable: str(values[flag]) for flag, variable in VARIABLES.items() if values.get(flag)}}
@@ -312,9 +319,7 @@ def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO,
     for name in ("CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY"):
         if environ.get(name):
             settings[name] = str(_boolean(name, environ[name], err))
-    if (count := len(split_addresses(settings.get("CONSUL_HTTP_ADDR", "")))) > 1:
-        source = "-http-addr" if values.get("http-addr") else "CONSUL_HTTP_ADDR"
-        raise SetupError(f"{source} lists {count} agents, but a command uses only one: pass its address in -http-addr")
+    require_one_address(settings.get("CONSUL_HTTP_ADDR", ""), is_flag=bool(values.get("http-addr")))
     scheme, separator, _ = settings.get("CONSUL_HTTP_ADDR", "").partition("://")
     if separator and scheme not in ("http", "https", "unix"):
         raise SetupError(f"Unknown protocol scheme: {scheme}")

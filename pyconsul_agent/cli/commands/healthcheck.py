@@ -63,6 +63,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if address == address_file.NO_HTTP:
         context.say("this agent has no HTTP API")
         return 0
+    if "," in address:
+        from pyconsul_agent.cli.http_api import require_one_address  # too slow to import for every probe
+
+        require_one_address(address, is_flag=bool(context.text("http-addr")))
     with failing(address, OSError, ValueError):
         context.say(first_line(address, TIMEOUT_S))
     return 0

@@ -71,6 +71,11 @@ def test_bad_addresses_are_one_line_of_complaint(address):
     assert err.count("\n") == 1
 
 
+def test_a_list_of_addresses_is_refused_as_by_other_commands():
+    code, _, err = run(environ={"CONSUL_HTTP_ADDR": "127.0.0.1:1,127.0.0.1:2"})
+    assert code == 1 and "CONSUL_HTTP_ADDR lists 2 agents" in err
+
+
 def test_it_imports_nothing_heavy():
     program = (
         "import sys; from pyconsul_agent.cli.main import main; main(['healthcheck', '-http-addr=x']); "
