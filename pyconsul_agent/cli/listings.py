@@ -15,7 +15,8 @@ from pyconsul_agent.cli.http_api import API, APIError, decoded, expect_ok
 
 ANONYMOUS_ADVICE = (
     "No token was given, and ACLs hide everything from callers without one. Use -token-file or "
-    "CONSUL_HTTP_TOKEN_FILE. On an enrolled server, root can use /var/lib/pyconsul/admin.token."
+    "CONSUL_HTTP_TOKEN_FILE. On an enrolled server, root can use /var/lib/pyconsul/admin.token, "
+    "or /data/admin.token in a container."
 )
 
 

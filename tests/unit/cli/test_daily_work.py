@@ -168,3 +168,8 @@ def test_a_test_fails_if_one_receiver_does():
     results = [{"Receiver": "first", "Error": ""}, {"Receiver": "second", "Error": "status 404"}]
     code, out, _, _ = ask(["notify", "test", "-token=t"], lambda *_: (200, {"Sender": "s1", "Results": results}))
     assert (code, out) == (1, "first: delivered\nsecond: failed: status 404\n")
+
+
+def test_the_advice_without_a_token_names_the_admin_token_of_hosts_and_containers(agent):
+    err = run(agent, "members", token="")[2]
+    assert "/var/lib/pyconsul/admin.token" in err and "/data/admin.token" in err
