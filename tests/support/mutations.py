@@ -169,7 +169,7 @@ MUTANTS = (
     # --- snapshots and membership -------------------------------------------------------------------------------
     Mutant("snapshot_takes_the_state_machine_back", "raft/follower.py", "if index <= s.commit_index or s.log.term(index) == term:", "if s.log.term(index) == term:"),
     Mutant("log_kept_after_an_installed_snapshot", "raft/follower.py", "    s.log.reset(meta.index, meta.term)\n    s.configurations = [", "    s.configurations = ["),
-    Mutant("compacts_what_is_not_in_the_snapshot", "raft/snapshotting.py", "s.log.compact(min(meta.index, s.log.last - s.config.trailing_logs, s.log.stable))", "s.log.compact(s.log.stable)"),
+    Mutant("compacts_what_is_not_in_the_snapshot", "raft/snapshotting.py", "s.log.compact(min(meta.index, max(s.log.last - s.config.trailing_logs, keep_after), s.log.stable))", "s.log.compact(s.log.stable)"),
     Mutant("two_configuration_changes_at_once", "raft/membership.py", "settled = s.latest_index <= s.commit_index", "settled = True"),
     Mutant("configuration_changed_before_an_own_entry", "raft/membership.py", "return settled and lease.own_entry_committed(s) and", "return settled and"),
     Mutant("removed_leader_leads_on", "raft/membership.py", "    if s.latest_index <= s.commit_index and not is_voter(s.latest, s.me.id):\n        become_follower(s, now)", "    return"),
