@@ -85,6 +85,28 @@ def test_small_tables_still_grow_while_keys_are_refused():
     simulate(scenario)
 
 
+def test_lock_holder_can_publish_a_few_small_keys_near_its_lock(monkeypatch):
+    monkeypatch.setattr(growth, "SMALL_DIRECTORY_KEYS", 4)
+
+    async def scenario(site):
+        api = await site.server()
+        await api.ok("PUT /v1/kv/vault/core/lock")
+        await set_free_space(api, 20 * MIB)
+        advertisement = [{"KV": {"Verb": "set", "Key": "vault/core/leader/1", "Value": "eHh4" * 500}}]
+        assert await status_of(api, "PUT /v1/txn", advertisement) == 507, "nobody holds the lock yet"
+
+        session = (await api.ok("PUT /v1/session/create", {}))["ID"]
+        assert await api.ok(f"PUT /v1/kv/vault/core/lock?acquire={session}") is True
+        assert await status_of(api, "PUT /v1/txn", advertisement) == 200
+        assert await status_of(api, "PUT /v1/kv/vault/core/large", LARGE) == 507
+        assert await status_of(api, "PUT /v1/kv/vault/logical/mount/secret", "1") == 507
+        assert await status_of(api, "PUT /v1/kv/top-level", "1") == 507
+        statuses = [await status_of(api, f"PUT /v1/kv/vault/core/leak{number}", "1") for number in range(3)]
+        assert statuses == [200, 200, 507]
+
+    simulate(scenario)
+
+
 def test_denied_caller_learns_nothing_about_the_quota():
     async def scenario(site):
         api = await site.server()

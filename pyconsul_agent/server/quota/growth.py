@@ -26,6 +26,8 @@ SMALL_TABLE_ROWS = 1000
 """A small row in a small table is never refused, so that one leak does not stop logins, locks and deployments."""
 SMALL_VALUE_BYTES = 1024
 """An existing key may always grow to this size, so that a lock can change its holder."""
+SMALL_DIRECTORY_KEYS = 256
+"""A directory with a held lock may always grow to this many small keys, so that an election can be completed."""
 WRITING_VERBS = ("set", "cas", "lock", "unlock")
 
 Growth = Iterator[tuple[bytes | str, int]]
@@ -38,10 +40,28 @@ def _new_row(table: Table[Any], content: object) -> Growth:
         yield table.name, size + ROW_BYTES
 
 
+def _is_near_held_lock(tables: Tables, key: bytes) -> bool:
+    """Return whether the key's directory, or the one above it, is small and contains a held lock.
+
+    The winner of an election often has to publish a new key before it serves anything. Vault locks `vault/core/lock`,
+    and stays a standby that refuses all reads until it has written `vault/core/leader/<random ID>`.
+    """
+    directory = key
+    for _ in range(2):
+        directory = directory.rpartition(b"/")[0]
+        if not directory or tables.kvs.count(directory + b"/") >= SMALL_DIRECTORY_KEYS:
+            return False
+        if any(neighbor.session for neighbor in tables.kvs.scan(directory + b"/")):
+            return True
+    return False
+
+
 def _key(tables: Tables, verb: str, entry: DirEntry) -> Growth:
     if verb not in WRITING_VERBS:
         return
     size, stored = len(entry.value or b""), tables.kvs.get(entry.key)
+    if len(entry.key) + size <= SMALL_ROW_BYTES and _is_near_held_lock(tables, entry.key):
+        return
     if stored is not None:
         if size > max(len(stored.value or b""), SMALL_VALUE_BYTES):
             yield entry.key, size - len(stored.value or b"")
