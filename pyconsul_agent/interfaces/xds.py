@@ -115,7 +115,7 @@ class Discovery:
     async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
         """Authorize the token and return the proxy, or None if its ID is not registered. Raises GRPCError."""
         try:
-            rights = (await self._tokens.promptly(token)).authorizer
+            who = await self._tokens.promptly(token)
         except TokenNotFound as error:
             raise GRPCError(Status.UNAUTHENTICATED, f"unauthenticated: {error}") from None
         except ConsulError as error:
@@ -123,7 +123,9 @@ class Discovery:
         service = self.state.service(proxy_id)
         if service is None:
             return None
-        if not rights.service_write(_judged_name(service)):
+        if not who.authorizer.service_write(_judged_name(service)):
+            if who.down_policy:
+                raise GRPCError(Status.UNAVAILABLE, "the servers are unavailable, so the token cannot be checked")
             raise GRPCError(Status.PERMISSION_DENIED, "permission denied")
         if not service.kind:
             raise GRPCError(Status.INVALID_ARGUMENT, f'service "{proxy_id}" is not a proxy')

@@ -48,6 +48,21 @@ def test_a_refused_stream_is_told_why_and_gets_nothing():
     simulate(scenario)
 
 
+def test_token_that_cannot_be_checked_is_reported_as_an_outage_and_not_as_a_denial():
+    async def scenario(site):
+        server = await site.server(**ON)
+        api = await site.client(server, **ON)
+        await api.ok(REGISTER, web())
+        token = await server.token(rule("service", "web", "write"))
+        server.node.kill()
+        async with subscribed(site, api, token=token) as stream:
+            await asyncio.sleep(30)
+            assert (stream.status[0], stream.held) == (14, {})
+            assert "the token cannot be checked" in stream.status[1]
+
+    simulate(scenario)
+
+
 def test_a_stream_waits_for_its_registration_and_follows_the_rights_of_its_token():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
