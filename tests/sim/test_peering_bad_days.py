@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.raft import replication
 from pyconsul_agent.server.peering.port import PeeringPort
+from pyconsul_agent.server.peering.service import PeeringService
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.wire.peering import decode_token
 from tests.sim import enrollment_support
@@ -83,6 +85,19 @@ def test_a_token_for_a_port_that_is_taken_leaves_no_peering():
         status, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
         assert status == 500 and "cannot accept peers" in text and "already in use" in text
         await until(east, "the state", lambda: east.state("west"), ("none", ""))
+
+    simulate(scenario)
+
+
+def test_port_without_a_certificate_names_the_ca_as_the_cause(monkeypatch):
+    async def sealed(service, csr):
+        raise RPCError("Vault is sealed")
+
+    monkeypatch.setattr(PeeringService, "_sign_own", sealed)
+
+    async def scenario(east, west):
+        _, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
+        assert "the Connect CA must first sign the port's certificate: Vault is sealed" in text
 
     simulate(scenario)
 

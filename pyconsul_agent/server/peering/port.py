@@ -105,7 +105,10 @@ class PeeringPort:
             return
         key = issuing.make_key()
         uri = Identity(bundle.trust_domain, core.config.datacenter, "", role=SERVER).uri
-        issued = await self._sign(issuing.signing_request(key, uri, issuing.host_names([name])))
+        try:
+            issued = await self._sign(issuing.signing_request(key, uri, issuing.host_names([name])))
+        except ConsulError as error:
+            raise ValueError(f"the Connect CA must first sign the port's certificate: {error}") from error
         material = TLSMaterial(TLSSettings(), [], certificates(issued.cert_pem), issuing.key_pem(key))
         context = material.server(verify=False, alpn=("h2",))
         if context is None:
