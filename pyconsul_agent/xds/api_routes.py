@@ -63,12 +63,13 @@ def virtual_hosts(
         for host in hosts_of(route, listener):
             by_host.setdefault(host, []).extend(matchers)
     hosts = []
+    # Envoy has to compare ports if any host has one. The other hosts must then still match with every port, which
+    # Envoy tries after the exact domains.
+    port = WILDCARD if any(":" in host for host in by_host) else listener.port
     for host, matchers in sorted(by_host.items()):
-        # Clients send the port with the host. Envoy rejects a table that has a domain twice.
-        with_port = f"{host}:{listener.port}"
-        needs_port = host != WILDCARD and ":" not in host and with_port not in by_host
-        rows = [row for each in sorted(matchers, key=_Matcher.rank) for row in each.rows]
-        hosts.append({"name": host, "domains": [host, with_port] if needs_port else [host], "routes": rows})
+        domains = [host] if host == WILDCARD or ":" in host else [host, f"{host}:{port}"]
+        rows = [row for matcher in sorted(matchers, key=_Matcher.rank) for row in matcher.rows]
+        hosts.append({"name": host, "domains": domains, "routes": rows})
     return hosts
 
 

@@ -279,6 +279,24 @@ def test_a_gateway_reports_the_callers_address_and_ignores_the_port_in_host():
     simulate(scenario)
 
 
+def test_route_for_a_host_with_a_port_leaves_other_hosts_reachable_on_every_port():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(
+            api,
+            HTTP_EVERYWHERE,
+            gateway(listener("a", 80)),
+            http_route("plain", to("web"), Hostnames=["a.test"]),
+            http_route("with-port", to("web"), Hostnames=["b.test:81"]),
+        )
+        await api.ok(REGISTER, EDGE)
+        table = (await resources_of(site.env.net, api.node.ip, "edge"))[xds.ROUTES]["80"]
+        assert not table.get("ignore_port_in_host_matching")
+        assert [host["domains"] for host in table["virtual_hosts"]] == [["a.test", "a.test:*"], ["b.test:81"]]
+
+    simulate(scenario)
+
+
 def test_a_weight_of_0_gets_no_requests_unless_all_are_0():
     async def scenario(site):
         api = await site.server(**ON)
