@@ -117,12 +117,16 @@ class Resource(Record):
     """An xDS resource. `body` is the output of `packed`, and `fallback` is sent instead if Envoy rejects it.
 
     `rules` is a digest of a listener's intentions. A listener with outdated intentions must not remain active.
+
+    `is_sent_alone` marks a certificate that Envoy reads from files. Envoy reports a missing file only the first time
+    that it receives the secret, so resending a rejected response piece by piece would not identify that secret.
     """
 
     version: str
     body: bytes
     fallback: Resource | None = None
     rules: str = ""
+    is_sent_alone: bool = False
 
 
 class DeltaResponse(Record):

@@ -172,14 +172,14 @@ class Delta:
 
 
 def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
-    """Return the resources to send next: one from a rejected response, or else all that have changed."""
+    """Return the resources to send next: one that was in a rejected response or is sent alone, or else all changes."""
     changed = {}
     for name, offered in wanted.items():
         resource = (offered.fallback or offered) if offered.version in subscription.rejected else offered
         if resource.version in subscription.rejected or resource.version == subscription.versions.get(name):
             continue
         if subscription.names is None or name in subscription.names:
-            if name in subscription.suspects:
+            if name in subscription.suspects or resource.is_sent_alone:
                 return {name: resource}
             changed[name] = resource
     return changed

@@ -275,4 +275,5 @@ def _resource(kind: str, document: Document, fallback: Resource | None = None) -
     body = packed(kind, document)
     guards = inbound.guards(document) + transparent.plain_chains(document) if kind == LISTENERS else []
     rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""
-    return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules)
+    reads_files = kind == SECRETS and "filename" in document.get("tls_certificate", {}).get("certificate_chain", {})
+    return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules, is_sent_alone=reads_files)

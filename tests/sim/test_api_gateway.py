@@ -236,6 +236,30 @@ def test_certificate_files_are_offered_again_at_each_review_so_that_envoy_reread
     simulate(scenario)
 
 
+def test_certificate_files_are_sent_one_per_response_so_that_a_rejection_identifies_one(monkeypatch):
+    responses = []
+    encode = xds.DeltaResponse.encode
+
+    def record(response):
+        responses.append(list(response.resources))
+        return encode(response)
+
+    monkeypatch.setattr(xds.DeltaResponse, "encode", record)
+
+    async def scenario(site):
+        api = await site.server(**ON)
+        tls = {"Certificates": [{"Kind": FILES["Kind"], "Name": name} for name in ("disk", "other")]}
+        entries = FILES, FILES | {"Name": "other"}, gateway(listener("a", 443, TLS=tls)), http_route("r", to("web"))
+        await write(api, HTTP_EVERYWHERE, *entries)
+        await api.ok(REGISTER, EDGE)
+        names = ["file-system-certificate/disk", "file-system-certificate/other"]
+        subscription = b"".join(bytes_field(3, name.encode()) for name in names)
+        async with subscribed(site, api, "edge", kind=xds.SECRETS, more=subscription):
+            assert sorted(responses) == [[name] for name in names]
+
+    simulate(scenario)
+
+
 def test_a_missing_certificate_closes_only_its_own_listener():
     async def scenario(site):
         api = await site.server(**ON)
