@@ -308,5 +308,7 @@ def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:
     text = re.sub(
         r'(inline_(?:string|bytes): )"(?!<PEM>)(?:[^"\\]|\\.)*"?', r'\1"<hidden>"', text
     )  # a JWKS may be secret
+    # The path of a certificate file alternates between `a/b` and `a/./b`, which must not look like a new problem.
+    text = re.sub(r"(?<=[/ ])\./", "", text)
     half = characters_max // 2
     return text if len(text) <= characters_max else f"{text[:half]} ... {text[-half:]}"

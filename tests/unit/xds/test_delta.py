@@ -85,3 +85,8 @@ def test_a_key_that_envoy_quotes_is_not_logged():
 def test_a_rejection_shows_no_inline_key_set():
     text = r'invalid header: local_jwks { inline_string: "{\"k\": \"secret\"}" } forward: true'
     assert rejection_reason(text) == 'invalid header: local_jwks { inline_string: "<hidden>" } forward: true'
+
+
+def test_both_forms_of_a_certificate_path_give_the_same_rejection_reason():
+    assert rejection_reason("Invalid path: /etc/../tls/./a.crt") == "Invalid path: /etc/../tls/a.crt"
+    assert rejection_reason("Invalid path: ./a.crt") == "Invalid path: a.crt"
