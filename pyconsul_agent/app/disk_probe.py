@@ -12,7 +12,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.observations import Observations
-from pyconsul_agent.structs.raft import DAMAGED_PREFIX
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX, DIVERGED_PREFIX
 from pyconsul_agent.telemetry.stopwatch import Stopwatch
 
 PROBE_FILE = "disk-probe"
@@ -30,6 +30,7 @@ class Inspection(Record):
     unused_raft: str = ""
     set_aside: tuple[str, ...] = ()
     damaged_logs: tuple[str, ...] = ()
+    diverged_logs: tuple[str, ...] = ()
 
 
 class DiskProbe:
@@ -70,6 +71,7 @@ class DiskProbe:
             unused_raft=self._found.unused_raft,
             set_aside=self._found.set_aside,
             damaged_logs=self._found.damaged_logs,
+            diverged_logs=self._found.diverged_logs,
             unseen=seen.unseen + unseen,
         )
 
@@ -97,6 +99,7 @@ class DiskProbe:
             unused_raft=raft if has_raft and not options.server else "",
             set_aside=self._paths_in(options.data_dir, SET_ASIDE) if options.enrolled else (),
             damaged_logs=self._paths_in(raft, DAMAGED_PREFIX) if has_raft and options.server else (),
+            diverged_logs=self._paths_in(raft, DIVERGED_PREFIX) if has_raft and options.server else (),
         )
 
     def _paths_in(self, directory: str, prefix: str) -> tuple[str, ...]:

@@ -136,7 +136,7 @@ class Enrollment:
         seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, identity_store.key)
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
-        survivor = Survivor(options, env, log, identity_store, exchange, census, lan, record, fatal=fatal)
+        survivor = Survivor(options, env, log, identity_store, exchange, census, lan, record, lacks_log=self._lacks_log, fatal=fatal)
         self._renewal, self._survivor = renewal, survivor
         tasks.start(renewal.keep(), "enrollment's file")
         if options.enrollment.ca_copy:
@@ -175,6 +175,9 @@ class Enrollment:
             f"stop the other agent and delete {data_dir}/{STOPPED_FILE}"
         )
         recording_stops(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
+
+    def _lacks_log(self) -> bool:
+        return self._service is not None and self._service.lacks_log
 
     def _earlier(self) -> RestoreRejoin:
         if self._reunion is None:

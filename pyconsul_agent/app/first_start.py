@@ -43,7 +43,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     if options.enrolled is None:
         return
     if env.files.exists(path):
-        await _later_start(options, env, log)
+        await _later_start(options, env, log, storage)
         return
     token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
     if not NODE_NAME.fullmatch(options.node_name):
@@ -85,7 +85,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         log.info("Enrolled", role=identity.grant.role)
 
 
-async def _later_start(options: Options, env: Env, log: Log) -> None:
+async def _later_start(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
     """Run the steps needed before Raft starts on an already enrolled machine. Raises ConfigError or Removed."""
     refuse_if_stopped(env.files, options.data_dir)
     if not reenrollment.is_due(options, env.files):
@@ -99,7 +99,7 @@ async def _later_start(options: Options, env: Env, log: Log) -> None:
         await reenrollment.enroll_again(options, env, log, seeds, partial(exchange_of, options, env))
     elif options.server and recovered_start.is_requested(env.files, options.data_dir):
         key = own_key(env.files, options.data_dir, make=False)
-        await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key))
+        await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key), storage(options))
 
 
 def _report_unused_token(options: Options, env: Env, log: Log) -> None:

@@ -7,7 +7,7 @@ the next start.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.config.options import IDENTITY_FILE
@@ -15,8 +15,10 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
-from pyconsul_agent.runtime.raft.storage import LOG_FILE, SqliteRaftStorage
-from pyconsul_agent.structs.raft import Configuration, Suffrage
+from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.runtime.raft import holdings
+from pyconsul_agent.runtime.raft.storage import LOG_FILE, MARK_FILE, SqliteRaftStorage
+from pyconsul_agent.structs.raft import Suffrage
 
 
 class Survivor(Record):
@@ -30,6 +32,10 @@ class Survivor(Record):
     recovering: bool
     """Whether the server has already applied a recovery request, and has had no leader since."""
     is_enrolled: bool
+    is_complete: bool
+    """Whether the log is intact. Otherwise, the other fields describe its good prefix."""
+    reached: int
+    """The highest index that the log has had."""
 
     @property
     def address(self) -> str:
@@ -45,28 +51,37 @@ class Survivor(Record):
 async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
     """Read a stopped server's data directory. Raises ConfigError, StorageError."""
     files, directory = env.files, f"{data_dir}/raft"
-    if not files.exists(f"{directory}/{LOG_FILE}") or not files.exists(f"{data_dir}/node-id"):
+    if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, MARK_FILE)) or not files.exists(f"{data_dir}/node-id"):
         raise ConfigError(f"{data_dir} is not a server's data directory")
     unlock = lock_data_dir(files, data_dir)
     storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
     try:
-        state = await storage.load()
+        found = await holdings.of_stopped_server(storage)
     finally:
-        await storage.close()
         unlock()
-    snapshot = state.snapshot
-    known = [configuration for _, configuration in state.configurations] or [
-        snapshot.configuration if snapshot else Configuration()
-    ]
+    servers = found.best.configuration.servers or ()
     return Survivor(
         data_dir=data_dir,
         node_id=files.read(f"{data_dir}/node-id").decode("ascii", "replace").strip().lower(),
-        last_term=max(state.last_term, snapshot.term if snapshot else 0),
-        last_index=max(state.last_index, snapshot.index if snapshot else 0),
-        voters={one.id: one.address for one in known[-1].servers or () if one.suffrage == Suffrage.VOTER},
-        recovering=snapshot is not None and snapshot.recovered and state.last_index <= snapshot.index,
+        last_term=found.best.term,
+        last_index=found.best.index,
+        voters={server.id: server.address for server in servers if server.suffrage == Suffrage.VOTER},
+        recovering=found.is_recovering,
+        is_complete=found.is_complete,
+        reached=found.best.reached,
         is_enrolled=files.exists(f"{data_dir}/{IDENTITY_FILE}"),
     )
+
+
+def have_quorum(voters: Collection[str], survivors: Sequence[Survivor], others: Collection[str]) -> bool:
+    """Return whether the survivors can elect a leader without a recovery.
+
+    `others` are the IDs of survivors on other hosts. Their logs are assumed to be intact, unless one here is damaged.
+    """
+    is_damaged = any(not survivor.is_complete for survivor in survivors)
+    lacks_log = {server_id: is_damaged for server_id in others}
+    lacks_log.update((survivor.node_id, not survivor.is_complete) for survivor in survivors)
+    return takeover.have_quorum(len(voters), (lacks_log[voter] for voter in voters if voter in lacks_log))
 
 
 def request_recovery(env: Env, data_dir: str, servers: Mapping[str, str]) -> None:

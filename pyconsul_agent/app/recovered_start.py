@@ -20,7 +20,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants, takeover
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.identity_store import write_identity
+from pyconsul_agent.runtime.raft import holdings
 from pyconsul_agent.runtime.raft.recovery import parse_peers
+from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import SERVER
 from pyconsul_agent.wire.go import gojson
 
@@ -32,21 +34,22 @@ def is_requested(files: Files, data_dir: str) -> bool:
     return files.exists(f"{data_dir}/{PEERS_FILE}") and files.exists(f"{data_dir}/raft/peers.info")
 
 
-async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census) -> None:
+async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census, storage: RaftStorage) -> None:
     """Store the recovered cluster's trust record, or cancel an unnecessary recovery. Raises ConfigError.
 
     `peers.json` is removed later, so a crash in between repeats this step, which is harmless.
     """
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
-        await _prepare(options, env, log, key, census)
+        own = await holdings.of_stopped_server(storage)
+        await _prepare(options, env, log, key, census, lacks_log=not own.is_complete)
     except OSError as error:
         raise ConfigError(f"cannot recover: {reason_of(error)}; fix this and restart the agent") from None
     finally:
         unlock()
 
 
-async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census) -> None:
+async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census, *, lacks_log: bool) -> None:
     files, data_dir = env.files, options.data_dir
     path = f"{data_dir}/{PEERS_FILE}"
     try:
@@ -58,8 +61,12 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
     trust = identity.grant.trust
     count = await census.take(certificates.authorities_in(trust.succession), identity.servers, with_seeds=True)
     running = {server: each.greeting for server, each in count.greeted.items() if each.greeting.begins == trust.begins}
-    given_up = running.keys() - {each.address for each in survivors}
-    if any(each.has_leader for each in running.values()) or 2 * len(given_up) > len(trust.servers):
+    given_up = [running[server].lacks_log for server in running.keys() - {each.address for each in survivors}]
+    # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.
+    is_needless = 2 * len(given_up) > len(trust.servers) and takeover.have_quorum(
+        len(trust.servers), [*given_up, lacks_log]
+    )
+    if is_needless or any(each.has_leader for each in running.values()):
         files.rename(path, f"{path}.refused")
         files.sync_dir(f"{data_dir}/raft")
         log.error(
@@ -68,7 +75,7 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
         )
         return
     unreachable = set(count.unreachable) - {each.address for each in survivors}
-    found_down = 2 * (len(given_up) + len(unreachable)) <= len(trust.servers)
+    found_down = not takeover.have_quorum(len(trust.servers), given_up + [False] * len(unreachable))
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
     recovery = hashlib.sha256(" ".join(sorted(each.id for each in survivors)).encode()).hexdigest()
     trust = takeover.begin_anew(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)

@@ -160,7 +160,8 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
     greetings = {server: each.greeting for server, each in count.greeted.items()}
     found = {server: each for server, each in greetings.items() if each.begins == saved.trust.begins}
     voters = [each.address for each in servers if each.suffrage == Suffrage.VOTER]
-    if any(each.has_leader for each in found.values()) or 2 * sum(each in found for each in voters) > len(voters):
+    running = [found[voter].lacks_log for voter in voters if voter in found]
+    if any(each.has_leader for each in found.values()) or takeover.have_quorum(len(voters), running):
         raise ConfigError(
             f"-restore: the archive's cluster has a quorum ({', '.join(found)}): enroll this machine with a join "
             "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
@@ -171,8 +172,8 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
                 "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"
             )
-    possible = sum(each in found or each in count.unreachable for each in voters)
-    return list(found), 2 * possible <= len(voters)
+    unreachable = [False for voter in voters if voter in count.unreachable]
+    return list(found), not takeover.have_quorum(len(voters), running + unreachable)
 
 
 def clear_unfinished(files: Files, data_dir: str) -> None:

@@ -60,6 +60,7 @@ class Survivor:
         lan: GossipPool,
         record: LeaderRecord,
         *,
+        lacks_log: Callable[[], bool],
         fatal: Callable[[ConsulError], None],
     ) -> None:
         self._options = options
@@ -70,6 +71,7 @@ class Survivor:
         self._census = census
         self._lan = lan
         self._record = record
+        self._lacks_log = lacks_log
         self._fatal = fatal
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._waits_for, self._waits_until = "", 0.0
@@ -222,6 +224,7 @@ class Survivor:
             running=running,
             gone=len(servers) - len(running) - len(count.unreachable),
             unreachable=len(count.unreachable),
+            lacks_log=self._lacks_log(),
         )
 
     async def _ask(self, server: str, greeted: Greeted, request: GrantRequest) -> GrantReply:

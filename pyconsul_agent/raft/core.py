@@ -26,7 +26,7 @@ from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import VERIFIES_MAX, State, Ticket
-from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, LogReader, Ready, Refusal, Reply, Role
+from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, LostWrites, LogReader, Ready, Refusal, Reply, Role
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
@@ -450,6 +450,17 @@ class Raft:
     def commit_index(self) -> int:
         """Highest index known to be committed."""
         return self._s.commit_index
+
+    @property
+    def durably_committed(self) -> int:
+        """The highest index that is both committed and durable here, or 0 while a snapshot may be reverted."""
+        s = self._s
+        return 0 if s.unproven else min(s.commit_index, s.log.stable)
+
+    @property
+    def lost_writes(self) -> LostWrites | None:
+        """The evidence that the current leader lacks committed entries, if there is any."""
+        return self._s.lost_writes
 
     @property
     def caught_up_at(self) -> int:

@@ -7,7 +7,7 @@ index instead, which may belong to an entry left by another leader.
 from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, LeadershipLost
-from pyconsul_agent.raft import identity, membership, messages
+from pyconsul_agent.raft import identity, lost_writes, membership, messages
 from pyconsul_agent.raft.roles import become_follower, heard_leader, set_leader
 from pyconsul_agent.raft.state import Installing, State
 from pyconsul_agent.raft.types import Done, InstallSnapshot, Role
@@ -46,6 +46,10 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
     if problem:
         s.reply(token, _response(s, last, success=False), problem)
         return
+    if lost_writes.refuses(s, request):
+        heard_leader(s, now)
+        s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
+        return
     shared = _shares_restored(s, request, entries) if s.unproven else True
     if shared is False:
         _revert(s, now)
@@ -59,7 +63,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.reply(token, _response(s, last, success=False), UNPROVEN)
         return
     if not _store(s, entries, configurations):
-        s.reply(token, _response(s, last, success=False), "entry conflicts with a committed one")
+        s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
         return
     vouched = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, vouched, s.log.last)
@@ -199,6 +203,9 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
         refuse_snapshot(s, token)
         return
     heard_leader(s, now)
+    if lost_writes.refuses(s, request):
+        refuse_snapshot(s, token, lost_writes.CONFLICT)
+        return
     if s.unproven and (index < s.unproven or (index == s.unproven and term != s.log.snapshot_term)):
         if request.term > s.log.snapshot_term:
             _revert(s, now)  # a leader that had our snapshot would send it or a later one

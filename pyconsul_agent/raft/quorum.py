@@ -39,3 +39,12 @@ def quorum_value(values: Iterable[N]) -> N:
     """Return the highest value that a majority has reached. `values` must not be empty."""
     ordered = sorted(values, reverse=True)
     return ordered[quorum_size(len(ordered)) - 1]
+
+
+def can_elect(voter_count: int, *, complete: int, incomplete: int) -> bool:
+    """Return whether this many voters, with and without complete logs, can elect a leader while another is absent.
+
+    They must be a quorum, and those with complete logs must intersect every quorum (see `election._is_quorum`).
+    """
+    needed = quorum_size(voter_count)
+    return complete + incomplete >= needed and complete > voter_count - needed

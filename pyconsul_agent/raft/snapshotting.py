@@ -77,6 +77,7 @@ def load(s: State, initial: InitialState) -> None:
     s.snapshot = snapshot
     s.configurations = []
     s.commit_index = s.handed = s.unproven = 0
+    s.committed_before_start = min(initial.committed, s.log.last)
     if snapshot is not None:
         s.configurations.append((snapshot.configuration_index, snapshot.configuration))
         s.commit_index = s.handed = snapshot.index

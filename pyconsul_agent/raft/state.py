@@ -13,7 +13,7 @@ from pyconsul_agent.errors import RaftError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.quorum import voters
-from pyconsul_agent.raft.types import Answer, Change, Event, InstallSnapshot, Outgoing, Refusal, Reply, Request, Role
+from pyconsul_agent.raft.types import Answer, Change, Event, InstallSnapshot, LostWrites, Outgoing, Refusal, Reply, Request, Role
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.raft import (
     Configuration,
@@ -285,6 +285,10 @@ class State(MutableRecord):
     Not stored: it starts at the snapshot's index, and decreases only when a restore is reverted. It includes an
     `unproven` snapshot, so peers are sent `committed` instead.
     """
+    committed_before_start: int = 0
+    """An index that was committed before this server restarted. It is used only by `lost_writes`."""
+    lost_writes: LostWrites | None = None
+    """Set while we refuse the entries and snapshots of a leader that lacks committed entries."""
     caught_up_at: int = 0
     """The commit index at which this server first caught up with the cluster after startup, or 0."""
     handed: int = 0

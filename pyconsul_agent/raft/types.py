@@ -216,6 +216,15 @@ class Change(Record):
     """
 
 
+class LostWrites(Record):
+    """Evidence that the leader of `term` lacks some of this server's entries up to `committed`."""
+
+    term: int
+    committed: int
+    is_own_cluster: bool
+    """Whether that leader's log has our log ID. Otherwise it may be a stray server."""
+
+
 class InitialState(Record):
     """The contents of storage at startup."""
 
@@ -232,6 +241,8 @@ class InitialState(Record):
 
     The state that it replaced is kept.
     """
+    committed: int = 0
+    """An index that was known to be committed before the restart, or 0. It may be far behind."""
 
 
 class LogReader(Protocol):

@@ -15,6 +15,7 @@ from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
@@ -349,8 +350,11 @@ class ServerNode(ServerDelegate):
 
         It is then most likely that cluster's first server with a wiped disk, and the client agents still call it. It
         steps aside when the others next contact it, and anything that it acknowledged until then would be lost.
+        A cluster of several voters never steps aside (`raft.identity`).
         """
-        return self._is_new_founder and bool(self._raft.foreign_servers())
+        if not self._is_new_founder or not self._raft.foreign_servers():
+            return False
+        return len(voters(self._raft.configuration()[0])) == 1
 
     async def restored(self) -> None:
         """Wait until the state from disk has been restored."""

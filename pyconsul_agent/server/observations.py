@@ -75,6 +75,7 @@ class ServerObserver:
             commit_slow_s=commits.stopwatch.slow_s(now) if leads else 0.0,
             elections=commits.recent_elections(),
             is_stray=core.raft.is_stray,
+            refuses_leader=core.raft.has_lost_writes,
             foreign_servers=tuple(self._foreign_servers()),
             divergence=self._diverging,
             quota=self._quota_status() if leads else None,

@@ -147,6 +147,8 @@ class ServerObservations(Record, kw_only=True):
     """The number of recent leader elections."""
     is_stray: bool = False
     """Whether this server has stepped aside in favor of another cluster."""
+    refuses_leader: bool = False
+    """Whether this server refuses the entries of a leader that lacks committed ones."""
     foreign_servers: tuple[str, ...] = ()
     """The names of the servers that recently rejected this server, or were rejected by it, over mismatched logs."""
     divergence: tuple[str, ...] = ()
@@ -221,6 +223,8 @@ class Observations(Record, kw_only=True):
     """The path of a leftover server Raft directory in a client agent's data directory."""
     damaged_logs: tuple[str, ...] = ()
     """The directories with the damaged Raft logs that this server has set aside."""
+    diverged_logs: tuple[str, ...] = ()
+    """The directories in which this server keeps committed writes that the cluster has lost."""
     is_trial: bool = False
     set_aside: tuple[str, ...] = ()
     """The directories that hold a server's data from before a restore."""

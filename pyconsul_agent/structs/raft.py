@@ -12,6 +12,8 @@ from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 
 DAMAGED_PREFIX = "damaged-"
 """The name prefix of the directories in raft/ that contain a damaged log."""
+DIVERGED_PREFIX = "diverged-"
+"""The name prefix of the directories in raft/ that contain committed entries which the cluster has lost."""
 
 
 class EntryType(enum.IntEnum):

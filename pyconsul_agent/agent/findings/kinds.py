@@ -84,6 +84,10 @@ KINDS: Mapping[str, Kind] = {
     "gossip-key-wrong": Kind("Give that agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
     "name-taken": Kind("Rename one of the two nodes with -node."),
     "join-failed": Kind("Check the join address, the datacenter, and that port 8301 is open for TCP and UDP."),
+    "writes-lost": Kind(
+        'Find out whether servers were reverted to older disks. Copy the data that you need (see "Lost writes" on the '
+        "manual's troubleshooting page), then move the directory with the copy out of the data directory."
+    ),
     "stray-server": _REJOIN,
     "foreign-log": _REJOIN,
     "several-leaders": Kind(
@@ -166,7 +170,8 @@ KINDS: Mapping[str, Kind] = {
         "Check backup.s3, the credentials and the object store. Local backups are not affected."
     ),
     "log-set-aside": Kind(
-        "Check the disk and the kernel log. When the server has caught up, delete the directory with the damaged log."
+        "Check the disk and the kernel log. Keep the directory with the damaged log until the server has caught up: "
+        "a recovery may need it."
     ),
     "notifications-failing": Kind(
         "Check the receiver and its URL, then run `notify test`. Messages are queued and will be sent once it works.",

@@ -62,6 +62,12 @@ def logs(seen: Observations) -> Iterator[Fault]:
                 name,
                 f"The server's Raft log belongs to another cluster, not the one that {seen.node} is in.",
             )
+    if seen.server.refuses_leader:
+        summary = "The leader lacks writes that were committed. This server has them, and refuses the leader's log."
+        yield Fault("writes-lost", CRITICAL, seen.node, summary)
+    for directory in seen.diverged_logs:
+        summary = f"The cluster has lost writes that were committed. This server keeps a copy in {directory}."
+        yield Fault("writes-lost", CRITICAL, seen.node, summary, directory)
     for directory in seen.damaged_logs:
         summary = f"The server's Raft log was damaged, and was moved to {directory}."
         yield Fault("log-set-aside", WARNING, seen.node, summary, directory)

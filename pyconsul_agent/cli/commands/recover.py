@@ -7,7 +7,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 
-from pyconsul_agent.app.quorum_recovery import Survivor, examine, request_recovery
+from pyconsul_agent.app.quorum_recovery import Survivor, examine, have_quorum, request_recovery
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
@@ -110,6 +110,12 @@ def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, co
         word = "behind" if one.progress < best.progress else first
         rows.append([one.data_dir, one.node_id, one.address or "-", str(one.last_term), str(one.last_index), word])
     context.say(columnize(rows))
+    for survivor in survivors:
+        if not survivor.is_complete and survivor.reached:
+            context.say(
+                f"The log in {survivor.data_dir} is damaged. It is readable up to index {survivor.last_index}, "
+                f"and had reached index {survivor.reached}."
+            )
 
 
 def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str | None:
@@ -117,6 +123,8 @@ def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[st
     names = [one.node_id for one in survivors]
     if len(set(names)) < len(names):
         return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"
+    if empty := [one.data_dir for one in survivors if one.reached and not one.last_index]:
+        return f"No part of the log is readable in {', '.join(empty)}. Use another server, or restore a backup"
     if strangers := [one.data_dir for one in survivors if not one.address]:
         return (
             f"These servers were never voters, or have been removed: {', '.join(strangers)}. Omit them; "
@@ -128,7 +136,7 @@ def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[st
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
     present = {*names, *others} & best.voters.keys()
-    if 2 * len(present) > len(best.voters) and not any(one.recovering for one in survivors):
+    if have_quorum(best.voters, survivors, others) and not any(one.recovering for one in survivors):
         return (
             f"{len(present)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
             "and nothing is lost"

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
+from pyconsul_agent.raft.quorum import can_elect
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import Greeted
@@ -56,6 +57,12 @@ def for_trial(trust: Trust, gossip_key: bytes) -> Trust:
     return replace(trust, succession=(trust.authorities[0].certificate,), gossip_keys=(gossip_key.hex(),))
 
 
+def have_quorum(server_count: int, lacks_log: Iterable[bool]) -> bool:
+    """Return whether some of a cluster's servers can elect a leader. `lacks_log` has one item for each of them."""
+    lacking = list(lacks_log)
+    return can_elect(server_count, complete=lacking.count(False), incomplete=lacking.count(True))
+
+
 def is_authorized(terms: Takeover) -> bool:
     """Return whether the new cluster may take over any machines. A restore made by 0.3.0 has no `terms`."""
     return terms.found_down or bool(terms.confirmed) or not terms.began
@@ -76,6 +83,8 @@ class Evidence(Record):
     gone: int
     """The number of known server addresses that have no running server, or a server from another cluster."""
     unreachable: int
+    lacks_log: bool = False
+    """Whether this machine is a server whose log is damaged or new."""
 
 
 class Verdict(enum.Enum):
@@ -94,13 +103,16 @@ def verdict(offer: Greeted, evidence: Evidence) -> Verdict:
         return Verdict.OBJECT
     if terms.began and _had_leader(evidence, _own_time(offer, terms.began), math.inf):
         return Verdict.OBJECT
-    running = len(evidence.running) + evidence.is_server
-    if not offer.greeting.has_leader or not is_authorized(terms) or 2 * running > evidence.servers:
+    incomplete = sum(server.greeting.lacks_log for server in evidence.running) + evidence.lacks_log
+    complete = len(evidence.running) + evidence.is_server - incomplete
+    has_quorum = can_elect(evidence.servers, complete=complete, incomplete=incomplete)
+    if not offer.greeting.has_leader or not is_authorized(terms) or has_quorum:
         return Verdict.WAIT
     if terms.confirmed or not terms.began:
         return Verdict.JOIN
-    may_have_quorum = 2 * (running + evidence.unreachable) > evidence.servers or 2 * evidence.gone < evidence.servers
-    return Verdict.WAIT if may_have_quorum else Verdict.JOIN
+    may_have_quorum = can_elect(evidence.servers, complete=complete + evidence.unreachable, incomplete=incomplete)
+    is_too_little_known = 2 * (evidence.gone + incomplete) < evidence.servers
+    return Verdict.WAIT if may_have_quorum or is_too_little_known else Verdict.JOIN
 
 
 def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:

@@ -46,7 +46,7 @@ class Persister:
         try:
             initial = await self.storage.load()
         except StorageDamaged as error:
-            if not has_peers():
+            if not has_peers() or await self._is_last_server():
                 raise
             directory = await self.storage.set_aside()
             self._log.error(
@@ -59,6 +59,14 @@ class Persister:
         if initial.snapshot is None:
             self.restored.set()
         return initial
+
+    async def _is_last_server(self) -> bool:
+        """Return whether the damaged log shows that all other servers have left, although gossip remembers some.
+
+        A first configuration proves nothing, because the damage may hide the entries that added the other servers.
+        """
+        copy = await self.storage.current_copy()
+        return copy.configuration_index > 1 and len(copy.configuration.servers or ()) == 1
 
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:
         """Load the snapshot found at startup, before any entry is applied. Raises StorageError."""

@@ -26,7 +26,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import LEADING, Answer, Change, Event, Outgoing, Ready, Reply
+from pyconsul_agent.raft.types import LEADING, Answer, Change, Event, LostWrites, Outgoing, Ready, Reply
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_of
@@ -41,6 +41,7 @@ from pyconsul_agent.runtime.raft.status import RaftStatus
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import (
+    DIVERGED_PREFIX,
     Configuration,
     EntryType,
     RaftRequest,
@@ -447,6 +448,8 @@ class RaftNode(RaftStatus):
                 self._perform(ready)
                 self._observe()
                 continue
+            if (loss := self._raft.lost_writes) is not None and loss.is_own_cluster:
+                await self._keep_lost_writes(loss)
             deadline = self._raft.deadline
             if deadline is not None:
                 self._alarm.no_later_than(deadline)
@@ -458,6 +461,19 @@ class RaftNode(RaftStatus):
                     self._measure_contact(now)
             if self.running and self._applier.room() and (ready := self._raft.ready_to_apply(now)) is not None:
                 await self._apply_first(ready)
+
+    async def _keep_lost_writes(self, loss: LostWrites) -> None:
+        """Set this log aside, because the cluster has continued without some of its entries. Raises StartAgain.
+
+        No Ready is performed in the meantime, so nothing more is stored or acknowledged.
+        """
+        directory = await self._storage.set_aside(DIVERGED_PREFIX)
+        self._log.error(
+            "the leader lacks writes that were committed: keeping this server's log, and fetching the leader's",
+            committed_index=loss.committed,
+            directory=directory,
+        )
+        raise StartAgain("the cluster has lost committed writes, and this server has set its copy aside")
 
     async def _apply_first(self, ready: Ready) -> None:
         """Respond to writers before storing other entries, so that their next writes can join the same transaction.
@@ -485,6 +501,7 @@ class RaftNode(RaftStatus):
         # the response that the leader is waiting for.
         applies_after = bool(ready.entries) and not ready.answers and self._raft.role is not LEADING
         if ready.must_sync:
+            self._storage.note_committed(self._raft.durably_committed)
             self._to_store.put_nowait((ready, self._applier.put_count, applies_after))
             self._unstored += 1
         else:

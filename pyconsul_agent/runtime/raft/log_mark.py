@@ -8,6 +8,9 @@ term and vote term are written here after each transaction.
 The mark is not synced when it rises. After a power failure it may lag, which can hide a loss but never reports a false
 one. It is synced when it falls, before the log is truncated. Layout, big-endian: index u64, term u64, vote term u64,
 CRC-32 of the candidate voted for u32, CRC-32 of all preceding bytes u32.
+
+A second part follows, which older releases neither read nor update: an index that is known to be committed u64, and a
+CRC-32 of the first part's fields and that index u32. It lets `raft.lost_writes` recognize a loss after a restart.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from pyconsul_agent.record import Record, replace
 _LAYOUT = struct.Struct(">QQQI")
 _CRC = struct.Struct(">I")
 SIZE = _LAYOUT.size + _CRC.size
+_COMMITTED = struct.Struct(">Q")
 
 
 class HighWater(Record):
@@ -54,13 +58,18 @@ class Mark:
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._reached = HighWater()
-        data = os.pread(self._file, SIZE, 0)
+        data = os.pread(self._file, SIZE + _COMMITTED.size + _CRC.size, 0)
         self.damaged = bool(data) and (
             len(data) < SIZE or zlib.crc32(data[: _LAYOUT.size]) != _CRC.unpack_from(data, _LAYOUT.size)[0]
         )
         """Whether the file was unreadable, in which case it is treated as empty."""
+        self.committed = 0
+        """An index that is committed and durable. A new value is written when the mark next changes."""
         if data and not self.damaged:
             self._reached = HighWater(*_LAYOUT.unpack_from(data))
+            committed = data[SIZE : SIZE + _COMMITTED.size]
+            if data[SIZE + _COMMITTED.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + committed)):
+                (self.committed,) = _COMMITTED.unpack(committed)
 
     @property
     def reached(self) -> HighWater:
@@ -77,6 +86,7 @@ class Mark:
 
     def fall(self, index: int) -> None:
         """Durably lower the mark, before the log is truncated after `index`."""
+        self.committed = min(self.committed, index)
         if index < self._reached.index:
             self._write(replace(self._reached, index=index))
             fsync(self._file)
@@ -88,8 +98,9 @@ class Mark:
             self._file = -1
 
     def _write(self, reached: HighWater) -> None:
-        data = _LAYOUT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
-        data += _CRC.pack(zlib.crc32(data))
-        if os.pwrite(self._file, data, 0) != SIZE:
+        fields = _LAYOUT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
+        committed = _COMMITTED.pack(self.committed)
+        data = fields + _CRC.pack(zlib.crc32(fields)) + committed + _CRC.pack(zlib.crc32(fields + committed))
+        if os.pwrite(self._file, data, 0) != len(data):
             raise OSError("short write")
         self._reached = reached

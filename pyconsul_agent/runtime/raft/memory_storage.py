@@ -6,12 +6,15 @@ environment's `blocking`. An injected fault makes the nth next operation fail wi
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.errors import StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
 from pyconsul_agent.record import MutableRecord, Record, field, replace
+from pyconsul_agent.runtime.raft.log_copy import LogCopy, describe
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 
@@ -33,6 +36,11 @@ class RaftDisk(MutableRecord):
     """The number of operations until the disk fails. After that, every operation fails until `repair`."""
     is_damaged: bool = False
     """Whether the next `load` finds the content corrupt."""
+    damaged_from: int = 0
+    """If the content is corrupt, the first entry that is unreadable. With 0, the snapshots are unreadable too."""
+    committed: int = 0
+    set_aside: dict[str, RaftDisk] = field(default_factory=dict)
+    """The contents that were set aside, by directory name."""
 
     def repair(self) -> None:
         """Clear the injected failure, keeping the contents."""
@@ -65,17 +73,35 @@ class SimRaftStorage:
         """Open the simulated disk, and return its stored state. Raises StorageDamaged if it is corrupt."""
         return await self._blocking(self._load)
 
-    async def set_aside(self) -> str:
-        """Discard the damaged log and its snapshots, so that the next `load` finds an empty log marked as lost."""
+    async def set_aside(self, prefix: str = DAMAGED_PREFIX) -> str:
+        """Move the log and its snapshots away, so that the next `load` finds an empty log marked as lost."""
+        name = f"{prefix}{len(self._disk.set_aside) + 1}"
 
         def work() -> None:
             disk = self._disk
             disk.touch()
+            disk.set_aside[name] = replace(disk, set_aside={})
+            disk.committed = disk.damaged_from = 0
             disk.hard_state = HardState(term=max(disk.hard_state.term, 1), log_state=LogState.LOST)
             disk.log, disk.snapshots, disk.restored, disk.is_damaged = {}, {}, None, False
 
         await self._blocking(work)
-        return "nowhere"
+        return name
+
+    async def current_copy(self) -> LogCopy:
+        """Return the good prefix of the log, which may be damaged."""
+        return await self._blocking(lambda: _good_prefix("raft", self._disk))
+
+    async def damaged_copies(self) -> list[LogCopy]:
+        """Return the good prefix of each damaged log that was set aside."""
+        disks = self._disk.set_aside.items()
+        return await self._blocking(
+            lambda: [_good_prefix(name, disk) for name, disk in disks if name.startswith(DAMAGED_PREFIX)]
+        )
+
+    def note_committed(self, index: int) -> None:
+        """Remember that `index` is committed."""
+        self._disk.committed = max(self._disk.committed, index)
 
     async def commit(
         self,
@@ -116,6 +142,8 @@ class SimRaftStorage:
             log.update(added)  # usually in place, to avoid copying a long log; nothing can fail after this point
             if compact_to is not None:
                 log = {index: entry for index, entry in log.items() if index > compact_to}
+            if clear_log or restored is not None:
+                disk.committed = 0
             disk.log, disk.restored = log, mark
             disk.hard_state = hard_state or disk.hard_state
             disk.commits += 1
@@ -207,6 +235,7 @@ class SimRaftStorage:
                 in (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED)
             ),
             unproven=unproven,
+            committed=disk.committed,
         )
 
     def _is_unproven(self, snapshot: SnapshotMeta | None) -> bool:
@@ -222,6 +251,19 @@ class SimRaftStorage:
             disk.log = {i: entry for i, entry in disk.log.items() if i < index}
         disk.restored = None
         return False
+
+
+def _good_prefix(name: str, disk: RaftDisk) -> LogCopy:
+    end = disk.damaged_from if disk.is_damaged else math.inf
+    readable = disk.snapshots.values() if end else ()
+    snapshot, state = max(readable, key=lambda stored: (stored[0].term, stored[0].index), default=(None, b""))
+    entries: list[LogEntry] = []
+    index = snapshot.index + 1 if snapshot else 1
+    while index < end and index in disk.log:
+        entries.append(disk.log[index])
+        index += 1
+    reached = max([*disk.log, *(meta.index for meta, _ in disk.snapshots.values())], default=0)
+    return describe(name, snapshot, lambda: [state], lambda: entries, reached=reached, log_id=disk.hard_state.log_id)
 
 
 class _Reader(Record):

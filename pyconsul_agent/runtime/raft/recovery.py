@@ -7,21 +7,26 @@ peers.json found before the first start (when there is no `peers.info`) is treat
 The survivor that becomes leader may never have had those uncommitted entries. So the snapshot is unproven, like a
 restored one (`raft.snapshotting`): the log is kept until a leader confirms the snapshot, which is otherwise reverted.
 It is also marked as recovered, so that its server needs the vote of every survivor to lead (`raft.election`).
+
+A server whose log was damaged, and has not been replaced by a leader since, recovers from that log's good prefix.
 """
 
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.env.base import Files, Worker
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConfigError, RaftError, StorageError
+from pyconsul_agent.errors import ConfigError, RaftError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import InitialState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import StateMachine
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogState, Server, SnapshotMeta, Suffrage
+
+if TYPE_CHECKING:
+    from pyconsul_agent.runtime.raft.log_copy import LogCopy
 
 PEERS_INFO = """\
 If this cluster has permanently lost its quorum, stop all surviving servers, write the file peers.json next to
@@ -90,8 +95,12 @@ async def recover(
 
     Do not reuse `storage` or `machine` afterwards. Raises StorageError, or RaftError if there is nothing to recover.
     """
-    state = await storage.load()
+    state = await _load_or_set_aside(storage)
     snapshot, hard = state.snapshot, state.hard_state
+    if hard.log_state == LogState.LOST and (copy := await _better_copy(storage, state)) is not None:
+        await _continue_from(copy, storage, state, machine, configuration, blocking)
+        log.warn("raft recovered from the good part of a damaged log", directory=copy.directory, last_index=copy.index)
+        return
     if snapshot is None and not state.last_index and (not hard.term or hard.log_state == LogState.LOST):
         raise RaftError("refused to recover cluster with no initial state, this is probably an operator error")
     if hard.yielded or hard.log_state != LogState.COMPLETE:  # the operator has declared this log authoritative
@@ -110,6 +119,50 @@ async def recover(
         stored = await storage.create_snapshot(meta, machine.snapshot())
         await storage.commit(restored=stored)
     log.warn("raft recovered from peers.json", snapshot=stored.id, servers=len(configuration.servers or ()))
+
+
+async def _load_or_set_aside(storage: RaftStorage) -> InitialState:
+    try:
+        return await storage.load()
+    except StorageDamaged:
+        await storage.set_aside()
+        return await storage.load()
+
+
+async def _better_copy(storage: RaftStorage, state: InitialState) -> LogCopy | None:
+    """Return the best damaged log, unless a leader has since sent this server more."""
+    best = max(await storage.damaged_copies(), key=lambda copy: copy.position, default=None)
+    current = (state.last_term, state.last_index)
+    if state.snapshot is not None:
+        current = max(current, (state.snapshot.term, state.snapshot.index))
+    return best if best is not None and best.index and best.position >= current else None
+
+
+async def _continue_from(
+    copy: LogCopy,
+    storage: RaftStorage,
+    state: InitialState,
+    machine: StateMachine,
+    configuration: Configuration,
+    blocking: Worker,
+) -> None:
+    """Turn a copy into the recovered snapshot. The log stays LOST until the last step, so a crash repeats this."""
+    meta = SnapshotMeta(
+        index=copy.index, term=copy.term, configuration=configuration, configuration_index=1, recovered=True
+    )
+    if state.snapshot is not None and (state.snapshot.term, state.snapshot.index) == copy.position:
+        stored = replace(meta, id=state.snapshot.id, size=state.snapshot.size)
+        await storage.amend_snapshot(stored)
+    else:
+        if (read := copy.state) is not None and (switch := await blocking(lambda: machine.restore(read()))) is not None:
+            switch()
+        for entry in await blocking(lambda: list(copy.entries())):
+            if entry.type == EntryType.COMMAND:
+                machine.apply(entry)
+        stored = await storage.create_snapshot(meta, machine.snapshot())
+    hard = state.hard_state
+    hard = replace(hard, log_id=hard.log_id or copy.log_id, log_state=LogState.COMPLETE, yielded=False)
+    await storage.commit(hard_state=hard, restored=stored)
 
 
 async def _replay(

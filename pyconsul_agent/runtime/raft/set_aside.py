@@ -1,6 +1,7 @@
-"""Moves damaged raft files out of the way, so that their server can get the log again from its peers.
+"""Moves damaged or diverged raft files out of the way, so that their server can get the log again from its peers.
 
-Nothing is deleted. The steps are ordered so that a crash cannot make a server mistake a partial log for a complete one:
+Nothing is deleted: `salvage` can still read the good part of a damaged log. The steps are ordered so that a crash
+cannot make a server mistake a partial log for a complete one:
 
 1. A marker file is made durable. It names the target directory and the last term that the server is known to have had.
 2. The log and the snapshots move into that directory.
@@ -17,7 +18,7 @@ from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft.snapshot_files import sync_directory
-from pyconsul_agent.structs.raft import DAMAGED_PREFIX
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX, DIVERGED_PREFIX
 
 MARKER_FILE = "setting-aside"
 DIRECTORIES_MAX = 3
@@ -34,14 +35,15 @@ class Move(Record):
     term: int
 
 
-def begin(raft_directory: str, term: int) -> Move:
+def begin(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> Move:
     """Choose the target directory and write the marker. Raises StorageError if there are too many already."""
-    names = (f"{DAMAGED_PREFIX}{number}" for number in range(1, DIRECTORIES_MAX + 1))
+    names = (f"{prefix}{number}" for number in range(1, DIRECTORIES_MAX + 1))
     free = next((name for name in names if not os.path.exists(os.path.join(raft_directory, name))), None)
     if free is None:
         raise StorageError(
-            f"raft storage: the log is damaged again, after {DIRECTORIES_MAX} were set aside: check the disk, then "
-            f"remove {os.path.join(raft_directory, DAMAGED_PREFIX)}* and restart the agent"
+            f"raft storage: the log is {prefix.rstrip('-')} again, after {DIRECTORIES_MAX} were set aside: check the "
+            "disk, then "
+            f"remove {os.path.join(raft_directory, prefix)}* and restart the agent"
         )
     marker = os.path.join(raft_directory, MARKER_FILE)
     with open(f"{marker}.tmp", "w") as file:
@@ -60,7 +62,8 @@ def unfinished(raft_directory: str) -> Move | None:
         return None
     with open(marker, errors="replace") as file:
         directory, _, term = file.read().strip().partition(" ")
-    if not (directory.removeprefix(DAMAGED_PREFIX).isdecimal() and term.isdecimal()):
+    number = directory.removeprefix(DAMAGED_PREFIX).removeprefix(DIVERGED_PREFIX)
+    if not (number.isdecimal() and term.isdecimal()):
         raise StorageError(f"raft storage: {marker} is unreadable: move {raft_directory} away and restart the agent")
     return Move(directory, int(term))
 

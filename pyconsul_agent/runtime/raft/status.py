@@ -137,6 +137,11 @@ class RaftStatus:
         return self._raft.is_stray
 
     @property
+    def has_lost_writes(self) -> bool:
+        """Whether this server refuses its leader's entries, because that leader lacks committed ones."""
+        return self._raft.lost_writes is not None
+
+    @property
     def log_state(self) -> int:
         """Whether this server's log is known to hold everything that it has acknowledged: a LogState."""
         return self._raft.log_state

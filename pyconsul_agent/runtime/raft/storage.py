@@ -14,12 +14,13 @@ import asyncio
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import set_aside
 from pyconsul_agent.runtime.raft.hard_state_rows import STANDING_TABLE, read_hard_state, write_hard_state
 from pyconsul_agent.runtime.raft.log_file import (
@@ -35,8 +36,11 @@ from pyconsul_agent.runtime.raft.log_file import (
 )
 from pyconsul_agent.runtime.raft.log_mark import HighWater, Mark, reached
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, SnapshotSink, SnapshotSource, sync_directory
-from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, SnapshotMeta
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX, Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
+
+if TYPE_CHECKING:
+    from pyconsul_agent.runtime.raft.log_copy import LogCopy
 
 T = TypeVar("T")
 
@@ -60,11 +64,20 @@ class RaftStorage(Protocol):
         This must be called before any other method.
         """
 
-    async def set_aside(self) -> str:
-        """Move a damaged log and its snapshots away after a failed `load`, and return their new location.
+    async def set_aside(self, prefix: str = DAMAGED_PREFIX) -> str:
+        """Make the next `load` move the log and its snapshots away, and return their new location.
 
-        The next `load` finds an empty log in the state LOST.
+        That `load` finds an empty log in the state LOST. `prefix` starts the name of the new directory.
         """
+
+    async def current_copy(self) -> LogCopy:
+        """Return the good prefix of the log, which may be damaged. This does not need `load`."""
+
+    async def damaged_copies(self) -> list[LogCopy]:
+        """Return the good prefix of each damaged log that was set aside. This does not need `load`."""
+
+    def note_committed(self, index: int) -> None:
+        """Remember with the next commit that `index` is committed. A crash may lose this."""
 
     async def commit(
         self,
@@ -141,6 +154,7 @@ class SqliteRaftStorage:
         self._commit = f"commit to {self._path}"
         self._blocking = blocking
         self._log = log
+        self._wall_ns = wall_ns
         self._snapshots = SnapshotFiles(
             os.path.join(directory, "snapshots"), blocking=snapshot_blocking or blocking, wall_ns=wall_ns, log=log
         )
@@ -173,17 +187,44 @@ class SqliteRaftStorage:
         )
         return state
 
-    async def set_aside(self) -> str:
-        """Move a damaged log and its snapshots away after a failed `load`, and return their new location."""
+    async def set_aside(self, prefix: str = DAMAGED_PREFIX) -> str:
+        """Make the next `load` move the log and its snapshots away, and return their new location."""
 
         def work() -> str:
             with storage_errors(f"set aside {self._path}"):
                 # A term above 0 also prevents the server from bootstrapping a cluster.
                 term = max(self._mark.reached.term if self._mark else 0, 1)
-                return os.path.join(self._directory, set_aside.begin(self._directory, term).directory)
+                return os.path.join(self._directory, set_aside.begin(self._directory, term, prefix).directory)
 
         async with self._order:
             return await self._blocking(work)
+
+    async def current_copy(self) -> LogCopy:
+        """Return the good prefix of the log, which may be damaged."""
+        async with self._order:
+            return await self._blocking(lambda: self._good_prefix(self._directory))
+
+    async def damaged_copies(self) -> list[LogCopy]:
+        """Return the good prefix of each damaged log that was set aside."""
+
+        def work() -> list[LogCopy]:
+            with storage_errors(f"list {self._directory}"):
+                names = sorted(name for name in os.listdir(self._directory) if name.startswith(DAMAGED_PREFIX))
+            return [self._good_prefix(os.path.join(self._directory, name)) for name in names]
+
+        return await self._blocking(work)
+
+    def _good_prefix(self, directory: str) -> LogCopy:
+        from pyconsul_agent.runtime.raft.salvage import good_prefix  # a healthy server never needs this module
+
+        log_path, mark_path, snapshots = (os.path.join(directory, name) for name in (LOG_FILE, MARK_FILE, "snapshots"))
+        files = SnapshotFiles(snapshots, blocking=self._blocking, wall_ns=self._wall_ns, log=self._log)
+        return good_prefix(directory, log_path, mark_path, files)
+
+    def note_committed(self, index: int) -> None:
+        """Remember with the next commit that `index` is committed."""
+        if self._mark is not None:
+            self._mark.committed = max(self._mark.committed, index)
 
     async def commit(
         self,
@@ -365,7 +406,7 @@ class SqliteRaftStorage:
                 self._snapshots.prepare()
                 snapshot = self._snapshots.newest()
                 self._check_entries(writer, snapshot)
-                state = self._state(writer, snapshot)
+                state = replace(self._state(writer, snapshot), committed=mark.committed)
                 mark.rise(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
                 if not fresh:
                     self._rebuild_if_mostly_free(writer)

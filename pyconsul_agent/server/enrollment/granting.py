@@ -41,6 +41,7 @@ from pyconsul_agent.structs.enrollment import (
     Span,
 )
 from pyconsul_agent.structs.member import MemberStatus
+from pyconsul_agent.structs.raft import LogState
 from pyconsul_agent.wire import msgpack, netrpc
 
 REQUEST_BYTES_MAX = 4096
@@ -136,6 +137,7 @@ class GrantService:
             takeover=replace(trust.takeover, earlier_servers=(), barred=()),
             has_followers=earlier.has_followers,
             leader_spans=earlier.leader_spans(),
+            lacks_log=self._raft.log_state != LogState.COMPLETE,
         )
 
     def _proven(self, csr: str, nonce: str) -> tuple[PublicKey, bool]:

@@ -33,6 +33,7 @@ from pyconsul_agent.server.protocols import Endpoint, Remote
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest, Trust
 from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.raft import LogState
 from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.enrollment import NewerFormat
@@ -105,6 +106,11 @@ class EnrollmentService:
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
         self._confirmation = Confirmation(self._roll, identity_store, earlier, self._rotation.progress, self._log)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
+
+    @property
+    def lacks_log(self) -> bool:
+        """Whether this server's log is damaged or new."""
+        return self._core.raft.log_state != LogState.COMPLETE
 
     def is_client(self, fingerprint: str) -> bool:
         """Return whether this is the key of an enrolled client."""

@@ -6,11 +6,11 @@ import sqlite3
 
 import pytest
 
-from pyconsul_agent.errors import StorageDamaged, StorageError
+from pyconsul_agent.errors import RaftError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
-from pyconsul_agent.runtime.raft import set_aside
+from pyconsul_agent.runtime.raft import holdings, recovery, set_aside
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
-from pyconsul_agent.structs.raft import Configuration, LogEntry, LogState, Server, SnapshotMeta
+from pyconsul_agent.structs.raft import DIVERGED_PREFIX, Configuration, LogEntry, LogState, Server, SnapshotMeta
 from tests.support.raft_cluster import Recorder
 
 HARD_STATE = HardState(7, 7, b"10.0.0.1:8300", b"the log's ID")
@@ -91,6 +91,103 @@ def test_damage_leaves_an_empty_log_that_knows_of_its_loss(tmp_path, damage):
     assert use(tmp_path, rebuild) == AFTER_LOSS
     assert use(tmp_path, load) == AFTER_LOSS
     assert {"log.sqlite", "reached", "snapshots"} <= set(os.listdir(tmp_path / "damaged-1"))
+
+
+GOOD_PREFIXES = {
+    "an entry's data": 29,
+    "an entry's type": 29,
+    "a missing entry": 29,
+    "a missing tail": 30,
+    "the log's ID": 40,
+    "a missing table": 40,
+    "the file's header": 20,
+    "a missing file": 20,
+    "the snapshot": 0,
+}
+
+
+class Counter:
+    """A state machine that counts the entries that it applies after its snapshot."""
+
+    def __init__(self):
+        self.state, self.applied = b"", 0
+
+    def restore(self, chunks):
+        self.state = b"".join(chunks)
+
+    def apply(self, entry):
+        self.applied += 1
+
+    def snapshot(self):
+        return lambda: [self.state, b"+%d" % self.applied]
+
+
+async def recover(storage):
+    async def on_this_thread(job):
+        return job()
+
+    alone = Configuration(servers=(Server(id="a", address="a:1"),))
+    await recovery.recover(storage, Counter(), alone, blocking=on_this_thread, log=Recorder())
+
+
+@pytest.mark.parametrize("is_set_aside", [False, True])
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_recovery_keeps_the_good_prefix_of_a_damaged_log(tmp_path, damage, is_set_aside):
+    use(tmp_path, fill)
+    DAMAGES[damage](tmp_path)
+    if is_set_aside:
+        use(tmp_path, rebuild)
+    found, last = use(tmp_path, holdings.of_stopped_server), GOOD_PREFIXES[damage]
+    assert (found.best.index, found.best.reached, found.is_complete) == (last, 40, False)
+    if not last:
+        with pytest.raises(RaftError, match="no initial state"):
+            use(tmp_path, recover)
+        return
+    use(tmp_path, recover)
+    state = use(tmp_path, load)
+    assert (state.snapshot.index, state.unproven, state.hard_state.log_state) == (last, True, LogState.COMPLETE)
+    assert (tmp_path / "snapshots" / state.snapshot.id / "state.bin").read_bytes() == b"state+%d" % (last - 20)
+
+
+def test_recovery_prefers_what_a_leader_has_sent_since_the_damage(tmp_path):
+    async def catch_up_partly(storage):
+        await rebuild(storage)
+        await storage.commit(entries=[LogEntry(index=index, term=7, data=b"x") for index in range(1, 36)])
+
+    use(tmp_path, fill)
+    DAMAGES["an entry's data"](tmp_path)
+    use(tmp_path, catch_up_partly)
+    use(tmp_path, recover)
+    assert use(tmp_path, load).snapshot.index == 35
+
+
+def test_commit_index_survives_a_restart_but_not_a_truncation(tmp_path):
+    async def commit_more(storage):
+        await storage.load()
+        storage.note_committed(40)
+        await storage.commit(entries=[LogEntry(index=41, term=7)])
+
+    async def truncate(storage):
+        await storage.load()
+        await storage.commit(truncate_from=31)
+
+    use(tmp_path, fill)
+    use(tmp_path, commit_more)
+    assert use(tmp_path, load).committed == 40
+    use(tmp_path, truncate)
+    assert use(tmp_path, load).committed == 30
+
+
+def test_diverged_log_is_kept_but_is_no_source_for_a_recovery(tmp_path):
+    async def diverge(storage):
+        await storage.load()
+        await storage.set_aside(DIVERGED_PREFIX)
+
+    use(tmp_path, fill)
+    use(tmp_path, diverge)
+    assert use(tmp_path, load) == AFTER_LOSS
+    assert use(tmp_path / "diverged-1", load).last_index == 40
+    assert use(tmp_path, holdings.of_stopped_server).best.index == 0
 
 
 def test_damaged_entries_that_a_snapshot_covers_cost_nothing_else(tmp_path):

@@ -43,6 +43,21 @@ CONFIRMED = offer(found_down=False, confirmed=CONFIRMED_S)
 FROM_0_3_0 = offer(began=0, found_down=False)
 VERDICTS = {
     "all servers are gone": (offer(), evidence(), Verdict.JOIN),
+    "a majority runs with damaged logs": (
+        offer(),
+        evidence(running=[server(lacks_log=True)] * 2, gone=1),
+        Verdict.JOIN,
+    ),
+    "this server's log is damaged, and only one other server runs": (
+        offer(),
+        evidence(is_server=True, lacks_log=True, running=[server()], gone=1),
+        Verdict.JOIN,
+    ),
+    "a damaged server and two unreachable ones may have a quorum": (
+        offer(),
+        evidence(running=[server(lacks_log=True)], unreachable=2, gone=0),
+        Verdict.WAIT,
+    ),
     "the machine has a leader": (FROM_0_3_0, evidence(has_leader=True), Verdict.OBJECT),
     "a running server has a leader": (FROM_0_3_0, evidence(running=[server(has_leader=True)]), Verdict.OBJECT),
     "the machine had a leader after the restore": (offer(), evidence(spans=[span(1050, 1060)]), Verdict.OBJECT),

@@ -1,0 +1,47 @@
+"""Finds the best copy of the log that one server has, for a recovery."""
+
+from __future__ import annotations
+
+from pyconsul_agent.errors import StorageDamaged
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.runtime.raft.log_copy import LogCopy
+from pyconsul_agent.runtime.raft.storage import RaftStorage
+from pyconsul_agent.structs.raft import LogState
+
+
+class Holdings(Record):
+    """What a server can contribute to a recovery."""
+
+    best: LogCopy
+    is_complete: bool
+    """Whether the log still has every entry that the server has acknowledged."""
+    is_recovering: bool = False
+    """Whether the server has already applied a recovery request, and has had no leader since."""
+
+
+async def of_stopped_server(storage: RaftStorage) -> Holdings:
+    """Examine a storage that is not in use, and close it. Raises StorageError."""
+    try:
+        try:
+            state = await storage.load()
+        except StorageDamaged:
+            return await of_open_storage(storage, LogState.LOST)
+        holdings = await of_open_storage(storage, state.hard_state.log_state if state.hard_state.term else LogState.NEW)
+    finally:
+        await storage.close()
+    snapshot = state.snapshot
+    is_recovering = snapshot is not None and snapshot.recovered and state.last_index <= snapshot.index
+    return replace(holdings, is_recovering=is_recovering)
+
+
+async def of_open_storage(storage: RaftStorage, log_state: int) -> Holdings:
+    """Examine the storage of a server whose log has this LogState. Raises StorageError.
+
+    Damaged logs count only until a leader has replaced them.
+    """
+    copies = [await storage.current_copy()]
+    if log_state == LogState.LOST:
+        copies += await storage.damaged_copies()
+    best = max(copies, key=lambda copy: copy.position)
+    reached = max(copy.reached for copy in copies)
+    return Holdings(replace(best, reached=reached), is_complete=log_state == LogState.COMPLETE)

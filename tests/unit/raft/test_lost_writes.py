@@ -1,0 +1,58 @@
+"""A follower keeps its committed entries when a leader lacks them."""
+
+import pytest
+
+from pyconsul_agent.raft.lost_writes import CONFLICT
+from pyconsul_agent.record import replace
+from tests.unit.raft.core_support import One, append, snapshot
+
+LOG_ID = b"ours"
+
+
+def follower(*, commit):
+    """Return a server with the entries 2 to 5 of term 2."""
+    one = One()
+    assert one.ask(append(2, (1, 1), [(index, 2) for index in range(2, 6)], commit, log_id=LOG_ID)).success
+    return one
+
+
+CONTRADICTIONS = {
+    "an entry": append(3, (2, 2), [(3, 3)], log_id=LOG_ID),
+    "the previous entry": append(3, (4, 3), log_id=LOG_ID),
+    "a snapshot": replace(snapshot(4, term=3), log_id=LOG_ID),
+}
+
+
+@pytest.mark.parametrize("evidence", CONTRADICTIONS)
+def test_conflict_with_a_committed_entry_blocks_all_entries_and_snapshots_of_that_leader(evidence):
+    one = follower(commit=4)
+    assert one.ask(CONTRADICTIONS[evidence]).error == CONFLICT
+    assert one.raft.lost_writes.is_own_cluster
+    assert one.ask(snapshot(100, term=3)).error == CONFLICT
+    assert (one.raft.last_index, one.raft.last_term) == (5, 2)
+
+
+def test_conflict_with_an_uncommitted_entry_is_no_loss():
+    one = follower(commit=2)
+    assert one.ask(CONTRADICTIONS["an entry"]).success
+    assert one.raft.lost_writes is None
+
+
+def test_leader_without_our_log_id_cannot_make_a_server_give_up_its_log():
+    one = follower(commit=4)
+    assert one.ask(append(3, (2, 2), [(3, 3)])).error == CONFLICT
+    assert not one.raft.lost_writes.is_own_cluster
+
+
+def test_later_leader_with_the_entries_ends_the_refusal():
+    one = follower(commit=4)
+    one.ask(append(3, (2, 2), [(3, 3)]))
+    assert one.ask(append(4, (5, 2), [(6, 4)])).success
+    assert one.raft.lost_writes is None
+
+
+def test_loss_is_noticed_after_a_restart(monkeypatch):
+    disk = follower(commit=4).disk
+    stored = replace(disk.initial(), committed=4)
+    monkeypatch.setattr(type(disk), "initial", lambda disk: stored)
+    assert One(disk=disk).ask(CONTRADICTIONS["an entry"]).error == CONFLICT
