@@ -555,6 +555,10 @@ class Raft:
             return 0.0
         return None if self._s.last_contact is None else now - self._s.last_contact
 
+    def behind_s(self, now: float) -> float:
+        """Return for how long this follower has been missing entries that the leader has committed, or 0."""
+        return follower.behind_s(self._s, now)
+
     def follower_contact(self, now: float) -> float | None:
         """Return the longest time, in seconds, since this leader heard from a voter. Used only for metrics.
 

@@ -44,6 +44,7 @@ QUICK_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
 QUICK_TRIES = 10
 TRIES_AT_RETURN = 3
+STALLS_MAX = 16
 STALLED_PATIENCE_S = 25.0
 """How long a follower keeps its leader while its responses wait for its disk. The leader sends no more heartbeats then,
 until its connection times out after 10 s."""
@@ -414,6 +415,8 @@ def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) ->
     # it.
     outdated = bool(sender and s.leader_address and sender != s.leader_address)
     if s.role is not Role.LEADER and may_stand(s) and not outdated:
+        if request.stalls > 0:
+            s.stalls, s.stalled_at = min(request.stalls, STALLS_MAX), now
         _campaign(s, now, last_leader=s.leader_address, from_transfer=True)
     # The response may be sent before our vote is durable, because it contains neither term nor vote.
     s.reply(token, TimeoutNowResponse(**messages.header(s)))

@@ -34,6 +34,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
     if not _follow(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
         s.reply(token, _response(s, last, success=False))
         return
+    _note_leader_commit(s, request.committed or request.leader_commit_index, now)
     if _is_heartbeat(request):
         heard_leader(s, now)
         s.reply(token, _response(s, last, success=True))
@@ -90,6 +91,25 @@ def _follow(s: State, term: int, address: bytes, server_id: bytes, now: float) -
         become_follower(s, now, term)
     set_leader(s, address, server_id)
     return True
+
+
+def _note_leader_commit(s: State, leader_commit: int, now: float) -> None:
+    """Track how long ago this server was up to date, by following one of the leader's commit indexes at a time."""
+    if not leader_commit:
+        return  # the heartbeats of Consul and of older releases carry none
+    if s.awaited_commit is not None and s.commit_index >= s.awaited_commit[0]:
+        s.current_at, s.awaited_commit = s.awaited_commit[1], None
+    if s.commit_index >= leader_commit:
+        s.current_at, s.awaited_commit = now, None
+    elif s.awaited_commit is None:
+        s.awaited_commit = leader_commit, now
+
+
+def behind_s(s: State, now: float) -> float:
+    """Return for how long this server has been missing committed entries that it knows of, or 0."""
+    if s.role is Role.LEADER or s.awaited_commit is None or s.commit_index >= s.awaited_commit[0]:
+        return 0.0
+    return now - (s.awaited_commit[1] if s.current_at is None else s.current_at)
 
 
 def _is_heartbeat(request: AppendEntriesRequest) -> bool:

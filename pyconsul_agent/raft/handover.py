@@ -7,13 +7,21 @@ leader has to notice, and it acts only on evidence that the other voters form a 
   commit latency. An entry that commits before it is durable locally was stored by a quorum of the other voters. Equally
   slow disks or a busy machine increase both latencies, so they never cause a handover.
 * A quorum of the other voters report in their responses that they cannot connect to it.
+* It commits nothing, for whatever reason, although a quorum of the other voters respond. The next leader may have the
+  same problem, so each such handover tells the successor to wait twice as long.
+
+The first two rules cover leaders that still commit.
 """
 
 from __future__ import annotations
 
+from operator import attrgetter
+
+from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.raft import replication, transfer
 from pyconsul_agent.raft.quorum import quorum_size
-from pyconsul_agent.raft.state import State
+from pyconsul_agent.raft.state import Peer, State
+from pyconsul_agent.structs.raft import LogState
 
 SLOW_WRITE_S = 1.0
 SLOW_FACTOR = 4.0
@@ -22,19 +30,62 @@ STALL_S = 4.0
 """The total time of consecutive slow writes, the current one included, after which the leader hands over."""
 RETRY_S = 5.0
 """The pause between the end of a failed handover and the next attempt."""
+PATIENCE_S, PATIENCE_S_MAX = 8.0, 300.0
+"""How long a leader may commit nothing: at first, and after repeated handovers for that reason."""
+STALLS_REMEMBERED_S = 3 * PATIENCE_S_MAX
 
+NO_COMMITS = "the leader cannot commit, although a quorum of the other servers respond"
 SLOW_DISK = "the leader's disk is stalled or much slower than the disks of the other servers"
 UNREACHABLE = "the other servers cannot connect to the leader's server port"
 
 
 def step(s: State, now: float) -> None:
-    """Measure disk latency, and start a leadership transfer if this leader's disk is slow or its port is
-    unreachable.
-    """
+    """Measure this leader's progress, and start a leadership transfer if another server would do better."""
+    stalled_s = _stalled_s(s, now)
     if _slow_writes_s(s, now) >= max(STALL_S, s.config.leader_lease_timeout_s):
         _hand_over(s, SLOW_DISK, now)
     elif s.fitness.has_complaints and _is_unreachable(s, now):
         _hand_over(s, UNREACHABLE, now)
+    elif stalled_s >= PATIENCE_S and stalled_s >= _patience_s(s, now) and _may_hand_over(s, now):
+        s.stalls, s.stalled_at = _recent_stalls(s, now) + 1, now
+        s.fitness.stalled_since = now
+        _hand_over(s, NO_COMMITS, now, target=max(_successors(s, now), key=attrgetter("match")).server.id)
+
+
+def _stalled_s(s: State, now: float) -> float:
+    """Return how long entries have waited without any commit, while the other voters could have elected a leader."""
+    fitness = s.fitness
+    has_progress = s.committed != fitness.last_commit or s.committed >= s.log.last
+    if has_progress or fitness.stalled_since is None:
+        fitness.last_commit = s.committed
+        fitness.stalled_since = now if s.committed < s.log.last else None
+        return 0.0
+    if now - fitness.stalled_since >= SLOW_WRITE_S and len(_successors(s, now)) < quorum_size(len(s.voting())):
+        fitness.stalled_since = now
+    return now - fitness.stalled_since
+
+
+def _successors(s: State, now: float) -> list[Peer]:
+    """Return the other voters that respond, and whose votes count fully."""
+    others = [s.peers[server.id] for server in s.voting() if server.id != s.me.id]
+    responding = [peer for peer in others if replication.answers(s, peer.server.id, now)]
+    return [peer for peer in responding if peer.log_state == LogState.COMPLETE]
+
+
+def _patience_s(s: State, now: float) -> float:
+    """Return how long to wait for a commit.
+
+    Followers that are still storing entries or receiving a snapshot would be just as slow under another leader, and an
+    election would add to their work.
+    """
+    idle = [peer for peer in _successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence]
+    if s.unproven or len(idle) < quorum_size(len(s.voting())):
+        return PATIENCE_S_MAX
+    return backoff_s(_recent_stalls(s, now), PATIENCE_S, PATIENCE_S_MAX)
+
+
+def _recent_stalls(s: State, now: float) -> int:
+    return s.stalls if now - s.stalled_at < STALLS_REMEMBERED_S else 0
 
 
 def _slow_writes_s(s: State, now: float) -> float:
@@ -63,10 +114,17 @@ def _is_unreachable(s: State, now: float) -> bool:
     return len(complaining) >= quorum_size(len(voters))
 
 
-def _hand_over(s: State, reason: str, now: float) -> None:
-    if s.transfer is not None or s.restoring or now < s.fitness.retry_at:
+def _may_hand_over(s: State, now: float) -> bool:
+    return s.transfer is None and not s.restoring and now >= s.fitness.retry_at
+
+
+def _hand_over(s: State, reason: str, now: float, target: str = "") -> None:
+    """Start a transfer. A `target` is asked to campaign without the entries that this leader cannot replicate."""
+    if not _may_hand_over(s, now):
         return
     s.fitness.retry_at = now + s.config.election_timeout_s + RETRY_S
     s.fitness.is_handing_over = True
     s.event("raft_handover", reason=reason)
-    transfer.start(s, "", now)
+    transfer.start(s, target, now)
+    if target and s.transfer is not None:
+        s.transfer.stalls = s.stalls

@@ -50,6 +50,7 @@ def heartbeat(s: State, *, with_claim: bool = False) -> AppendEntriesRequest:
         term=s.term,
         leader=s.address_bytes,
         claim=Claim(voters=len(s.voting()), last_index=s.log.last) if with_claim else None,
+        committed=s.committed,
     )
 
 
@@ -85,9 +86,9 @@ def install_snapshot(s: State, meta: SnapshotMeta) -> InstallSnapshotRequest:
     )
 
 
-def timeout_now(s: State) -> TimeoutNowRequest:
+def timeout_now(s: State, stalls: int = 0) -> TimeoutNowRequest:
     """Build a request that makes the receiver start an election immediately."""
-    return TimeoutNowRequest(**header(s))
+    return TimeoutNowRequest(**header(s), stalls=stalls)
 
 
 def configuration_in(entry: LogEntry) -> Configuration | None:

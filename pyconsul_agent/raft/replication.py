@@ -47,6 +47,7 @@ def start(s: State, now: float) -> None:
     s.term_start, s.released = s.log.last + 1, s.log.last
     s.peers.clear()
     s.fitness, s.outranked = Fitness(), False
+    s.awaited_commit = s.current_at = s.lost_writes = None
     s.complete_log()
     sync_peers(s, now)
     append(s, EntryType.NOOP, identity.first_proposal(s))
@@ -275,6 +276,7 @@ def _heartbeat_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse 
     if isinstance(reply, AppendEntriesResponse) and reply.success:
         lease.acknowledged(peer, sequence, at)
         peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
+        peer.last_log = reply.last_log
         s.fitness.has_complaints |= reply.cannot_connect
         if reply.log_state != LogState.COMPLETE and not peer.appends:
             peer.commit_known = peer.commit_sent = 0  # resend the commit index to find out which entries it lacks

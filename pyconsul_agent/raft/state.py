@@ -135,6 +135,8 @@ class Peer(MutableRecord):
     leaving_until: float = 0.0
     """When to drop a removed peer. Only meaningful while `leaving_index` is set."""
     log_state: int = LogState.COMPLETE
+    last_log: int = 0
+    """The peer's last index according to its last heartbeat response, including entries that are not durable yet."""
     cannot_connect: bool = False
     """Whether the peer's last heartbeat response reported that it cannot connect to our server port."""
     lacks_log_id: bool = False
@@ -144,7 +146,7 @@ class Peer(MutableRecord):
 
 
 class Fitness(MutableRecord):
-    """The health of this leader's disk and server port, as tracked by `handover` during one term of leadership."""
+    """The health of this leader's commits, disk and port, as tracked by `handover` during one term of leadership."""
 
     timed_index: int = 0
     """The entry whose write is being timed, or 0."""
@@ -155,6 +157,9 @@ class Fitness(MutableRecord):
     """The total time of the consecutive slow writes before the one that is being timed."""
     has_complaints: bool = False
     """Whether any peer may have `cannot_connect` set."""
+    last_commit: int = 0
+    stalled_since: float | None = None
+    """Since when entries have been waiting while the commit index stayed at `last_commit`; None if none are."""
     is_handing_over: bool = False
     retry_at: float = float("-inf")
 
@@ -189,6 +194,8 @@ class Transfer(MutableRecord):
     sequence: int = 0
     others: list[str] = field(default_factory=list)
     """IDs of the voters to try next if the target is leaving."""
+    stalls: int = 0
+    """`State.stalls` if the reason is that nothing commits, or 0. The target then need not have our whole log."""
 
 
 class Installing(MutableRecord):
@@ -285,6 +292,10 @@ class State(MutableRecord):
     Not stored: it starts at the snapshot's index, and decreases only when a restore is reverted. It includes an
     `unproven` snapshot, so peers are sent `committed` instead.
     """
+    awaited_commit: tuple[int, float] | None = None
+    """A commit index of the leader that we have not reached yet, and when we learned of it."""
+    current_at: float | None = None
+    """The last time at which we are known to have had every entry that the leader had committed by then."""
     committed_before_start: int = 0
     """An index that was committed before this server restarted. It is used only by `lost_writes`."""
     lost_writes: LostWrites | None = None
@@ -357,6 +368,9 @@ class State(MutableRecord):
     `commit_index >= term_start`.
     """
     fitness: Fitness = field(default_factory=Fitness)
+    stalls: int = 0
+    """How many leaders in a row have handed over because they could not commit, the last one at `stalled_at`."""
+    stalled_at: float = float("-inf")
     proposed_in_term: int = 0
     """The last term in which we proposed a log ID."""
     busy_at: float = float("-inf")

@@ -38,16 +38,16 @@ def _furthest_first(s: State) -> list[str]:
 
 
 def step(s: State, now: float) -> None:
-    """Send the TimeoutNow as soon as the target has our whole log."""
+    """Send the TimeoutNow as soon as the target has our whole log, or at once if we cannot replicate it."""
     transfer = s.transfer
     if transfer is None:
         return
     peer = s.peers.get(transfer.target)
     if peer is None or peer.leaving_index:
         _fail(s, "cannot find peer")
-    elif not transfer.sequence and peer.match == s.log.last:
+    elif not transfer.sequence and (transfer.stalls or peer.match == s.log.last):
         s.lease_void = True
-        transfer.sequence = s.request(peer.server, messages.timeout_now(s))
+        transfer.sequence = s.request(peer.server, messages.timeout_now(s, transfer.stalls))
 
 
 def tick(s: State, now: float) -> None:
@@ -70,7 +70,7 @@ def replied(s: State, sequence: int, error: str | None, now: float) -> bool:
 def _ask_next(s: State, transfer: Transfer, now: float) -> None:
     able = [other for other in transfer.others if is_voter(s.latest, other) and replication.answers(s, other, now)]
     if able:
-        s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:])
+        s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:], stalls=transfer.stalls)
     else:
         _fail(s, f"cannot transfer leadership to {transfer.target}: {LEAVING}", NoSuccessor)
 

@@ -14,8 +14,8 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 
 CHECK_INTERVAL_S = 1.0
-DISK_STALLED_S = 5.0
-"""How long a disk write may take before a follower starts forwarding stale reads to the leader."""
+STALLED_S = 5.0
+"""How long a follower may wait for its disk or for entries before it forwards stale reads to the leader."""
 PING_TIMEOUT_S = 1.5
 UNREACHABLE_S, UNREACHABLE_S_MAX = 3.0, 600.0
 """How long a leader must be unreachable before it is notified.
@@ -47,9 +47,12 @@ class StateWatch:
         raft, was_usable = self._raft, True
         while True:
             await sleep(CHECK_INTERVAL_S)
-            is_stalled = raft.write_pending_s > DISK_STALLED_S and bool(raft.leader_address) and not raft.is_leader
+            is_disk_stalled = raft.write_pending_s > STALLED_S
+            is_behind = is_disk_stalled or raft.behind_s > STALLED_S
+            is_stalled = is_behind and bool(raft.leader_address) and not raft.is_leader
             if is_stalled and not self._is_stalled:
-                self._log.warn("this server's disk is stalled; the leader serves its stale reads until it recovers")
+                cause = "this server's disk is stalled" if is_disk_stalled else "this server is missing log entries"
+                self._log.warn(f"{cause}; the leader serves its stale reads until it recovers")
             self._is_stalled = is_stalled
             if was_usable and not self.is_usable():
                 self._cut_callers()

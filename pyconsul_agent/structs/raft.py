@@ -113,6 +113,8 @@ class AppendEntriesRequest(RPCHeader):
     """A pyconsul extension: the previous entry's digest, sent while the leader searches for where the logs match."""
     claim: Claim | None = wire("Claim", default=None, omit_zero=True)
     """A pyconsul extension: the leader's cluster size, sent in heartbeats to a server that has rejected its log."""
+    committed: int = wire("Committed", default=0, omit_zero=True)
+    """A pyconsul extension: the leader's commit index in a heartbeat. It commits nothing, and only reveals a lag."""
 
 
 class AppendEntriesResponse(RPCHeader):
@@ -196,6 +198,9 @@ class InstallSnapshotResponse(RPCHeader):
 
 class TimeoutNowRequest(RPCHeader):
     """A request to start an election immediately, for a leadership transfer."""
+
+    stalls: int = wire("Stalls", default=0, omit_zero=True)
+    """A pyconsul extension: how many leaders in a row, including the sender, handed over for lack of commits."""
 
 
 class TimeoutNowResponse(RPCHeader):

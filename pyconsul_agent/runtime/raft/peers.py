@@ -27,6 +27,7 @@ from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSource
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
+    AppendEntriesRequest,
     InstallSnapshotRequest,
     RaftResponse,
     RequestPreVoteRequest,
@@ -144,7 +145,8 @@ class Peers:
             request.to.id in self._nameless or not self._knows_pre_vote(request.to.id)
         ):
             request = presence_check(request)  # an old peer would log an error and disconnect on a pre-vote
-        urgent = request.heartbeat or isinstance(request.message, RequestVoteRequest | RequestPreVoteRequest)
+        # A leader that cannot replicate must be able to hand over, so TimeoutNow does not queue behind entries.
+        urgent = request.heartbeat or not isinstance(request.message, AppendEntriesRequest)
         key = (request.to.id, urgent)
         lane = self._lanes.get(key)
         if lane is None or (lane.task is not None and lane.task.done()):

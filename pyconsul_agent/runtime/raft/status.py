@@ -20,6 +20,9 @@ from pyconsul_agent.structs.raft import (
     Server,
 )
 
+USUAL_LAG_S = 1.0
+"""Followers always learn of a commit a little later. A lag below this is not reported as staleness."""
+
 
 class RaftStatus:
     """The read-only part of `driver.RaftNode`. The node sets the fields below."""
@@ -54,8 +57,18 @@ class RaftStatus:
 
     @property
     def last_contact_s(self) -> float | None:
-        """The seconds since the last contact with the leader: 0 on the leader, and None if there was never any."""
-        return self._raft.last_contact(self._clock.boottime())
+        """How stale this server's state may be, in seconds: 0 on the leader, and None if it never had a leader.
+
+        This is the time since the last contact with the leader, unless heartbeats arrive and entries do not.
+        """
+        now = self._clock.boottime()
+        contact, behind_s = self._raft.last_contact(now), self._raft.behind_s(now)
+        return contact if contact is None or behind_s < USUAL_LAG_S else max(contact, behind_s)
+
+    @property
+    def behind_s(self) -> float:
+        """For how long this follower has been missing entries that the leader has committed, or 0."""
+        return self._raft.behind_s(self._clock.boottime())
 
     @property
     def settled(self) -> bool:
@@ -175,7 +188,7 @@ class RaftStatus:
         index.
         """
         index = max(self.durable_index, self.commit_index) if self.is_leader else self.durable_index
-        contact = contact_text(self.last_contact_s, self.is_leader)
+        contact = contact_text(self._raft.last_contact(self._clock.boottime()), self.is_leader)
         return RaftStats(last_contact=contact, last_term=self.last_term, last_index=index)
 
     def stats(self) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""When a leader hands over because of its disk or its port, decided from measurements alone."""
+"""When a leader hands over because of its commits, its disk or its port, decided from measurements alone."""
 
 from types import SimpleNamespace
 
@@ -7,6 +7,7 @@ import pytest
 from pyconsul_agent.raft import handover
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.state import Fitness
+from pyconsul_agent.structs.raft import LogState
 
 STEP_S = 0.05
 
@@ -20,10 +21,14 @@ def leader(monkeypatch):
         fitness=Fitness(),
         me=servers[0],
         voting=lambda: servers,
-        peers={server.id: SimpleNamespace(server=server, cannot_connect=False) for server in servers[1:]},
-        log=SimpleNamespace(stable=0),
+        peers={server.id: SimpleNamespace(server=server, cannot_connect=False, match=0, last_log=0, snapshot_sequence=0, log_state=LogState.COMPLETE) for server in servers[1:]},
+        log=SimpleNamespace(stable=0, last=0),
         released=0,
         commit_index=0,
+        committed=0,
+        unproven=0,
+        stalls=0,
+        stalled_at=float("-inf"),
         transfer=None,
         restoring=False,
         event=lambda name, reason: None,
@@ -100,3 +105,41 @@ def test_failed_handover_is_retried_after_a_pause(leader):
     for now in (0.0, pause_s - 0.1, pause_s):
         handover.step(leader, now)
     assert leader.handovers == [0.0, pause_s]
+
+
+def stall(leader, seconds):
+    """Let an entry wait for its commit."""
+    leader.log.last += 1
+    for _ in range(seconds):
+        handover.step(leader, leader.now)
+        leader.now += 1
+
+
+def test_leader_without_commits_hands_over_and_waits_longer_each_time(leader):
+    stall(leader, 1200)
+    assert leader.handovers == [8, 24, 56, 120, 248, 504, 804, 1104]
+
+
+def test_slow_commits_cause_no_handover(leader):
+    leader.log.last = 100
+    for _ in range(10):
+        stall(leader, 7)
+        leader.committed += 1
+    assert leader.handovers == []
+
+
+def test_stalled_leader_stays_while_the_others_could_not_elect_a_successor(leader):
+    leader.silent = {"c"}
+    stall(leader, 400)
+    leader.silent, leader.peers["c"].log_state = set(), LogState.LOST
+    stall(leader, 400)
+    leader.peers["c"].log_state = LogState.COMPLETE
+    stall(leader, 5)
+    assert leader.handovers == []
+
+
+@pytest.mark.parametrize("work", ["last_log", "snapshot_sequence"])
+def test_stalled_leader_waits_longest_for_followers_that_are_busy(leader, work):
+    setattr(leader.peers["b"], work, 1)
+    stall(leader, 400)
+    assert leader.handovers == [handover.PATIENCE_S_MAX]
