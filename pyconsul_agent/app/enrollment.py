@@ -12,8 +12,6 @@ from pyconsul_agent.app.earlier_cluster import give_way
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
 from pyconsul_agent.app.leader_polls import LeaderPolls
-from pyconsul_agent.app.restore_rejoin import RestoreRejoin
-from pyconsul_agent.app.survivor import Survivor
 from pyconsul_agent.config.enrolled import refuse_other_names, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -25,10 +23,12 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
 from pyconsul_agent.record import replace
+from pyconsul_agent.recovery.leader_record import LeaderRecord
+from pyconsul_agent.recovery.restored_server import RestoreRejoin
+from pyconsul_agent.recovery.surviving_node import Survivor
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
-from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
 from pyconsul_agent.runtime.enrollment.peers import Peers
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
@@ -136,7 +136,9 @@ class Enrollment:
         seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, identity_store.key)
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
-        survivor = Survivor(options, env, log, identity_store, exchange, census, lan, record, lacks_log=self._lacks_log, fatal=fatal)
+        survivor = Survivor(
+            options, env, log, identity_store, exchange, census, lan, record, lacks_log=self._lacks_log, fatal=fatal
+        )
         self._renewal, self._survivor = renewal, survivor
         tasks.start(renewal.keep(), "enrollment's file")
         if options.enrollment.ca_copy:

@@ -8,9 +8,10 @@ from contextlib import aclosing
 from functools import partial
 
 from pyconsul_agent.agent.persist import lock_data_dir
-from pyconsul_agent.app import recovered_start, reenrollment, restore
+from pyconsul_agent.app import reenrollment
 from pyconsul_agent.app.earlier_cluster import founded_already, refuse_living_servers
 from pyconsul_agent.app.joins import Find, finder
+from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options, Ports
 from pyconsul_agent.config.trial import TRIAL_NOTICE
@@ -21,6 +22,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_of
 from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.record import replace
+from pyconsul_agent.recovery import recovered_start, restore
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
@@ -60,7 +62,16 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         if token is not None:
             identity = await _joined(options, env, log, key, token)
         elif options.enrolled.restore:
-            identity = await restore.restored(options, options.enrolled, env, log, key, census=census, storage=storage)
+            identity = await restore.restored(
+                options,
+                options.enrolled,
+                env,
+                log,
+                key,
+                census=census,
+                storage=storage,
+                raft_server=lambda own_id: server_config(options, own_id).raft_server,
+            )
         elif options.enrolled.init_file:
             identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file, census)
         else:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
+from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
 

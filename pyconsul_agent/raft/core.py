@@ -26,7 +26,18 @@ from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import VERIFIES_MAX, State, Ticket
-from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, LostWrites, LogReader, Ready, Refusal, Reply, Role
+from pyconsul_agent.raft.types import (
+    Change,
+    Done,
+    HardState,
+    InitialState,
+    LogReader,
+    LostWrites,
+    Ready,
+    Refusal,
+    Reply,
+    Role,
+)
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (

@@ -13,7 +13,18 @@ from pyconsul_agent.errors import RaftError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.quorum import voters
-from pyconsul_agent.raft.types import Answer, Change, Event, InstallSnapshot, LostWrites, Outgoing, Refusal, Reply, Request, Role
+from pyconsul_agent.raft.types import (
+    Answer,
+    Change,
+    Event,
+    InstallSnapshot,
+    LostWrites,
+    Outgoing,
+    Refusal,
+    Reply,
+    Request,
+    Role,
+)
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.raft import (
     Configuration,

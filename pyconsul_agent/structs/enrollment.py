@@ -41,6 +41,14 @@ UNDECIDED = "it is not certain yet that the machine is gone"
 FORMAT = 1
 """The newest format of `enrollment.json` and the trust record that this release can read. See `wire.enrollment`."""
 
+GENERATIONS_SKIPPED = 1_000_000
+"""How far a restore advances the generation: more than the earlier cluster can have published since the backup."""
+
+
+def is_after_restore(generation: int, earlier: int) -> bool:
+    """Return whether a restore or recovery lies between two generations of the trust record."""
+    return generation > earlier + GENERATIONS_SKIPPED // 2
+
 
 class Authority(GoStruct):
     """A CA that signs agent certificates. Client agents do not receive `key`."""

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.app.restore import SETTLE_S
+from pyconsul_agent.recovery.restore import SETTLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys
 from tests.sim.backup_support import backups, findings

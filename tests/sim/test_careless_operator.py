@@ -9,9 +9,8 @@ import copy
 
 import pytest
 
-from pyconsul_agent.app import recovered_start
-from pyconsul_agent.app.restore_rejoin import RestoreRejoin
-from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.recovery import recovered_start, rules
+from pyconsul_agent.recovery.restored_server import RestoreRejoin
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim.enrollment_support import ROUTES, simulate
@@ -262,8 +261,8 @@ def test_production_loses_no_write_and_no_machine_and_no_removed_key_works(seed)
 
 
 def take_unreachable_for_down(patch):
-    patch.setattr(takeover, "is_authorized", lambda terms: True)
-    patch.setattr(takeover, "_had_leader", lambda *arguments: False)
+    patch.setattr(rules, "is_authorized", lambda terms: True)
+    patch.setattr(rules, "_had_leader", lambda *arguments: False)
 
 
 def recover_with_the_old_ca(patch):
@@ -271,9 +270,9 @@ def recover_with_the_old_ca(patch):
 
 
 def believe_any_restored_server(patch):
-    patch.setattr(takeover, "verdict", lambda offer, evidence: takeover.Verdict.JOIN)
+    patch.setattr(rules, "verdict", lambda offer, evidence: rules.Verdict.JOIN)
     patch.setattr(RestoreRejoin, "_is_rival", lambda self, server: False)
-    patch.setattr(takeover, "is_authorized", lambda terms: True)
+    patch.setattr(rules, "is_authorized", lambda terms: True)
 
 
 def keep_the_gossip_key_at_a_removal(patch):

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.app.compose import REMOVED
 from pyconsul_agent.app.leader_polls import POLL_S
-from pyconsul_agent.runtime.enrollment.leader_record import RECORD_FILE
+from pyconsul_agent.recovery.leader_record import RECORD_FILE
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from tests.sim.backup_support import findings

@@ -7,12 +7,12 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 
-from pyconsul_agent.app.quorum_recovery import Survivor, examine, have_quorum, request_recovery
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import ConsulError, reason_of
+from pyconsul_agent.recovery.stopped_server import Survivor, examine, have_quorum, request_recovery
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 

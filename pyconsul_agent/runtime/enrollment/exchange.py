@@ -16,7 +16,7 @@ from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, UnknownMethod, received_error
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.structs.enrollment import FORMAT, GRANT, GREET, GrantReply, GrantRequest, Greeting
+from pyconsul_agent.structs.enrollment import FORMAT, GRANT, GREET, GrantReply, GrantRequest, Greeting, Trust
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.enrollment import NewerFormat
@@ -51,6 +51,10 @@ class Greeted(Record):
     """Whether a known CA signed the server's certificate. If not, the server was recognized only by its key."""
     ahead_ms: int
     """How far this machine's clock is ahead of the server's. The server rounds down to seconds."""
+
+    def was_restored_after(self, trust: Trust) -> bool:
+        """Return whether the server's cluster was restored or recovered after this trust record was published."""
+        return self.greeting.restored > trust.generation
 
 
 class Exchange:

@@ -20,7 +20,6 @@ from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
 from pyconsul_agent.runtime.enrollment.final_stop import WasRetired
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
-from pyconsul_agent.runtime.enrollment.takeover import GENERATIONS_SKIPPED
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
@@ -31,6 +30,7 @@ from pyconsul_agent.structs.enrollment import (
     Grant,
     GrantReply,
     Trust,
+    is_after_restore,
 )
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
@@ -146,8 +146,8 @@ class Renewal:
     async def _until_taken_over(self) -> None:
         own = self._identity_store
         # A client's trust record has no `restored` field, so detect a restore by the jump in generations.
-        later = own.trust.generation + GENERATIONS_SKIPPED // 2
-        await own.changed.until(lambda: own.trust.generation > later)
+        before = own.trust.generation
+        await own.changed.until(lambda: is_after_restore(own.trust.generation, before))
 
     async def _follow_servers(self) -> None:
         failures, is_fresh = 0, False

@@ -14,8 +14,7 @@ from pyconsul_agent.errors import StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
 from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.runtime.raft.log_copy import LogCopy, describe
-from pyconsul_agent.structs.raft import DAMAGED_PREFIX
-from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, SnapshotMeta
+from pyconsul_agent.structs.raft import DAMAGED_PREFIX, Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
 
 CHUNK_BYTES = 64 * 1024

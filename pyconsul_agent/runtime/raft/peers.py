@@ -27,7 +27,6 @@ from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSource
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
-    AppendEntriesRequest,
     InstallSnapshotRequest,
     RaftResponse,
     RequestPreVoteRequest,

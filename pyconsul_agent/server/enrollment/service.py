@@ -33,8 +33,8 @@ from pyconsul_agent.server.protocols import Endpoint, Remote
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest, Trust
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.structs.raft import LogState
 from pyconsul_agent.structs.observations import Lifetime
+from pyconsul_agent.structs.raft import LogState
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.enrollment import NewerFormat
 

@@ -56,7 +56,24 @@ ALLOWED: dict[str, set[str]] = {
     "client": {"acl", "env", "telemetry", "runtime", "serf", "swim", "wire", "structs", "errors", "version"},
     "agent": {"env", "telemetry", "serf", "acl", "query", "watch", "xds", "wire", "structs", "errors", "version"},
     "interfaces": {"env", "telemetry", "agent", "acl", "query", "xds", "wire", "structs", "errors", "version"},
+    "recovery": {
+        "agent",
+        "config",
+        "env",
+        "fsm",
+        "raft",
+        "runtime",
+        "serf",
+        "server",
+        "state",
+        "swim",
+        "telemetry",
+        "wire",
+        "structs",
+        "errors",
+    },
     "app": {
+        "recovery",
         "acl",
         "serf",
         "swim",
@@ -126,7 +143,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli.settings": {"acl", "api", "cli", "interfaces", "state", "wire", "structs", "errors"},
     "cli.commands.upgrade": {"cli", "cli.commands.install_switch"},
     "cli.commands.migrate": {"api", "cli", "cli.commands.validate", "fsm", "state", "wire", "errors"},
-    "cli.commands.recover": {"app", "cli", "env", "telemetry", "errors"},
+    "cli.commands.recover": {"recovery", "cli", "env", "telemetry", "errors"},
 }
 # folder -> what it may import of its own package, besides itself. A package's first level may import all its folders.
 FOLDERS: dict[str, set[str]] = {

@@ -17,7 +17,9 @@ def wait_for_handover(one):
             if isinstance(request.message, TimeoutNowRequest):
                 return one.now - began, request.message
             if request.heartbeat:
-                one.raft.received_reply(request.sequence, AppendEntriesResponse(term=one.raft.term, success=True), one.now)
+                one.raft.received_reply(
+                    request.sequence, AppendEntriesResponse(term=one.raft.term, success=True), one.now
+                )
         one.now += 0.1
         one.raft.tick(one.now)
         one.pump()

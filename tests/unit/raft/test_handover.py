@@ -21,7 +21,17 @@ def leader(monkeypatch):
         fitness=Fitness(),
         me=servers[0],
         voting=lambda: servers,
-        peers={server.id: SimpleNamespace(server=server, cannot_connect=False, match=0, last_log=0, snapshot_sequence=0, log_state=LogState.COMPLETE) for server in servers[1:]},
+        peers={
+            server.id: SimpleNamespace(
+                server=server,
+                cannot_connect=False,
+                match=0,
+                last_log=0,
+                snapshot_sequence=0,
+                log_state=LogState.COMPLETE,
+            )
+            for server in servers[1:]
+        },
         log=SimpleNamespace(stable=0, last=0),
         released=0,
         commit_index=0,

@@ -8,7 +8,8 @@ import pytest
 
 from pyconsul_agent.errors import RaftError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
-from pyconsul_agent.runtime.raft import holdings, recovery, set_aside
+from pyconsul_agent.recovery import holdings
+from pyconsul_agent.runtime.raft import recovery, set_aside
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.raft import DIVERGED_PREFIX, Configuration, LogEntry, LogState, Server, SnapshotMeta
 from tests.support.raft_cluster import Recorder

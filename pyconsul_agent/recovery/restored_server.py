@@ -1,7 +1,7 @@
 """Implements a takeover on the restored or recovered server.
 
-The server contacts the previous cluster's machines, and stops if that cluster is still running. `survivor` implements
-the other side.
+The server contacts the previous cluster's machines, and stops if that cluster is still running. `surviving_node`
+implements the other side.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from pyconsul_agent.app.restore import Awaited
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.config.enrolled import RESTORE_FILE
 from pyconsul_agent.config.options import Options
@@ -21,17 +20,18 @@ from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, Removed, RPCError, reason_of
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.recovery import rules
+from pyconsul_agent.recovery.leader_record import LeaderRecord
+from pyconsul_agent.recovery.restore import Awaited
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.enrollment.exchange import Greeted
 from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
-from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
 from pyconsul_agent.runtime.enrollment.renewal import generation_in
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
-from pyconsul_agent.structs.enrollment import Span
+from pyconsul_agent.structs.enrollment import Span, is_after_restore
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.observations import TakeoverStatus
 from pyconsul_agent.swim.keyring import Keyring
@@ -118,7 +118,7 @@ class RestoreRejoin:
         rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
         if self._own.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
             return TakeoverStatus(rival=rival)
-        if not takeover.is_authorized(self._own.trust.takeover):
+        if not rules.is_authorized(self._own.trust.takeover):
             return TakeoverStatus(rival=rival, is_unconfirmed=True)
         returned = {each.name.lower() for each in self._returned()}
         absent = tuple(name for name in awaited.names if name not in returned and is_client(name))
@@ -138,7 +138,7 @@ class RestoreRejoin:
 
         Machines that run 0.3.0 perform no checks of their own, so this is their only protection.
         """
-        if not takeover.is_authorized(self._own.trust.takeover):
+        if not rules.is_authorized(self._own.trust.takeover):
             raise RPCError(
                 "this server was restored, and will not take over any machine until you run `cluster takeover`"
             )
@@ -186,9 +186,13 @@ class RestoreRejoin:
     def _returned(self) -> list[Member]:
         """Return the other members that have stored this cluster's trust record."""
         trust = self._own.trust
-        last = trust.restored + takeover.GENERATIONS_SKIPPED // 2
         others = (each for each in self._lan.members() if each.name != self._options.node_name)
-        return [each for each in others if trust.restored <= generation_in(trust, each) < last]
+        generations = ((member, generation_in(trust, member)) for member in others)
+        return [
+            member
+            for member, generation in generations
+            if generation >= trust.restored and not is_after_restore(generation, trust.restored)
+        ]
 
     def _update(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         awaited = self._awaited
@@ -217,8 +221,8 @@ class RestoreRejoin:
     def _name_absent(self) -> None:
         if not self._awaited.names:
             return
-        if not takeover.is_authorized(self._own.trust.takeover):
-            self._log.warn(takeover.UNCONFIRMED)
+        if not rules.is_authorized(self._own.trust.takeover):
+            self._log.warn(rules.UNCONFIRMED)
             return
         self._log.warn(
             "machines have not returned since the restore: check their logs. If they are lost, or the CA was replaced "
@@ -243,7 +247,7 @@ class RestoreRejoin:
     async def _call_all(self, *, merges: bool) -> None:
         taken = {each.address for each in self._returned() if each.status is MemberStatus.ALIVE}
         hosts = [each for each in self._awaited.hosts if each not in taken and each != self._options.resolved.advertise]
-        merges = merges and takeover.is_authorized(self._own.trust.takeover)
+        merges = merges and rules.is_authorized(self._own.trust.takeover)
         for at in range(0, len(hosts), CALLS_AT_ONCE):
             await all_of([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
 

@@ -1,6 +1,6 @@
 """Implements a takeover on surviving machines, which find a restored or recovered server and join or reject it.
 
-`runtime.enrollment.takeover` has the rules, and `restore_rejoin` is the other side.
+`recovery.rules` has the rules, and `restored_server` is the other side.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 
-from pyconsul_agent.app.restore import NEXT_FILE
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -17,17 +16,19 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NetError, Removed, StartAgain, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import certificates, takeover
+from pyconsul_agent.recovery import rules
+from pyconsul_agent.recovery.leader_record import LeaderRecord
+from pyconsul_agent.recovery.restore import NEXT_FILE
+from pyconsul_agent.recovery.rules import Evidence, Verdict
+from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.census import Census, address_of
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Greeted
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, write_identity
-from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.enrollment.renewal import SERVERS_KEPT_MAX, generation_of
-from pyconsul_agent.runtime.enrollment.takeover import Evidence, Verdict
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
-from pyconsul_agent.structs.enrollment import Grant, GrantReply, GrantRequest, Greeting, Trust
+from pyconsul_agent.structs.enrollment import Grant, GrantReply, GrantRequest, Greeting, Trust, is_after_restore
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
@@ -100,8 +101,8 @@ class Survivor:
         These either connected with an unknown gossip key, or advertise a much later trust generation.
         """
         found = {endpoint(host, self._options.ports.server) for host in self._lan.wrong_keys(0.0)}
-        later = self._own.trust.generation + takeover.GENERATIONS_SKIPPED // 2
-        return found | {server for server, generation in self._living().items() if generation > later}
+        own = self._own.trust.generation
+        return found | {server for server, generation in self._living().items() if is_after_restore(generation, own)}
 
     def _living(self) -> dict[str, int]:
         """Return the trust record generation of each other server that is alive in gossip."""
@@ -150,7 +151,7 @@ class Survivor:
             try:
                 if is_recovering and greeted.greeting.takeover.recovery == trust.takeover.recovery:
                     await self._agree(server, greeted)
-                elif greeted.greeting.restored > trust.generation:
+                elif greeted.was_restored_after(trust):
                     await self._consider(server, greeted)
                 elif self._options.server and greeted.is_vouched and not is_recovering:
                     await self._stop_if_removed(server, greeted)
@@ -181,7 +182,7 @@ class Survivor:
         trust, evidence = self._own.trust, await self._evidence()
         if self._own.trust != trust:
             return
-        verdict = takeover.verdict(offer, evidence)
+        verdict = rules.verdict(offer, evidence)
         self._waits_for = ""
         if verdict is Verdict.WAIT:
             if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:
@@ -195,7 +196,7 @@ class Survivor:
             message = "not joining a restored cluster: the current cluster has had a leader since that restore"
             self._throttled.say(self._log.warn, message, server=server)
             reply = await self._ask(server, offer, replace(self._own.request(), objects=True))
-            if reply.is_removed and takeover.is_removal_binding(offer, evidence):
+            if reply.is_removed and rules.is_removal_binding(offer, evidence):
                 self._fatal(Removed(reply.refusal))
         else:
             reply = await self._ask(server, offer, self._own.request())
@@ -213,7 +214,7 @@ class Survivor:
         running = [
             each
             for each in count.greeted.values()
-            if each.greeting.restored <= trust.generation and accepts_server(trust, each.fingerprint)
+            if not each.was_restored_after(trust) and accepts_server(trust, each.fingerprint)
         ]
         return Evidence(
             now_ms=self._env.clock.wall_ns() // 10**6,

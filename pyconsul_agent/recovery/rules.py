@@ -13,10 +13,8 @@ from pyconsul_agent.raft.quorum import can_elect
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import Greeted
-from pyconsul_agent.structs.enrollment import Span, Takeover, Trust
+from pyconsul_agent.structs.enrollment import GENERATIONS_SKIPPED, Span, Takeover, Trust
 
-GENERATIONS_SKIPPED = 1_000_000
-"""How far a restore advances the generation: more than the earlier cluster can have published since the backup."""
 ROUNDING_MS = 1000
 """The allowance for rounding, because servers report their time in whole seconds."""
 UNCONFIRMED = (

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from pyconsul_agent.agent.persist import node_id
-from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, SET_ASIDE, Enrolled, Options
 from pyconsul_agent.env import issuing
@@ -17,15 +16,16 @@ from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, reason_of
-from pyconsul_agent.runtime.enrollment import certificates, grants, takeover
+from pyconsul_agent.recovery import rules
+from pyconsul_agent.recovery.saved_cluster import SavedCluster
+from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.server.enrollment.restoring import SavedCluster
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.enrollment import SERVER, Identity
-from pyconsul_agent.structs.raft import Suffrage
+from pyconsul_agent.structs.raft import Server, Suffrage
 from pyconsul_agent.wire.backup import KEY_FILE_BYTES_MAX, decode_keys
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotime import format_time
@@ -66,8 +66,12 @@ async def restored(
     *,
     census: Census,
     storage: Callable[[Options], RaftStorage],
+    raft_server: Callable[[str], Server],
 ) -> Identity:
-    """Create Raft's state from the archive, and return the identity that completes the restore. Raises ConfigError."""
+    """Create Raft's state from the archive, and return the identity that completes the restore.
+
+    `raft_server` returns this server's Raft ID and address, given its node ID. Raises ConfigError.
+    """
     saved, name = await _read(env, asked), options.node_name.lower()
     if (saved.trust.datacenter, saved.trust.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(
@@ -92,7 +96,7 @@ async def restored(
         if name in saved.nodes and saved.nodes[name].id:
             env.files.write_atomic(f"{options.data_dir}/node-id", saved.nodes[name].id.encode())
         own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
-        await saved.put_into(storage(options), server_config(options, own_id).raft_server, now_ms)
+        await saved.put_into(storage(options), raft_server(own_id), now_ms)
     except (OSError, StorageError, DecodeError) as error:
         reason = reason_of(error) if isinstance(error, OSError) else error
         raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
@@ -107,9 +111,9 @@ async def restored(
     trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
     servers = tuple(each.address for each in saved.meta.configuration.servers or ())
     if asked.is_trial:
-        trust, servers = takeover.for_trial(trust, env.token_bytes(grants.SECRET_BYTES)), ()
+        trust, servers = rules.for_trial(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
-        log.warn(takeover.UNCONFIRMED)
+        log.warn(rules.UNCONFIRMED)
     elif others:
         log.warn(
             "The earlier servers are down, so their machines will join this server. If this is a rehearsal, stop it "
@@ -161,7 +165,7 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
     found = {server: each for server, each in greetings.items() if each.begins == saved.trust.begins}
     voters = [each.address for each in servers if each.suffrage == Suffrage.VOTER]
     running = [found[voter].lacks_log for voter in voters if voter in found]
-    if any(each.has_leader for each in found.values()) or takeover.have_quorum(len(voters), running):
+    if any(each.has_leader for each in found.values()) or rules.have_quorum(len(voters), running):
         raise ConfigError(
             f"-restore: the archive's cluster has a quorum ({', '.join(found)}): enroll this machine with a join "
             "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
@@ -173,7 +177,7 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"
             )
     unreachable = [False for voter in voters if voter in count.unreachable]
-    return list(found), not takeover.have_quorum(len(voters), running + unreachable)
+    return list(found), not rules.have_quorum(len(voters), running + unreachable)
 
 
 def clear_unfinished(files: Files, data_dir: str) -> None:

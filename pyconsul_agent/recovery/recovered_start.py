@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 
 from pyconsul_agent.agent.persist import lock_data_dir
-from pyconsul_agent.app.restore import AWAITED_S, Awaited
 from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -17,10 +16,11 @@ from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, reason_of
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import certificates, grants, takeover
+from pyconsul_agent.recovery import holdings, rules
+from pyconsul_agent.recovery.restore import AWAITED_S, Awaited
+from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.identity_store import write_identity
-from pyconsul_agent.runtime.raft import holdings
 from pyconsul_agent.runtime.raft.recovery import parse_peers
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import SERVER
@@ -63,7 +63,7 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
     running = {server: each.greeting for server, each in count.greeted.items() if each.greeting.begins == trust.begins}
     given_up = [running[server].lacks_log for server in running.keys() - {each.address for each in survivors}]
     # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.
-    is_needless = 2 * len(given_up) > len(trust.servers) and takeover.have_quorum(
+    is_needless = 2 * len(given_up) > len(trust.servers) and rules.have_quorum(
         len(trust.servers), [*given_up, lacks_log]
     )
     if is_needless or any(each.has_leader for each in running.values()):
@@ -75,10 +75,10 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
         )
         return
     unreachable = set(count.unreachable) - {each.address for each in survivors}
-    found_down = not takeover.have_quorum(len(trust.servers), given_up + [False] * len(unreachable))
+    found_down = not rules.have_quorum(len(trust.servers), given_up + [False] * len(unreachable))
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
     recovery = hashlib.sha256(" ".join(sorted(each.id for each in survivors)).encode()).hexdigest()
-    trust = takeover.begin_anew(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
+    trust = rules.begin_anew(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
     grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
     servers = tuple(dict.fromkeys((*(each.address for each in survivors), *identity.servers)))
     files.write_atomic(f"{data_dir}/{RESTORE_FILE}", gojson.encode(Awaited(until=now + AWAITED_S, is_unlisted=True)))
@@ -86,4 +86,4 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
         files, f"{data_dir}/{IDENTITY_FILE}", replace(identity, grant=grant, servers=servers, is_recovering=True)
     )
     if not found_down:
-        log.warn(takeover.UNCONFIRMED)
+        log.warn(rules.UNCONFIRMED)

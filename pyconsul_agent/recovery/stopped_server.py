@@ -15,8 +15,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
-from pyconsul_agent.runtime.enrollment import takeover
-from pyconsul_agent.runtime.raft import holdings
+from pyconsul_agent.recovery import holdings, rules
 from pyconsul_agent.runtime.raft.storage import LOG_FILE, MARK_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.raft import Suffrage
 
@@ -51,7 +50,9 @@ class Survivor(Record):
 async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
     """Read a stopped server's data directory. Raises ConfigError, StorageError."""
     files, directory = env.files, f"{data_dir}/raft"
-    if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, MARK_FILE)) or not files.exists(f"{data_dir}/node-id"):
+    if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, MARK_FILE)) or not files.exists(
+        f"{data_dir}/node-id"
+    ):
         raise ConfigError(f"{data_dir} is not a server's data directory")
     unlock = lock_data_dir(files, data_dir)
     storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
@@ -79,9 +80,9 @@ def have_quorum(voters: Collection[str], survivors: Sequence[Survivor], others: 
     `others` are the IDs of survivors on other hosts. Their logs are assumed to be intact, unless one here is damaged.
     """
     is_damaged = any(not survivor.is_complete for survivor in survivors)
-    lacks_log = {server_id: is_damaged for server_id in others}
+    lacks_log = dict.fromkeys(others, is_damaged)
     lacks_log.update((survivor.node_id, not survivor.is_complete) for survivor in survivors)
-    return takeover.have_quorum(len(voters), (lacks_log[voter] for voter in voters if voter in lacks_log))
+    return rules.have_quorum(len(voters), (lacks_log[voter] for voter in voters if voter in lacks_log))
 
 
 def request_recovery(env: Env, data_dir: str, servers: Mapping[str, str]) -> None:

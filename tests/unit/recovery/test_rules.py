@@ -3,9 +3,9 @@
 import pytest
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.recovery import rules
+from pyconsul_agent.recovery.rules import Evidence, Verdict
 from pyconsul_agent.runtime.enrollment.exchange import Greeted
-from pyconsul_agent.runtime.enrollment.takeover import Evidence, Verdict
 from pyconsul_agent.structs.enrollment import Greeting, Span, Takeover
 
 RESTORED_S, CONFIRMED_S, NOW_S = 1000, 1100, 1200
@@ -90,7 +90,7 @@ VERDICTS = {
 @pytest.mark.parametrize("case", VERDICTS)
 def test_verdict(case):
     offered, known, expected = VERDICTS[case]
-    assert takeover.verdict(offered, known) is expected
+    assert rules.verdict(offered, known) is expected
 
 
 RETURNED = evidence(has_leader=True, spans=(span(100, 900), span(1150, 1190)))
@@ -113,4 +113,4 @@ REMOVALS = {
 @pytest.mark.parametrize("case", REMOVALS)
 def test_removal_is_binding(case):
     offered, known, expected = REMOVALS[case]
-    assert takeover.is_removal_binding(offered, known) is expected
+    assert rules.is_removal_binding(offered, known) is expected

@@ -10,7 +10,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment import takeover
+from pyconsul_agent.recovery import rules
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of
@@ -62,7 +62,7 @@ class SavedCluster:
         replaced = [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
         servers = (*(each for each in old.servers if each not in replaced), fingerprint)
         trust = replace(old, servers=servers, removed=(*old.removed, *replaced))
-        return takeover.begin_anew(trust, fingerprint, now, found_down=found_down)
+        return rules.begin_anew(trust, fingerprint, now, found_down=found_down)
 
     async def put_into(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
         """Write the state into an empty `storage`, with `server` as the only voter. May also raise StorageError.
