@@ -25,6 +25,7 @@ from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restored_server import RestoreRejoin
+from pyconsul_agent.recovery.service import RecoveryService
 from pyconsul_agent.recovery.surviving_node import Survivor
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
@@ -38,6 +39,7 @@ from pyconsul_agent.server.enrollment.service import EnrollmentService
 from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.structs.enrollment import SERVER, Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus
+from pyconsul_agent.structs.recovery import RecoveryRequest, ServerReport
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
@@ -80,6 +82,8 @@ class Enrollment:
         self._service: EnrollmentService | None = None
         self._backups: Backups | None = None
         self._reunion: RestoreRejoin | None = None
+        self._recovery: RecoveryService | None = None
+        self._fatal: Callable[[BaseException], None] | None = None
         self._renewal: Renewal | None = None
         self._survivor: Survivor | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
@@ -108,6 +112,10 @@ class Enrollment:
             self._backups,
             https_names=self._options.enrollment.https_names,
             keys_changed=self._peers.cut_refused,
+            recover=self._recover,
+        )
+        self._recovery = RecoveryService(
+            core, self._identity_store, self._backups, self._service.confirmation, self._stop
         )
         self._peers.is_client = self._service.is_client
         self._peers.is_enrolled = self._service.is_enrolled
@@ -132,7 +140,7 @@ class Enrollment:
         """Start the background tasks. The node's gossip pool must already be running."""
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
         self._lan = lan = node.lan
-        fatal = recording_stops(env.files, options.data_dir, log, fatal)
+        self._fatal = fatal = recording_stops(env.files, options.data_dir, log, fatal)
         seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, identity_store.key)
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
@@ -177,6 +185,15 @@ class Enrollment:
             f"stop the other agent and delete {data_dir}/{STOPPED_FILE}"
         )
         recording_stops(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
+
+    async def _recover(self, request: RecoveryRequest) -> ServerReport:
+        if self._recovery is None or self._fatal is None:
+            raise RPCError("this server is starting")
+        return await self._recovery.serve(request)
+
+    def _stop(self, error: BaseException) -> None:
+        assert self._fatal is not None, "recovery requests are refused until the agent has started"
+        self._fatal(error)
 
     def _lacks_log(self) -> bool:
         return self._service is not None and self._service.lacks_log

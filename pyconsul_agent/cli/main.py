@@ -100,6 +100,10 @@ COMMANDS: dict[str, Entry] = {
     "acl translate-rules": Entry("Translates legacy rules", "acl.legacy:TRANSLATE"),
     "agent": Entry("Runs a Consul agent", "agent:AGENT"),
     "apply": Entry("Writes the settings in a directory to the cluster", "apply:APPLY"),
+    "backup": Entry(
+        "Checks backups", group_usage=_SUB, help="These commands work on the backups of an enrolled cluster."
+    ),
+    "backup verify": Entry("Checks that a backup can be restored", "backup:VERIFY"),
     "catalog": Entry("Interact with the catalog", group_usage=_SUB, help="Reads the catalog of nodes and services."),
     "catalog datacenters": Entry("Lists all known datacenters", "catalog:DATACENTERS"),
     "catalog nodes": Entry("Lists all nodes in the given datacenter", "catalog:NODES"),
@@ -114,6 +118,7 @@ COMMANDS: dict[str, Entry] = {
         "Writes credentials for programs that cannot enroll", "cluster_credentials:CREDENTIALS"
     ),
     "cluster machines": Entry("Lists the enrolled machines, including offline ones", "cluster_machines:MACHINES"),
+    "cluster recover": Entry("Recovers a cluster that cannot elect a leader", "cluster_recover:RECOVER"),
     "cluster remove": Entry("Removes a stolen machine and replaces its secrets", "cluster:REMOVE"),
     "cluster retire": Entry("Retires machines that are gone, and frees their names", "cluster_machines:RETIRE"),
     "cluster rotate": Entry(

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import StorageDamaged
+from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.log_copy import LogCopy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import LogState
+from pyconsul_agent.structs.recovery import DataCopy
 
 
 class Holdings(Record):
@@ -17,6 +19,18 @@ class Holdings(Record):
     """Whether the log still has every entry that the server has acknowledged."""
     is_recovering: bool = False
     """Whether the server has already applied a recovery request, and has had no leader since."""
+
+    @property
+    def log(self) -> DataCopy:
+        """The best copy, as it is reported to `cluster recover`."""
+        best = self.best
+        return DataCopy(
+            path=best.directory,
+            term=best.term,
+            index=best.index,
+            written_s=best.written_s,
+            voters=tuple(voters(best.configuration)),
+        )
 
 
 async def of_stopped_server(storage: RaftStorage) -> Holdings:

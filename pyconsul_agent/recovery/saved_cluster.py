@@ -1,4 +1,4 @@
-"""The server side of `-init -restore`: reads a backup, and derives the new trust record and initial raft state."""
+"""Reads a backup, and derives the trust record and the initial Raft state for `-init -restore`."""
 
 from __future__ import annotations
 
@@ -26,15 +26,58 @@ from pyconsul_agent.wire.snapshot import GZIP_MAGIC, ArchiveReader
 FEED_BYTES = 16 * 1024
 
 
-class SavedCluster:
-    """A verified backup or plain snapshot of an enrolled cluster. Blocks, and raises OSError or DecodeError."""
+class Archive:
+    """A backup or plain snapshot file. Reading it blocks, and raises OSError or DecodeError."""
 
     def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
         self._files = files
         self._path = path
         self._keys = keys
         self.meta = SnapshotMeta()
-        tables = stream.read(self._state())[0].tables
+
+    @property
+    def saved_ms(self) -> int:
+        """When the state was saved, in milliseconds since 1970, or 0 if that is unknown."""
+        text = self.meta.id.rpartition("-")[2]
+        return int(text) if text.isdecimal() and len(text) < 15 else 0
+
+    def verify(self) -> None:
+        """Read the whole file without keeping its state."""
+        for _ in self.state():
+            pass
+
+    def state(self) -> Iterator[bytes]:
+        """Yield the saved state. `meta` is set once all of it has been read and verified."""
+        pieces = pieces_of(self._files, self._path)
+        first = next(pieces, b"")
+        pieces = itertools.chain([first], pieces)
+        if first.startswith(backup.MAGIC):
+            pieces = backup.decrypted(pieces, self._keys)
+        elif not first.startswith(GZIP_MAGIC):
+            raise DecodeError(
+                "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"
+            )
+        state: list[bytes] = []
+        reader = ArchiveReader(state.append)
+        parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))
+        for part in itertools.chain(parts, [b""]):
+            try:
+                if part:
+                    reader.feed(part)
+                else:
+                    self.meta = reader.finish()
+            except DecodeError:
+                raise DecodeError(backup.DAMAGED) from None
+            yield from state
+            state.clear()
+
+
+class SavedCluster(Archive):
+    """A verified backup or plain snapshot of an enrolled cluster. Blocks, and raises OSError or DecodeError."""
+
+    def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
+        super().__init__(files, path, keys)
+        tables = stream.read(self.state())[0].tables
         if (trust := TRUST.get(tables)) is None:
             raise DecodeError(
                 "the snapshot's cluster was not founded with -init: run `agent -init`, then `snapshot restore`"
@@ -43,13 +86,12 @@ class SavedCluster:
         self.machines = {machine.name.lower(): machine for machine in MACHINES.values(tables)}
         self.nodes = {name: node for name in self.machines if (node := tables.nodes.get(fold(name))) is not None}
         """The catalog nodes of the machines. Like `machines`, it is keyed by lowercase name."""
+        self.counts = {
+            "Keys": len(tables.kvs),
+            "Service instances": len(tables.services),
+            "ACL tokens": len(tables.acl_tokens),
+        }
         self.lacks_connect_ca = any(row.id == SEALED_ID for row in tables.ca_provider.scan())
-
-    @property
-    def saved_ms(self) -> int:
-        """When the state was saved, in milliseconds since 1970, or 0 if that is unknown."""
-        text = self.meta.id.rpartition("-")[2]
-        return int(text) if text.isdecimal() and len(text) < 15 else 0
 
     @property
     def authorities(self) -> list[str]:
@@ -77,30 +119,6 @@ class SavedCluster:
         try:
             await storage.load()
             await storage.commit(hard_state=HardState(term=meta.term))
-            await storage.create_snapshot(meta, self._state)
+            await storage.create_snapshot(meta, self.state)
         finally:
             await storage.close()
-
-    def _state(self) -> Iterator[bytes]:
-        pieces = pieces_of(self._files, self._path)
-        first = next(pieces, b"")
-        pieces = itertools.chain([first], pieces)
-        if first.startswith(backup.MAGIC):
-            pieces = backup.decrypted(pieces, self._keys)
-        elif not first.startswith(GZIP_MAGIC):
-            raise DecodeError(
-                "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"
-            )
-        state: list[bytes] = []
-        reader = ArchiveReader(state.append)
-        parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))
-        for part in itertools.chain(parts, [b""]):
-            try:
-                if part:
-                    reader.feed(part)
-                else:
-                    self.meta = reader.finish()
-            except DecodeError:
-                raise DecodeError(backup.DAMAGED) from None
-            yield from state
-            state.clear()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 
-from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.agent.persist import LOCK_FILE, lock_data_dir
 from pyconsul_agent.config.options import IDENTITY_FILE
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -17,7 +17,9 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
 from pyconsul_agent.recovery import holdings, rules
 from pyconsul_agent.runtime.raft.storage import LOG_FILE, MARK_FILE, SqliteRaftStorage
+from pyconsul_agent.structs.enrollment import Identity
 from pyconsul_agent.structs.raft import Suffrage
+from pyconsul_agent.structs.recovery import DataCopy, ServerReport
 
 
 class Survivor(Record):
@@ -31,6 +33,7 @@ class Survivor(Record):
     recovering: bool
     """Whether the server has already applied a recovery request, and has had no leader since."""
     is_enrolled: bool
+    log: DataCopy
     is_complete: bool
     """Whether the log is intact. Otherwise, the other fields describe its good prefix."""
     reached: int
@@ -68,9 +71,29 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
         last_index=found.best.index,
         voters={server.id: server.address for server in servers if server.suffrage == Suffrage.VOTER},
         recovering=found.is_recovering,
+        log=found.log,
         is_complete=found.is_complete,
         reached=found.best.reached,
         is_enrolled=files.exists(f"{data_dir}/{IDENTITY_FILE}"),
+    )
+
+
+async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> ServerReport | None:
+    """Describe an enrolled server's data directory, or return None if its agent is running. Raises as `examine`."""
+    try:
+        env.files.lock(f"{data_dir}/{LOCK_FILE}")()
+    except BlockingIOError:
+        return None
+    found = await examine(env, data_dir, log)
+    return ServerReport(
+        name=identity.name,
+        id=found.node_id,
+        address=found.address,
+        restored=identity.grant.trust.restored,
+        is_stopped=True,
+        is_complete=found.is_complete,
+        reached=found.reached,
+        log=found.log if found.address else DataCopy(),  # a server that was no voter has no address to recover with
     )
 
 

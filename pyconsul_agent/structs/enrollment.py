@@ -229,6 +229,8 @@ class Greeting(GoStruct):
     leader_spans: tuple[Span, ...] = wire("LeaderSpans", default=())
     lacks_log: bool = later("LacksLog", default=False)
     """Whether the server's log is damaged or new, so that its vote alone cannot help to elect a leader."""
+    can_recover: bool = later("Recover", default=False)
+    """Whether the server supports `cluster recover`. It is not a gossip tag, because the caller is no member."""
 
 
 class GrantRequest(GoStruct):

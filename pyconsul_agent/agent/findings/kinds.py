@@ -72,7 +72,7 @@ KINDS: Mapping[str, Kind] = {
         ),
     ),
     "takeover-unconfirmed": Kind(
-        "If the earlier servers are lost, run `cluster takeover` on the restored server. If they may be running, stop "
+        "If the earlier servers are lost, run `cluster recover` on the restored server. If they may be running, stop "
         "the restored server instead."
     ),
     "ca-expired": _NEW_CA,
@@ -115,7 +115,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "no-leader": Kind(
         "If other agents have a leader, fix this agent's connection to it. Otherwise, bring a majority of the "
-        "servers back. Use `operator recover` only if a majority is permanently lost."
+        "servers back. If a majority is permanently lost or has damaged logs, run `cluster recover` on a server "
+        "(`operator recover` if the cluster was not created with -init)."
     ),
     "commits-stalled": Kind(
         "Check the servers' disks and the network between them. Stop a server whose disk is unresponsive, "

@@ -11,6 +11,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, reason_of
 from pyconsul_agent.recovery.stopped_server import Survivor, examine, have_quorum, request_recovery
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
@@ -66,7 +67,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     context.say(
         "the one with the most data becomes the leader. To continue without a server, run this again and omit it."
     )
-    if not context.on("yes") and not _agreed(context):
+    if not context.on("yes") and not agreed(context):
         return context.complain("Nothing was changed")
     servers = {**{one.node_id: one.address for one in survivors}, **others}
     for one in survivors:
@@ -84,18 +85,21 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _examined(context: Context, env: Env, path: str) -> Survivor:
+def warnings_log(context: Context, env: Env) -> Log:
+    """Return a log that prints warnings and errors to stderr."""
     level = parse_level("warn")
     assert level is not None
 
     def write(text: str) -> None:
         context.err.write(text)
 
-    logs = LogStream(write=write, wall_ns=env.clock.wall_ns, format="modern", level=level)
+    return LogStream(write=write, wall_ns=env.clock.wall_ns, format="modern", level=level).logger()
 
+
+def _examined(context: Context, env: Env, path: str) -> Survivor:
     async def look() -> Survivor:
         try:
-            return await examine(env, path.rstrip("/") or "/", logs.logger())
+            return await examine(env, path.rstrip("/") or "/", warnings_log(context, env))
         finally:
             await env.blocking.close()
 
@@ -149,7 +153,8 @@ def _is_address(text: str) -> bool:
     return bool(host) and port.isdecimal() and 0 < int(port) < 1 << 16
 
 
-def _agreed(context: Context) -> bool:
+def agreed(context: Context) -> bool:
+    """Ask the operator for confirmation."""
     context.out.write('Type "yes" to continue: ')
     context.out.flush()
     return context.stdin.readline().decode("utf-8", "replace").strip().lower() == "yes"

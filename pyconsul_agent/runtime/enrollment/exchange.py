@@ -18,6 +18,7 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.structs.enrollment import FORMAT, GRANT, GREET, GrantReply, GrantRequest, Greeting, Trust
 from pyconsul_agent.structs.methods import Empty, Method
+from pyconsul_agent.structs.recovery import RECOVER, RecoveryRequest, ServerReport
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.enrollment import NewerFormat
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
@@ -27,6 +28,8 @@ ReplyT = TypeVar("ReplyT")
 
 GREETING_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 20.0
+RECOVERY_TIMEOUT_S = 120.0
+"""The time limit for a step of a recovery, in which a server reads its logs and its newest backup."""
 WAIT_S = 30.0
 """The maximum time that a server blocks a request while waiting for the trust record to change."""
 CLOCKS_APART_S_MAX = 600
@@ -40,6 +43,14 @@ class Unfit(ConsulError):
 
 class Foreign(Unfit):
     """The server belongs to another cluster."""
+
+
+class OlderServer(Unfit):
+    """The server runs a release without `cluster recover`."""
+
+    def __init__(self, has_leader: bool) -> None:
+        super().__init__("the server runs an older release")
+        self.has_leader = has_leader
 
 
 class Greeted(Record):
@@ -107,6 +118,19 @@ class Exchange:
         if reply.grant is not None and reply.grant.trust.format > FORMAT:
             raise Unfit(NewerFormat("the server's trust record", reply.grant.trust.format).reason)
         return reply
+
+    async def recover(self, host: str, port: int, request: RecoveryRequest, trust: Trust) -> ServerReport:
+        """Send a step of `cluster recover` to a server of the cluster with this trust record. Raises ConsulError."""
+        authorities = certificates.authorities_in(trust.succession)
+        async with self._greeted(host, port, authorities, trust.servers) as (streams, greeted):
+            greeting = greeted.greeting
+            if greeted.fingerprint in trust.removed or greeting.begins != trust.begins:
+                raise Foreign("the server has been removed, or belongs to another cluster")
+            if not greeting.can_recover:
+                raise OlderServer(greeting.has_leader)
+            proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
+            async with timeout(RECOVERY_TIMEOUT_S):
+                return await _call(*streams, RECOVER, replace(request, csr=proof))
 
     async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:
         """Return a server's greeting without sending a request. Verifies the server and raises like `ask`."""

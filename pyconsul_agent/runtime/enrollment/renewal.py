@@ -27,6 +27,7 @@ from pyconsul_agent.structs.enrollment import (
     AUTHORITY_TAG,
     AUTHORITY_TAG_CHARACTERS,
     GENERATION_TAG,
+    GENERATIONS_SKIPPED,
     Grant,
     GrantReply,
     Trust,

@@ -14,6 +14,7 @@ A server whose log was damaged, and has not been replaced by a leader since, rec
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.env.base import Files, Worker
@@ -154,7 +155,7 @@ async def _continue_from(
         stored = replace(meta, id=state.snapshot.id, size=state.snapshot.size)
         await storage.amend_snapshot(stored)
     else:
-        if (read := copy.state) is not None and (switch := await blocking(lambda: machine.restore(read()))) is not None:
+        if copy.state is not None and (switch := await blocking(partial(machine.restore, copy.state()))) is not None:
             switch()
         for entry in await blocking(lambda: list(copy.entries())):
             if entry.type == EntryType.COMMAND:

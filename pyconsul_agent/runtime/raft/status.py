@@ -13,6 +13,7 @@ from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
 from pyconsul_agent.runtime.raft.peers import Peers
 from pyconsul_agent.runtime.raft.stats import contact_text, raft_stats
+from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.raft import (
     Configuration,
@@ -148,6 +149,11 @@ class RaftStatus:
     def is_stray(self) -> bool:
         """Whether this server has yielded to another cluster, and must not serve its own data."""
         return self._raft.is_stray
+
+    @property
+    def storage(self) -> RaftStorage:
+        """The storage, for a recovery that examines it while there is no leader."""
+        return self._disk.storage
 
     @property
     def has_lost_writes(self) -> bool:

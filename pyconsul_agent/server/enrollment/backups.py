@@ -89,6 +89,10 @@ class Backups:
             copy_problem=(self._copies and self._copies.problem) or "",
         )
 
+    def newest_paths(self) -> list[str]:
+        """Return this server's backups of the current cluster, newest first. Blocks, and raises OSError."""
+        return [self._folder.path_at(time) for time in reversed(self._folder.times(self._identity_store.now))]
+
     async def run(self) -> None:
         """Maintain the key files and save scheduled backups, until cancelled."""
         duties = [self.keys.follow()]

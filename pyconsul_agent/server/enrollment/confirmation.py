@@ -12,7 +12,7 @@ from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.granting import TRIAL, EarlierCluster
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.structs import enrollment
-from pyconsul_agent.structs.enrollment import OperatorRequest, Progress
+from pyconsul_agent.structs.enrollment import MachineProgress, OperatorRequest, Progress
 
 
 class Confirmation(Family):
@@ -31,6 +31,10 @@ class Confirmation(Family):
         self._earlier = earlier
         self._progress = progress
         self._log = log
+
+    async def machines(self) -> tuple[MachineProgress, ...]:
+        """Return the enrolled machines and whether they are current. Must run on the leader. Raises RPCError."""
+        return (await self._progress(OperatorRequest())).machines
 
     @serves(enrollment.TAKE_OVER)
     async def take_over(self, request: OperatorRequest) -> Progress:

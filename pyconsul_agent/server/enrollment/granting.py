@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -42,6 +42,7 @@ from pyconsul_agent.structs.enrollment import (
 )
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.raft import LogState
+from pyconsul_agent.structs.recovery import RECOVER, RecoveryRequest, ServerReport
 from pyconsul_agent.wire import msgpack, netrpc
 
 REQUEST_BYTES_MAX = 4096
@@ -56,6 +57,8 @@ REPLAYABLE = (
     "this machine has proven its key with a nonce before, so a request without one may be a replay: "
     "if it was rolled back to 0.3.0, upgrade it again, or remove it and enroll it again"
 )
+
+Recover = Callable[[RecoveryRequest], Awaitable[ServerReport]]
 
 
 class EarlierCluster(Protocol):
@@ -92,6 +95,7 @@ class GrantService:
         lifetime_s: int,
         https_names: Sequence[str],
         earlier: Callable[[], EarlierCluster],
+        recover: Recover,
     ) -> None:
         self._env = env
         self._raft = raft
@@ -103,12 +107,13 @@ class GrantService:
         self._lifetime_s = lifetime_s
         self._https_names = https_names
         self._earlier = earlier
+        self._recover = recover
         self._nonces = BoundedCache[Address, str](NONCES_MAX)
         """The unused nonce of each connection, by its remote address and port."""
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Serve a call. Raises RPCError."""
-        if method_name not in (GREET.name, GRANT.name):
+        if method_name not in (GREET.name, GRANT.name, RECOVER.name):
             return await self._others.serve(method_name, body, peer)
         if self._identity_store.identity.is_trial:
             raise RPCError(TRIAL)
@@ -116,6 +121,8 @@ class GrantService:
             return msgpack.encode(self._greeting(peer))
         if len(body) > REQUEST_BYTES_MAX:
             raise RPCError(f"the request is longer than {REQUEST_BYTES_MAX} bytes")
+        if method_name == RECOVER.name:
+            return msgpack.encode(await self._recover(self._from_a_server(body, self._nonces.pop(peer, ""))))
         try:
             request = msgpack.decode(GrantRequest, body)
             key, signs_nonce = self._proven(request.csr, self._nonces.pop(peer, ""))
@@ -124,6 +131,24 @@ class GrantService:
         except ValueError as error:
             raise RPCError(str(error)) from None
         return msgpack.encode(await self._reply(request, key, signs_nonce))
+
+    def _from_a_server(self, body: bytes, nonce: str) -> RecoveryRequest:
+        """Decode a recovery request, and verify that an enrolled server's key has signed it. Raises RPCError.
+
+        ACL tokens cannot be checked without a leader. The key is in a server's data directory, so this requires the
+        same access as `operator recover`.
+        """
+        try:
+            request = msgpack.decode(RecoveryRequest, body)
+            key, signs_nonce = self._proven(request.csr, nonce)
+        except DecodeError as error:
+            raise RPCError(netrpc.decoder_failed(error.reason)) from None
+        except ValueError as error:
+            raise RPCError(str(error)) from None
+        trust, fingerprint = self._identity_store.trust, certificates.fingerprint(key)
+        if not signs_nonce or fingerprint not in trust.servers or fingerprint in trust.removed:
+            raise RPCError("only an enrolled server's key can recover the cluster")
+        return request
 
     def _greeting(self, peer: Address) -> Greeting:
         trust, earlier = self._identity_store.trust, self._earlier()
@@ -138,6 +163,7 @@ class GrantService:
             has_followers=earlier.has_followers,
             leader_spans=earlier.leader_spans(),
             lacks_log=self._raft.log_state != LogState.COMPLETE,
+            can_recover=True,
         )
 
     def _proven(self, csr: str, nonce: str) -> tuple[PublicKey, bool]:

@@ -19,7 +19,7 @@ from pyconsul_agent.server.enrollment.backup_keys import BackupKeyEndpoints
 from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.confirmation import Confirmation
 from pyconsul_agent.server.enrollment.credentials import Issuer
-from pyconsul_agent.server.enrollment.granting import EarlierCluster, GrantService
+from pyconsul_agent.server.enrollment.granting import EarlierCluster, GrantService, Recover
 from pyconsul_agent.server.enrollment.join_tokens import JoinTokenEndpoints
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.presence import Presence
@@ -63,6 +63,7 @@ class EnrollmentService:
         *,
         https_names: Sequence[str],
         keys_changed: Callable[[], None],
+        recover: Recover,
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
         self._core = core
@@ -72,6 +73,7 @@ class EnrollmentService:
         self._https_names = https_names
         self._keys_changed = keys_changed
         self._earlier = earlier
+        self._recover = recover
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
         self._rows = rows = Rows(core.store, core.raft, lambda: identity_store.trust)
@@ -104,7 +106,7 @@ class EnrollmentService:
         self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
-        self._confirmation = Confirmation(self._roll, identity_store, earlier, self._rotation.progress, self._log)
+        self.confirmation = Confirmation(self._roll, identity_store, earlier, self._rotation.progress, self._log)
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     @property
@@ -137,7 +139,7 @@ class EnrollmentService:
             self._retirement,
             self._issuer,
             self._backup_key,
-            self._confirmation,
+            self.confirmation,
         )
         endpoints = [each for family in families for each in family.endpoints()]
         return [*map(for_trial, endpoints)] if self._identity_store.identity.is_trial else endpoints
@@ -178,6 +180,7 @@ class EnrollmentService:
             lifetime_s=self._lifetime_s,
             https_names=self._https_names,
             earlier=self._earlier,
+            recover=self._recover,
         )
 
     def refuses(self, member: Member) -> bool:

@@ -143,6 +143,17 @@ ALLOWED: dict[str, set[str]] = {
     "cli.settings": {"acl", "api", "cli", "interfaces", "state", "wire", "structs", "errors"},
     "cli.commands.upgrade": {"cli", "cli.commands.install_switch"},
     "cli.commands.migrate": {"api", "cli", "cli.commands.validate", "fsm", "state", "wire", "errors"},
+    "cli.commands.backup": {"recovery", "cli", "env", "structs", "errors"},
+    "cli.commands.cluster_recover": {
+        "recovery",
+        "cli",
+        "cli.commands.recover",
+        "config",
+        "env",
+        "wire",
+        "structs",
+        "errors",
+    },
     "cli.commands.recover": {"recovery", "cli", "env", "telemetry", "errors"},
 }
 # folder -> what it may import of its own package, besides itself. A package's first level may import all its folders.

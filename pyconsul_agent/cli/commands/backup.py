@@ -1,0 +1,54 @@
+"""`backup verify`: checks that a cluster can be restored from a backup, without starting or contacting anything."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, read_backup_keys
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.recovery.saved_cluster import SavedCluster
+from pyconsul_agent.structs.enrollment import SERVER
+
+
+def run_verify(context: Context, arguments: Sequence[str]) -> int:
+    """Decrypt a backup and load its state as `-init -restore` does, then summarize it."""
+    at_most(arguments, 1)
+    if not arguments:
+        raise Failure("Missing FILE argument")
+    path, env = arguments[0], context.make_env()
+    assert isinstance(env, Env)
+    with opening("Error reading -backup-key-file: "), failing("Error reading -backup-key-file", DecodeError):
+        keys = read_backup_keys(context)
+    with opening(f"Error reading {path}: "), failing(f"Error: {path} cannot be restored", DecodeError):
+        saved = SavedCluster(env.files, path, keys)
+    servers = sum(machine.role == SERVER for machine in saved.machines.values())
+    when = (
+        f"{datetime.fromtimestamp(saved.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC" if saved.saved_ms else "unknown"
+    )
+    rows = [
+        ["Saved", when],
+        ["Index", str(saved.meta.index)],
+        ["Datacenter", saved.trust.datacenter],
+        ["Servers", str(servers)],
+        ["Other machines", str(len(saved.machines) - servers)],
+        *([name, str(count)] for name, count in saved.counts.items()),
+    ]
+    context.say(columnize(rows))
+    if saved.lacks_connect_ca:
+        context.complain("Warning: the Connect CA is encrypted, and consul-ca.key is not next to the file")
+    context.say(f"\n{path} can be restored.")
+    return 0
+
+
+VERIFY = Command(
+    "consul backup verify [options] FILE",
+    "Checks that an enrolled cluster can be restored from a backup or snapshot. It decrypts the file and loads its "
+    "whole state into memory, as a restore does. It contacts no agent and writes nothing, so it is safe anywhere.",
+    run_verify,
+    (BACKUP_KEY_FILE,),
+)

@@ -1,0 +1,197 @@
+"""`cluster recover`: brings back a cluster that cannot elect a leader."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.recover import agreed, as_owner_of, warnings_log
+from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS
+from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.config.known_address import stored_address
+from pyconsul_agent.config.options import IDENTITY_FILE, Ports
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.recovery import stopped_server
+from pyconsul_agent.recovery.operation import Operation
+from pyconsul_agent.recovery.plan import Plan
+from pyconsul_agent.recovery.states import ClusterState
+from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.enrollment import CLIENT, MachineProgress
+from pyconsul_agent.structs.recovery import DataCopy, ServerReport
+from pyconsul_agent.wire.go.gotypes import parse_duration
+
+RESTORE = (
+    "If all servers are lost, check a backup with `backup verify FILE`, start a new server with "
+    "`agent -init -restore=FILE`, and run this command there"
+)
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Show the plan, ask for confirmation, and carry it out. Return 0 once a write has committed."""
+    at_most(arguments, 0)
+    data_dir, env = _data_dir(context), context.make_env()
+    assert isinstance(env, Env)
+
+    async def recover() -> None:
+        try:
+            await _recover(context, env, data_dir)
+        finally:
+            await env.blocking.close()
+
+    with failing("Error", ConsulError, OSError), as_owner_of(data_dir):
+        asyncio.run(recover())
+    return 0
+
+
+def _data_dir(context: Context) -> str:
+    """Return the data directory of this machine's server. Raises Failure."""
+    named = context.text("data-dir")
+    candidates = (named,) if named else DEFAULT_FOLDERS
+    for directory in candidates:
+        if os.path.exists(os.path.join(directory, IDENTITY_FILE)):
+            return directory.rstrip("/") or "/"
+    raise Failure(
+        f"Error: cannot read an enrolled server's data in {', '.join(candidates)}. Run this as root on a server, or "
+        f"use -data-dir. For a cluster that was not created with -init, use `operator recover`. {RESTORE}"
+    )
+
+
+def _own_address(env: Env, data_dir: str) -> str:
+    known = stored_address(env.files, data_dir)
+    return endpoint(known.ip if known else "127.0.0.1", Ports().server)
+
+
+async def _recover(context: Context, env: Env, data_dir: str) -> None:
+    operation = Operation(env, data_dir, context.text("server-addr") or _own_address(env, data_dir))
+    stopped = await stopped_server.report(env, data_dir, operation.identity, warnings_log(context, env))
+    plan = await operation.survey(stopped)
+    if plan.state is ClusterState.HAS_LEADER:
+        raise Failure(
+            f"The cluster has a leader according to {plan.server.name}, so nothing was changed. "
+            "Run `troubleshoot` for other problems"
+        )
+    _show_servers(context, plan)
+    _show_plan(context, plan)
+    if context.on("dry-run"):
+        context.say("This was a dry run. Nothing was changed.")
+        return
+    if not context.on("yes") and not agreed(context):
+        raise Failure("Nothing was changed")
+    if plan.state is ClusterState.RECOVERABLE:
+        # The operator may have taken minutes to answer, and a server with more data may have returned since.
+        again = await operation.survey(stopped)
+        if (again.state, again.server.id, again.source) != (plan.state, plan.server.id, plan.source):
+            raise Failure("The servers have changed since the plan was made, so nothing was changed. Run this again")
+        if plan.server.is_stopped:
+            stopped_server.request_recovery(env, data_dir, {plan.server.id: plan.server.address})
+            context.say(f"Start the agent on {plan.server.name} now. This command waits for it.")
+        else:
+            await operation.begin(plan)
+            context.say(f"Restarting {plan.server.name} as the only voter.")
+        context.out.flush()
+    await operation.confirm(plan)
+    context.say(f"{plan.server.name} is the leader, and has committed a write. Waiting for the other machines.")
+    context.out.flush()
+    _show_absent(context, await operation.wait_for_machines(plan, seconds(parse_duration(context.text("wait")))))
+
+
+def _show_servers(context: Context, plan: Plan) -> None:
+    rows = [["Server", "Address", "State", "Log up to", "Newest backup"]]
+    rows += [
+        [report.name, report.address or "-", _state(report), _extent(report.log), _extent(report.backup)]
+        for report in plan.reports
+    ]
+    rows += [["-", address, "not reached", "-", "-"] for address in plan.missing]
+    context.say(columnize(rows) + "\n")
+    for address, reason in plan.missing.items():
+        context.say(f"{address} was not reached: {reason}")
+    for report in plan.reports:
+        if report.backup_problem:
+            context.say(f"A backup on {report.name} was not compared: {report.backup_problem}")
+        if report.is_stopped:
+            context.say(f"The backups on {report.name} were not compared, because its agent is not running.")
+
+
+def _state(report: ServerReport) -> str:
+    if report.has_leader:
+        return "has a leader"
+    log = "intact log" if report.is_complete else "damaged log" if report.reached else "no log"
+    return f"stopped, {log}" if report.is_stopped else log
+
+
+def _extent(copy: DataCopy) -> str:
+    if not copy.index:
+        return "-"
+    if not copy.written_s:
+        return f"index {copy.index}"
+    return f"index {copy.index} ({datetime.fromtimestamp(copy.written_s, UTC):%Y-%m-%d %H:%M:%S} UTC)"
+
+
+def _show_plan(context: Context, plan: Plan) -> None:
+    """Print what will happen and what will be lost. Raises Failure if a recovery is needless or impossible."""
+    name = plan.server.name
+    if plan.state is ClusterState.NO_DATA:
+        raise Failure(f"No reachable server has a usable log or backup, so nothing was changed. {RESTORE}")
+    if plan.state is ClusterState.CAN_ELECT:
+        raise Failure(
+            "Enough servers have intact logs to elect a leader without any loss, so nothing was changed. Start those "
+            "that are stopped. If there is still no leader, `troubleshoot` shows why"
+        )
+    if plan.state is ClusterState.UNCONFIRMED:
+        context.say(f"Plan: {name} was restored or recovered. Declare the earlier servers lost.")
+        context.say("Lost: all writes that only the earlier servers have.")
+    else:
+        context.say(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
+        context.say(f"Kept: all writes up to {_extent(plan.source)}.")
+        context.say(f"Lost: any later writes. Later log entries that the reachable servers had: {plan.lost_entries}.")
+    context.say(f"The other servers set their data aside and join {name}, and so do the clients.")
+    context.say("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
+    if plan.missing:
+        context.say(
+            "Servers that were not reached may have later writes. Continue only if they are permanently lost, and "
+            "not just stopped or cut off."
+        )
+
+
+def _show_absent(context: Context, absent: Sequence[MachineProgress] | None) -> None:
+    if absent is None:
+        context.say("The leader did not list the machines. Run `cluster machines` to see which have returned.")
+        return
+    if clients := [machine.name for machine in absent if machine.role == CLIENT]:
+        context.say(f"Clients that have not returned yet: {', '.join(clients)}. `troubleshoot` shows what to do.")
+    if servers := [machine.name for machine in absent if machine.role != CLIENT]:
+        context.say(
+            f"Servers that have not returned: {', '.join(servers)}. Run `cluster retire` for those whose disks are "
+            "gone and `cluster remove` for the others, then add new servers."
+        )
+    if not absent:
+        context.say("All machines have returned.")
+
+
+RECOVER = Command(
+    "consul cluster recover [options]",
+    "Recovers a cluster that cannot elect a leader. Run it on any server, and leave the agents running. It compares "
+    "the logs and backups of all reachable servers, shows what would be lost, and asks for confirmation. It then "
+    "continues from the best copy and brings the other machines back. It refuses a cluster that has a leader, and is "
+    "safe to repeat.",
+    run,
+    (
+        Flag(
+            "data-dir",
+            "string",
+            f"This server's data directory. By default, the command tries {', '.join(DEFAULT_FOLDERS)}.",
+            shown="path",
+        ),
+        Flag("dry-run", "bool", "Show the plan without changing anything."),
+        Flag("server-addr", "string", "This server's IP:port, if its server port is not 8300.", shown="address"),
+        Flag("wait", "duration", "How long to wait for the other machines to rejoin.", "1m"),
+        Flag("yes", "bool", "Do not ask for confirmation."),
+    ),
+)

@@ -1,0 +1,65 @@
+"""Decides what `cluster recover` does, from the servers' reports. No I/O.
+
+The cluster continues from a single copy: the one with the highest term and index, as in an election. Its server becomes
+the only voter. The other servers then join it through the takeover, and set their own data aside.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.recovery.rules import have_quorum
+from pyconsul_agent.recovery.states import ClusterState
+from pyconsul_agent.structs.recovery import DataCopy, ServerReport
+
+
+class Plan(Record, kw_only=True):
+    """The state of a cluster, and how to continue. `server` is set unless the state is NO_DATA."""
+
+    state: ClusterState
+    reports: Sequence[ServerReport]
+    missing: Mapping[str, str]
+    """The servers that did not report, by address, each with the reason."""
+    server: ServerReport = ServerReport()
+    """The server that has a leader, or that has the best copy."""
+    source: DataCopy = DataCopy()
+    lost_entries: int = 0
+    """How many entries after `source` a reachable server is known to have had. Missing servers may have more."""
+
+
+def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
+    """Return the plan for a cluster whose reachable servers sent these reports."""
+    if led := [report for report in reports if report.has_leader]:
+        return _with_leader(led, reports, missing)
+    # Servers that missed an earlier recovery have a log that the operator has already given up.
+    newest = max((report.restored for report in reports), default=0)
+    current = [report for report in reports if report.restored == newest]
+    copies = [(report, copy) for report in current for copy in (report.log, report.backup) if copy.index]
+    if not copies:
+        return Plan(state=ClusterState.NO_DATA, reports=reports, missing=missing)
+    server, source = max(copies, key=lambda pair: _rank(*pair))
+    voters = {voter.id for voter in source.voters}
+    can_elect = have_quorum(len(voters), (not report.is_complete for report in current if report.id in voters))
+    return Plan(
+        state=ClusterState.CAN_ELECT if can_elect else ClusterState.RECOVERABLE,
+        reports=reports,
+        missing=missing,
+        server=server,
+        source=source,
+        lost_entries=max(max(report.reached for report in current) - source.index, 0),
+    )
+
+
+def _with_leader(led: Sequence[ServerReport], reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
+    """Return the plan for a cluster with a leader. If two clusters have one, the earlier cluster counts."""
+    server = min(led, key=lambda report: (report.restored, not report.machines))
+    has_stragglers = any(report.restored < server.restored and not report.is_stopped for report in reports)
+    is_unconfirmed = server.restored and not server.is_confirmed and (has_stragglers or not server.is_authorized)
+    state = ClusterState.UNCONFIRMED if is_unconfirmed else ClusterState.HAS_LEADER
+    return Plan(state=state, reports=reports, missing=missing, server=server)
+
+
+def _rank(report: ServerReport, copy: DataCopy) -> tuple[tuple[int, int], bool, bool, bool, str]:
+    """Return a copy's sort key. The address breaks ties, so that two operators choose the same server."""
+    return copy.position, not copy.is_backup, not report.is_stopped, report.is_complete, report.address

@@ -1,0 +1,193 @@
+"""Faults strike one, two or all servers at once, and a supervisor restarts them.
+
+Afterwards the cluster either heals, or `cluster recover` brings it back and loses no more than its plan said.
+"""
+
+import asyncio
+import copy
+import itertools
+
+import pytest
+
+from pyconsul_agent.raft import lost_writes
+from pyconsul_agent.recovery import plan as planning
+from pyconsul_agent.recovery.operation import Operation, RecoveryFailed
+from pyconsul_agent.recovery.states import ClusterState
+from pyconsul_agent.runtime.enrollment.identity_store import own_key
+from pyconsul_agent.runtime.raft import recovery
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.env import make_env
+from tests.sim.enrollment_support import simulate
+from tests.sim.takeover_support import QUIET
+from tests.support.tiers import seeds
+
+FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut")
+DRAWS = list(itertools.product(FAULTS, (1, 2, 3)))
+HEAL_S = 20
+WRITES = 6
+
+
+def operation_on(site, server):
+    return Operation(make_env(site.world, server.host), DATA_DIR, f"{server.ip}:8300")
+
+
+class Outage:
+    """Three servers and a client. `written` maps each acknowledged key to its index."""
+
+    def __init__(self, site, nodes):
+        self.site, self.cluster, self.draw = site, site.cluster, site.world.draw("outage")
+        self.servers, self.client = nodes[:3], nodes[3]
+        self.written, self.images, self.lost = {}, {}, []
+
+    def disk(self, server):
+        return server.host.disk.store["raft"]
+
+    async def write(self):
+        for _ in range(WRITES):
+            key = f"data/{len(self.written)}"
+            await self.site.ok(f"PUT /v1/kv/{key}", "1")
+            self.written[key] = (await self.site.ok(f"GET /v1/kv/{key}"))[0]["ModifyIndex"]
+        await asyncio.sleep(1)
+
+    async def strike(self, fault, count):
+        await self.write()
+        self.images = {server: copy.deepcopy(self.disk(server)) for server in self.servers}
+        await self.write()
+        for server in self.servers:
+            server.kill(power_loss=True)
+        await asyncio.sleep(1)
+        for server in self.draw.sample(self.servers, count):
+            getattr(self, fault)(server)
+
+    def damage(self, server):
+        disk = self.disk(server)
+        disk.is_damaged, disk.damaged_from = True, self.draw.choice(list(self.written.values()))
+
+    def damage_everything(self, server):
+        self.disk(server).is_damaged = True
+
+    def revert(self, server):
+        server.host.disk.store["raft"] = self.images[server]
+
+    def lose(self, server):
+        self.lost.append(server)
+
+    def power_cut(self, server):
+        """Leave the disk as the power failure left it."""
+
+    @property
+    def survivors(self):
+        return [server for server in self.servers if server not in self.lost]
+
+    async def supervise(self, seconds):
+        """Restart stopped servers. They start in random order, some of them late."""
+        for _ in range(seconds // 4):
+            stopped = [server for server in self.survivors if not server.process.running]
+            for server in self.draw.sample(stopped, min(len(stopped), 2)):
+                server.start()
+            await asyncio.sleep(4)
+
+    def operation(self):
+        """Return `cluster recover` as it runs on a surviving server."""
+        return operation_on(self.site, self.draw.choice(self.survivors))
+
+    async def recover(self):
+        """Run `cluster recover`, and return the index up to which its plan keeps the writes."""
+        operation = self.operation()
+        plan = await operation.survey()
+        assert plan.state is ClusterState.RECOVERABLE, plan
+        await operation.begin(plan)
+        await operation.confirm(plan)
+        absent = await operation.wait_for_machines(plan, 120)
+        assert sorted(machine.name for machine in absent) == sorted(server.name for server in self.lost)
+        assert (await operation.survey()).state is ClusterState.HAS_LEADER
+        return plan.source.index
+
+    def readable_index(self):
+        """Return the highest index that any surviving disk can still provide. Backups are not counted."""
+        disks = map(self.disk, self.survivors)
+        return max(disk.damaged_from - 1 if disk.is_damaged else max(disk.log) for disk in disks)
+
+    async def missing_keys(self):
+        await self.site.serving(self.client)
+        status, text = await self.site.said("GET /v1/kv/data/?keys")
+        assert status in (200, 404)
+        return {key: index for key, index in self.written.items() if f'"{key}"' not in text}
+
+
+def run(fault, count, seed):
+    async def scenario(site):
+        outage = Outage(site, await site.whole(**QUIET))
+        await outage.strike(fault, count)
+        if not outage.survivors:
+            return  # only a restore helps, which test_backups_restore.py covers
+        readable = outage.readable_index()
+        await outage.supervise(HEAL_S)
+        if site.cluster.leader is None:
+            assert count > 1, "one faulty server stopped the cluster"
+            kept = await outage.recover()
+            assert kept >= readable, "the plan discards the best copy"
+            assert all(index > kept for index in (await outage.missing_keys()).values()), "more is lost than planned"
+        elif (missing := await outage.missing_keys()) and (fault, count) != ("revert", 3):
+            assert (fault, count) == ("revert", 2), f"writes are lost: {missing}"
+            copies = [aside for server in outage.servers for aside in outage.disk(server).set_aside.values()]
+            assert any(max(missing.values()) in aside.log for aside in copies), "the only copy was erased"
+        site.cluster.complaints.clear()  # damage is logged as an error
+
+    simulate(scenario, seed)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", seeds([1, 2, 5], long=200))
+def test_cluster_heals_or_recovers_as_planned(seed):
+    run(*DRAWS[seed % len(DRAWS)], seed)
+
+
+def prefer_the_shortest_log(patch):
+    patch.setattr(planning, "_rank", lambda report, data: (not data.is_backup, -data.index))
+
+
+def skip_the_replay(patch):
+    continue_from = recovery._continue_from
+
+    async def without_entries(log, *arguments):
+        await continue_from(recovery.replace(log, entries=tuple), *arguments)
+
+    patch.setattr(recovery, "_continue_from", without_entries)
+
+
+def overlook_lost_writes(patch):
+    patch.setattr(lost_writes, "refuses", lambda state, request: False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("plant", "fault", "count", "caught"),
+    [
+        (prefer_the_shortest_log, "damage", 2, "discards the best copy"),
+        (skip_the_replay, "damage", 3, "more is lost than planned"),
+        (overlook_lost_writes, "revert", 2, "the only copy was erased"),
+    ],
+)
+def test_the_checker_catches_a_planted_fault(plant, fault, count, caught, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=caught):
+        for seed in range(1, 20):
+            run(fault, count, seed)
+
+
+@pytest.mark.heavy
+def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        client = await site.join(await site.token())
+        operation = operation_on(site, server)
+        plan = await operation.survey()
+        assert plan.state is ClusterState.HAS_LEADER
+        with pytest.raises(RecoveryFailed, match="has a leader"):
+            await operation.begin(plan)
+        operation._exchange._key = own_key(site.files(client), DATA_DIR, make=False)
+        with pytest.raises(RecoveryFailed, match="only an enrolled server's key"):
+            await operation.begin(plan)
+
+    simulate(scenario)

@@ -1,0 +1,66 @@
+"""The plan of `cluster recover` for a cluster of the voters a, b and c."""
+
+import pytest
+
+from pyconsul_agent.recovery.plan import make_plan
+from pyconsul_agent.recovery.states import ClusterState
+from pyconsul_agent.structs.raft import Server
+from pyconsul_agent.structs.recovery import DataCopy, ServerReport
+
+VOTERS = tuple(Server(id=name, address=name) for name in "abc")
+
+
+def intact(name, index, *, term=2, backup=0, **more):
+    return ServerReport(
+        name=name,
+        id=name,
+        address=name,
+        log=DataCopy(term=term, index=index, voters=VOTERS),
+        backup=DataCopy(is_backup=True, term=term, index=backup, voters=VOTERS),
+        **{"reached": index, **more},
+    )
+
+
+def damaged(name, index, **more):
+    return intact(name, index, is_complete=False, reached=100, **more)
+
+
+def leader(name, **more):
+    return ServerReport(name=name, has_leader=True, **more)
+
+
+RECOVERABLE = {
+    "one server is left": ([intact("b", 100)], ("b", 100, False, 0)),
+    "two logs are damaged": ([damaged("a", 90), intact("b", 100), damaged("c", 80)], ("b", 100, False, 0)),
+    "a damaged log is ahead of the intact one": ([damaged("a", 90), intact("b", 70)], ("a", 90, False, 10)),
+    "a later term beats a longer log": ([damaged("a", 90), damaged("b", 80, term=3)], ("b", 80, False, 20)),
+    "a backup is ahead of all logs": ([damaged("a", 0, backup=60), damaged("b", 50)], ("a", 60, True, 40)),
+    "a log is as good as a backup": ([damaged("a", 60), damaged("b", 0, backup=60)], ("a", 60, False, 40)),
+    "an earlier recovery gave up the longer log": ([intact("a", 50, restored=7), intact("b", 90)], ("a", 50, False, 0)),
+}
+
+
+@pytest.mark.parametrize("case", RECOVERABLE)
+def test_plan_continues_from_the_best_copy(case):
+    reports, expected = RECOVERABLE[case]
+    plan = make_plan(reports, {})
+    assert plan.state is ClusterState.RECOVERABLE
+    assert (plan.server.name, plan.source.index, plan.source.is_backup, plan.lost_entries) == expected
+
+
+@pytest.mark.parametrize(
+    ("reports", "state"),
+    [
+        ([damaged("a", 90), leader("b")], ClusterState.HAS_LEADER),
+        ([leader("a", restored=7)], ClusterState.HAS_LEADER),
+        ([leader("a", restored=7, is_confirmed=True), intact("b", 9)], ClusterState.HAS_LEADER),
+        ([leader("a", restored=7, is_authorized=False), leader("b")], ClusterState.HAS_LEADER),
+        ([leader("a", restored=7, is_authorized=False)], ClusterState.UNCONFIRMED),
+        ([leader("a", restored=7), intact("b", 9)], ClusterState.UNCONFIRMED),
+        ([intact("a", 90), intact("b", 80, is_stopped=True)], ClusterState.CAN_ELECT),
+        ([damaged("a", 0), damaged("b", 0)], ClusterState.NO_DATA),
+        ([], ClusterState.NO_DATA),
+    ],
+)
+def test_plan_recovers_nothing_in_the_other_states(reports, state):
+    assert make_plan(reports, {}).state is state
