@@ -130,6 +130,7 @@ class Enrollment:
         status = TakeoverStatus()
         if self._reunion is not None and self._service is not None:
             status = self._reunion.status(self._service.is_client_name)
+            status = replace(status, machines_ahead=self._service.confirmation.machines_ahead())
         return replace(status, waits_for=self._survivor.waits_for if self._survivor else "")
 
     def renewal_error(self) -> str | None:
@@ -162,6 +163,7 @@ class Enrollment:
             tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
             tasks.start(give_way(identity_store, census, fatal), "search for an earlier cluster")
             tasks.start(self._reunion.call(self._service.hosts), "call after a restore")
+            tasks.start(self._reunion.watch_for_rivals(), "search for earlier servers")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
 

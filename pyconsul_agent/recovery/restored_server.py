@@ -17,13 +17,14 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, Removed, RPCError, reason_of
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restore import Awaited
-from pyconsul_agent.runtime.enrollment.census import Census
+from pyconsul_agent.runtime.enrollment.census import Census, address_of
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.enrollment.exchange import Greeted
 from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
@@ -48,6 +49,7 @@ KNOCKING_ROUNDS = 3
 This gives machines in a cluster that is still running time to object.
 """
 LOOK_REUSED_S = 1.0
+RIVALS_S = 5.0
 NAMED_AFTER_S = 120.0
 CONTESTED_S = 45.0
 """How long the finding that the previous cluster is still running remains visible.
@@ -90,6 +92,8 @@ class RestoreRejoin:
         self._looking = asyncio.Lock()
         self._rival, self._reused_until = "", 0.0
         self._contested_by, self._contested_until = "", -math.inf
+        self._rival_addresses: list[str] = []
+        self._removed_rival, self._removed_rival_until = "", -math.inf
 
     def _load(self) -> Awaited:
         """Read RESTORE_FILE.
@@ -114,6 +118,10 @@ class RestoreRejoin:
 
     def status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
         """Return the takeover status for findings. `is_client` returns whether a name belongs to an enrolled client."""
+        is_recent = self._env.clock.monotonic() < self._removed_rival_until
+        return replace(self._progress(is_client), removed_rival=self._removed_rival if is_recent else "")
+
+    def _progress(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
         awaited = self._awaited
         rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
         if self._own.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
@@ -151,6 +159,28 @@ class RestoreRejoin:
     def note_objection(self, name: str) -> None:
         """Handle a machine's report that the previous cluster is still running."""
         self._contested(f"according to {name}")
+
+    def note_removed_rival(self, name: str) -> None:
+        """Handle a removed server's report that it still has a leader. Such a server must never stop this one."""
+        self._removed_rival, self._removed_rival_until = name, self._env.clock.monotonic() + CONTESTED_S
+
+    async def watch_for_rivals(self) -> None:
+        """Prompt removed servers that have returned with a leader to contact this server, until cancelled.
+
+        Such a server searches for no other cluster, because it has a quorum. It shows up here only through its old
+        gossip key. When prompted, it either stops or objects.
+        """
+        while True:
+            await sleep(RIVALS_S)
+            trust = self._own.trust
+            removed = set(trust.takeover.earlier_servers) & set(trust.removed)
+            if not removed:
+                continue
+            hosts = {*self._lan.wrong_keys(0.0), *(address_of(server)[0] for server in self._rival_addresses)}
+            servers = [endpoint(host, self._options.ports.server) for host in hosts]
+            count = await self._census.take([], servers, pinned=removed)
+            self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
+            await all_of([self._call(address_of(server)[0], merges=False) for server in self._rival_addresses])
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         """Contact the previous cluster's machines until all have rejoined or the deadline passes.

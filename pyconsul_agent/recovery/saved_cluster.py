@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import io
 import itertools
-from collections.abc import Iterator, Sequence
+import posixpath
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
-from pyconsul_agent.recovery import rules
+from pyconsul_agent.recovery import rules, sealed_ca
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of
@@ -46,8 +49,8 @@ class Archive:
         for _ in self.state():
             pass
 
-    def state(self) -> Iterator[bytes]:
-        """Yield the saved state. `meta` is set once all of it has been read and verified."""
+    def _plain(self) -> Iterator[bytes]:
+        """Return the snapshot archive, decrypted if the file is a backup."""
         pieces = pieces_of(self._files, self._path)
         first = next(pieces, b"")
         pieces = itertools.chain([first], pieces)
@@ -57,6 +60,11 @@ class Archive:
             raise DecodeError(
                 "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"
             )
+        return pieces
+
+    def state(self) -> Iterator[bytes]:
+        """Yield the saved state. `meta` is set once all of it has been read and verified."""
+        pieces = self._plain()
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
         parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))
@@ -91,7 +99,23 @@ class SavedCluster(Archive):
             "Service instances": len(tables.services),
             "ACL tokens": len(tables.acl_tokens),
         }
-        self.lacks_connect_ca = any(row.id == SEALED_ID for row in tables.ca_provider.scan())
+        self._with_ca: Callable[[], Iterator[bytes]] | None = None
+        is_sealed = any(row.id == SEALED_ID for row in tables.ca_provider.scan())
+        if is_sealed and files.exists(key_path := posixpath.join(posixpath.dirname(path), sealed_ca.SHARED_KEY_NAME)):
+            self._with_ca = self._open_ca(key_path)
+        self.lacks_connect_ca = is_sealed and self._with_ca is None
+
+    def _open_ca(self, key_path: str) -> Callable[[], Iterator[bytes]] | None:
+        """Return a function that reads the state with its Connect CA decrypted, or None if it has a newer CA."""
+        archived = sealed_ca.ArchivedCA(io.BytesIO(b"".join(self._plain())))
+        if not archived.is_sealed:
+            return None
+        try:
+            key = sealed_ca.parse_key(self._files.read(key_path, bytes_max=sealed_ca.KEY_FILE_BYTES_MAX), key_path)
+            archived.opened_state(key)
+        except ValueError as error:
+            raise DecodeError(f"{error}: replace {key_path}, or move it away to get a new Connect CA") from None
+        return partial(archived.opened_state, key)
 
     @property
     def authorities(self) -> list[str]:
@@ -119,6 +143,6 @@ class SavedCluster(Archive):
         try:
             await storage.load()
             await storage.commit(hard_state=HardState(term=meta.term))
-            await storage.create_snapshot(meta, self.state)
+            await storage.create_snapshot(meta, self._with_ca or self.state)
         finally:
             await storage.close()

@@ -115,6 +115,10 @@ class TakeoverStatus(Record, kw_only=True):
     """A description of the evidence that the cluster from before the restore is still running."""
     waits_for: str = ""
     """A restored server that this machine does not join, because its own cluster may have a quorum."""
+    removed_rival: str = ""
+    """A server that this restored cluster has removed, and that still has a leader."""
+    machines_ahead: tuple[str, ...] = ()
+    """The machines that have newer secrets than this leader."""
 
 
 class QuotaStatus(Record, kw_only=True):

@@ -71,6 +71,12 @@ KINDS: Mapping[str, Kind] = {
             "the restore or recovery. Run `troubleshoot` on the restored server for details."
         ),
     ),
+    "removed-server-running": Kind("Stop that server, copy any writes that you need from it, and erase its data."),
+    "servers-reverted": Kind(
+        "Run `cluster takeover` to bring the machines back. Then repeat every `cluster remove` and `cluster rotate` "
+        "that you ran after the disks were saved.",
+        HOLD_S,
+    ),
     "takeover-unconfirmed": Kind(
         "If the earlier servers are lost, run `cluster recover` on the restored server. If they may be running, stop "
         "the restored server instead."

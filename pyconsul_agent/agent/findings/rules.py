@@ -295,6 +295,17 @@ def _takeover(seen: Observations) -> Iterator[Fault]:
             f"servers have also had a leader since then ({status.rival}). Writes to one cluster do not reach the other."
         )
         yield Fault("takeover-contested", CRITICAL, seen.node, summary)
+    if status.removed_rival:
+        summary = (
+            f"The removed server {status.removed_rival} is running and has a leader, so two clusters accept writes."
+        )
+        yield Fault("removed-server-running", CRITICAL, seen.node, summary)
+    if status.machines_ahead:
+        summary = (
+            f"{', '.join(status.machines_ahead[:LISTED_MAX])} cannot connect, because the servers have lost a rotation "
+            "or removal. They were probably reverted to older disks."
+        )
+        yield Fault("servers-reverted", CRITICAL, seen.node, summary)
     if status.waits_for:
         summary = (
             f"The agent is not joining the restored server at {status.waits_for}, because its previous servers may "

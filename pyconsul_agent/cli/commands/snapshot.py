@@ -25,11 +25,11 @@ from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.sealed_ca import ArchivedCA, new_key_text, read_key
 from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.cli.terminal import Counted, Progress
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import DecodeError, naming
+from pyconsul_agent.recovery.sealed_ca import SHARED_KEY_NAME, ArchivedCA, new_key_text, read_key
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.snapshot import BACKUP_HEADER
 from pyconsul_agent.wire.go.gojson import Ordered, encode
@@ -37,7 +37,6 @@ from pyconsul_agent.wire.snapshot import encode_meta
 from pyconsul_agent.wire.snapshot_records import Census, Count, census, documents
 
 NAME_PARTS = ("version", "dc", "node", "status")
-SHARED_KEY_NAME = "consul-ca.key"
 CA_KEY_FILE = Flag(
     "ca-key-file",
     "string",

@@ -12,7 +12,11 @@ from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.granting import TRIAL, EarlierCluster
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.structs import enrollment
-from pyconsul_agent.structs.enrollment import MachineProgress, OperatorRequest, Progress
+from pyconsul_agent.structs.enrollment import MachineProgress, OperatorRequest, Progress, is_after_restore
+
+AHEAD_MAX = 1024
+GENERATIONS_OVERTAKEN = 1000
+"""The margin for machines that are even further ahead, but are currently offline."""
 
 
 class Confirmation(Family):
@@ -31,6 +35,23 @@ class Confirmation(Family):
         self._earlier = earlier
         self._progress = progress
         self._log = log
+        self._ahead: dict[str, int] = {}
+        """The generation of each enrolled machine that was ahead of this leader when it last asked, by name."""
+
+    def note_generation(self, name: str, generation: int) -> None:
+        """Record the generation of a machine that has contacted this leader.
+
+        No machine can be ahead of the leader, unless the servers have lost committed changes to the trust record.
+        """
+        own = self._identity_store.trust.generation
+        if generation > own and not is_after_restore(generation, own) and len(self._ahead) < AHEAD_MAX:
+            self._ahead[name.lower()] = generation
+
+    def machines_ahead(self) -> tuple[str, ...]:
+        """Return the machines that are locked out because they have secrets which the servers have lost."""
+        own = self._identity_store.trust.generation
+        self._ahead = {name: generation for name, generation in self._ahead.items() if generation > own}
+        return tuple(sorted(self._ahead))
 
     async def machines(self) -> tuple[MachineProgress, ...]:
         """Return the enrolled machines and whether they are current. Must run on the leader. Raises RPCError."""
@@ -42,6 +63,9 @@ class Confirmation(Family):
         own = self._identity_store
         if own.identity.is_trial:
             raise RPCError(TRIAL)
+        if self.machines_ahead():
+            await self._overtake(max(self._ahead.values()))
+            return await self._progress(request)
         if not own.trust.restored:
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
         await self._earlier().refuse_if_alive()
@@ -50,3 +74,12 @@ class Confirmation(Family):
             await self._roll.publish(replace(trust, takeover=terms))
         self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
         return await self._progress(request)
+
+    async def _overtake(self, generation: int) -> None:
+        """Publish the servers' trust record under a later generation, so that the machines go back to its secrets.
+
+        This is never automatic, because the lost changes may have removed a stolen machine.
+        """
+        async with self._roll.changing() as trust:
+            await self._roll.publish(replace(trust, generation=generation + GENERATIONS_OVERTAKEN))
+        self._log.warn("the operator has accepted that the servers were reverted: taking back their machines")

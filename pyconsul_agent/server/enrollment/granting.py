@@ -32,6 +32,7 @@ from pyconsul_agent.structs.enrollment import (
     GENERATION_TAG,
     GRANT,
     GREET,
+    NODE_NAME,
     SERVER,
     AdmitRequest,
     GrantReply,
@@ -78,6 +79,9 @@ class EarlierCluster(Protocol):
     def note_objection(self, name: str) -> None:
         """Handle a machine's report that the cluster from before the restore is still running."""
 
+    def note_removed_rival(self, name: str) -> None:
+        """Handle a removed server's report that it still has a leader in the cluster from before the restore."""
+
 
 class GrantService:
     """Serves the greeting and grant RPCs, and passes all other methods to `others`. Implements `RPCService`."""
@@ -96,6 +100,7 @@ class GrantService:
         https_names: Sequence[str],
         earlier: Callable[[], EarlierCluster],
         recover: Recover,
+        note_generation: Callable[[str, int], None],
     ) -> None:
         self._env = env
         self._raft = raft
@@ -108,6 +113,7 @@ class GrantService:
         self._https_names = https_names
         self._earlier = earlier
         self._recover = recover
+        self._note_generation = note_generation
         self._nonces = BoundedCache[Address, str](NONCES_MAX)
         """The unused nonce of each connection, by its remote address and port."""
 
@@ -177,6 +183,8 @@ class GrantService:
     async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
+            if request.objects and signs_nonce and fingerprint in own.trust.takeover.earlier_servers:
+                self._earlier().note_removed_rival(request.name if NODE_NAME.fullmatch(request.name) else "a server")
             return REMOVED
         if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):
             return GrantReply(refusal=REPLAYABLE)
@@ -204,6 +212,8 @@ class GrantService:
                 self._earlier().note_objection(request.name)
                 return GrantReply()
             await self._earlier().admit()
+        if self._raft.is_leader and self._raft.has_caught_up:
+            self._note_generation(request.name, request.generation)
         return await self._grant(request, key)
 
     async def _grant(self, request: GrantRequest, key: PublicKey) -> GrantReply:

@@ -108,9 +108,12 @@ class JoinTokenEndpoints(Family):
 
     async def _delete_expired(self) -> None:
         stored, uses = self._rows.join_tokens(), self._uses()
-        kept_s = 0 if len(stored) >= JOIN_TOKENS_MAX else ENDED_KEPT_S
+        is_full = len(stored) >= JOIN_TOKENS_MAX
+        kept_s = 0 if is_full else ENDED_KEPT_S
         for old in stored:
-            if old.ends + kept_s <= self._agreed_now() and not _lets_machines_return(old, uses):
+            # A partition can retire all of a token's machines at once, so having none does not show that it is unused.
+            is_needed = _lets_machines_return(old) and (uses[old.id] > 0 or not is_full)
+            if old.ends + kept_s <= self._agreed_now() and not is_needed:
                 await self._rows.delete(old)
 
     @serves(enrollment.TOKEN_LIST)
@@ -119,7 +122,7 @@ class JoinTokenEndpoints(Family):
         if not self._is_ready():
             raise NoLeader
         uses, now = self._uses(), self._now()
-        rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row, uses))
+        rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row))
         return JoinTokens(tokens=tuple(_shown(row, uses[row.id]) for row in rows))
 
     @serves(enrollment.TOKEN_REVOKE)
@@ -138,9 +141,9 @@ class JoinTokenEndpoints(Family):
         return Counter(each.join_token for each in self._rows.machines())
 
 
-def _lets_machines_return(token: StoredJoinToken, uses: Counter[str]) -> bool:
-    """Return whether enrolled machines would need this token after a retirement, even if it has expired."""
-    return token.retire_after_s > 0 and uses[token.id] > 0
+def _lets_machines_return(token: StoredJoinToken) -> bool:
+    """Return whether retired machines can enroll again with this token after it has expired (see `admission`)."""
+    return token.retire_after_s > 0
 
 
 def _shown(row: StoredJoinToken, machines: int) -> JoinTokenInfo:

@@ -181,6 +181,7 @@ class EnrollmentService:
             https_names=self._https_names,
             earlier=self._earlier,
             recover=self._recover,
+            note_generation=self.confirmation.note_generation,
         )
 
     def refuses(self, member: Member) -> bool:

@@ -18,6 +18,8 @@ from pyconsul_agent.wire.msgpack import build, encode
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 from pyconsul_agent.wire.snapshot_records import spans
 
+SHARED_KEY_NAME = "consul-ca.key"
+"""The name of the key file that is used for all archives in its directory."""
 KEY_BYTES, NONCE_BYTES = 32, 12
 KEY_FILE_BYTES_MAX = 1024
 PIECE_BYTES = 16 * 1024
@@ -32,9 +34,13 @@ def new_key_text() -> bytes:
 def read_key(path: str) -> bytes:
     """Read the key from a key file."""
     with open(path, "rb") as file:
-        text = file.read(KEY_FILE_BYTES_MAX).strip()
+        return parse_key(file.read(KEY_FILE_BYTES_MAX), path)
+
+
+def parse_key(text: bytes, path: str) -> bytes:
+    """Return the key in the contents of the key file at `path`."""
     try:
-        key = base64.b64decode(text, validate=True)
+        key = base64.b64decode(text.strip(), validate=True)
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:
@@ -71,12 +77,19 @@ class ArchivedCA:
 
     def opened(self, key: bytes) -> Iterator[bytes]:
         """Return the decrypted archive, as the server sent it."""
+        return self._archive_with(self._decrypted(key))
+
+    def opened_state(self, key: bytes) -> Iterator[bytes]:
+        """Return the state inside the decrypted archive."""
+        return self._state_with(self._decrypted(key))
+
+    def _decrypted(self, key: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         data = base64.b64decode(self._sealed)
         try:
-            return self._archive_with(AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], SEALED_ID.encode()))
+            return AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], SEALED_ID.encode())
         except InvalidTag:
             raise ValueError("the archive was saved with another key") from None
 
@@ -86,9 +99,12 @@ class ArchivedCA:
     def _archive_with(self, records: bytes) -> Iterator[bytes]:
         """Return the archive with `records` in place of the CA's first record, and its other records removed."""
         size = self._meta.size + len(records) - sum(len(span) for _, _, span in self._records)
-        once = iter([records])
-        state = (next(once, b"") if is_ca else part for is_ca, part in self._parts())
+        state = self._state_with(records)
         return write_archive(replace(self._meta, size=size), state, int(os.fstat(self._file.fileno()).st_mtime))
+
+    def _state_with(self, records: bytes) -> Iterator[bytes]:
+        once = iter([records])
+        return (next(once, b"") if is_ca else part for is_ca, part in self._parts())
 
     def _parts(self) -> Iterator[tuple[bool, bytes]]:
         """Yield the state in chunks, each with a flag that says whether it is part of the CA's records."""
