@@ -207,3 +207,16 @@ def test_a_lone_server_keeps_its_damaged_log_and_does_not_start():
         assert (stray.exit_codes[-1:], len(raft_disk(stray).log) > 40) == ([1], True)
 
     run_example(scenario)
+
+
+@pytest.mark.heavy
+def test_new_founder_with_three_voters_keeps_serving_when_a_stray_founder_joins():
+    async def scenario(run):
+        leader = run.cluster.leader
+        leader.server._is_new_founder = True
+        await found_another_cluster(run)
+        await run.ask("stray", "PUT", "/v1/agent/join/10.0.0.11")
+        await run.cluster.until("the leader has met it", leader.raft.foreign_servers, 5)
+        assert (await run.ask(leader.name, "PUT", "/v1/kv/color")).status == 200
+
+    run_example(scenario)

@@ -1,10 +1,12 @@
 """What the findings and commands say during a trial, a restore and a recovery."""
 
 import asyncio
+import copy
 
 import pytest
 
 from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 from tests.sim.takeover_support import QUIET, authority, cut_off, leading, recover, restore
@@ -228,5 +230,67 @@ def test_a_client_that_followed_another_restore_is_reported_until_the_advice_is_
         await asyncio.sleep(12)
         assert await is_current(site, client)
         assert ("client-not-returned", client.name) not in await reported(site, site.cluster.leader)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_removed_sole_server_that_returns_with_a_leader_is_reported():
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        archive = await site.snapshot()
+        server.kill()
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await remove(site, "n1")
+        await site.settled()
+        server.flags["retry_join"] = [new.ip]
+        server.start()
+        await asyncio.sleep(20)
+        body = (await site.said("GET /v1/status/diagnosis", at=new, token=site.read(new, "admin.token").strip()))[1]
+        assert server.is_leader and new.is_leader
+        assert "removed-server-running" in body and "The removed server n1 is running" in body
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_client_that_is_ahead_of_a_reverted_server_is_reported_and_returns_after_a_takeover():
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        client = await site.join(await site.token())
+        files = site.files(server)
+        names = [name for name in files.list_dir(DATA_DIR) if name.startswith("enrollment")]
+        image = {name: files.read(f"{DATA_DIR}/{name}") for name in names}
+        raft = copy.deepcopy(server.host.disk.store["raft"])
+        await rotate(site, "gossip")
+        await site.settled()
+        server.kill()
+        await asyncio.sleep(1)
+        server.host.disk.store["raft"] = raft
+        for name, data in image.items():
+            files.write_atomic(f"{DATA_DIR}/{name}", data)
+        files.remove_tree(f"{DATA_DIR}/serf")
+        server.start()
+        await asyncio.sleep(40)
+        assert (await reported(site, server))["servers-reverted", "n1"] == "critical"
+        await site.ok(f"POST {ROUTES}takeover")
+        await site.serving(client, within_s=90)
+        await asyncio.sleep(10)
+        assert ("servers-reverted", "n1") not in await reported(site, server)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_expired_ephemeral_token_is_listed_without_machines():
+    async def scenario(site):
+        await site.found(**QUIET)
+        await site.token(TTL=60, RetireAfter=60)
+        await asyncio.sleep(70)
+        await site.token()
+        assert len((await site.ok(f"GET {ROUTES}tokens"))["Tokens"]) == 2
 
     simulate(scenario)

@@ -41,12 +41,12 @@ class Persister:
         self.restored = asyncio.Event()
         """Set once the snapshot found at startup has been loaded. No other state may be installed before that."""
 
-    async def load(self, has_peers: Callable[[], bool]) -> InitialState:
+    async def load(self, has_peers: Callable[[], bool], own_id: str) -> InitialState:
         """Return what is stored. A damaged log is set aside if other servers can replace it. Raises StorageError."""
         try:
             initial = await self.storage.load()
         except StorageDamaged as error:
-            if not has_peers() or await self._is_last_server():
+            if not has_peers() or await self._is_last_server(own_id):
                 raise
             directory = await self.storage.set_aside()
             self._log.error(
@@ -60,13 +60,13 @@ class Persister:
             self.restored.set()
         return initial
 
-    async def _is_last_server(self) -> bool:
+    async def _is_last_server(self, own_id: str) -> bool:
         """Return whether the damaged log shows that all other servers have left, although gossip remembers some.
 
         A first configuration proves nothing, because the damage may hide the entries that added the other servers.
         """
         copy = await self.storage.current_copy()
-        return copy.configuration_index > 1 and len(copy.configuration.servers or ()) == 1
+        return copy.configuration_index > 1 and [server.id for server in copy.configuration.servers or ()] == [own_id]
 
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:
         """Load the snapshot found at startup, before any entry is applied. Raises StorageError."""

@@ -142,7 +142,7 @@ class RaftNode(RaftStatus):
         """
         self._has_peers = has_peers
         self._loop = asyncio.get_running_loop()
-        initial = await self._disk.load(has_peers)
+        initial = await self._disk.load(has_peers, self._me.id)
         self._applier = Applier(self._machine, self._clock, self.kick)
         now, log_id = self._clock.boottime(), self._new_log_id()
         self._raft = Raft(self._config, self._me, initial, self._storage.reader, self._random, now, log_id)

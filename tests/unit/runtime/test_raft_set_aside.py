@@ -1,15 +1,19 @@
 """Damaged raft files are set aside whole, whenever the process is killed."""
 
 import asyncio
+import contextlib
 import os
 import sqlite3
+from types import SimpleNamespace
 
 import pytest
 
 from pyconsul_agent.errors import RaftError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
+from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import holdings
 from pyconsul_agent.runtime.raft import recovery, set_aside
+from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.raft import DIVERGED_PREFIX, Configuration, LogEntry, LogState, Server, SnapshotMeta
 from tests.support.raft_cluster import Recorder
@@ -228,3 +232,28 @@ def test_a_disk_that_keeps_damaging_logs_needs_an_operator(tmp_path):
     DAMAGES["the file's header"](tmp_path)
     with pytest.raises(StorageError, match="damaged again, after 3 were set aside: check the disk"):
         use(tmp_path, rebuild)
+
+
+@pytest.mark.parametrize(
+    ("own_id", "configuration_index", "is_set_aside"),
+    [
+        pytest.param("a", 15, False, id="the others have left"),
+        pytest.param("a", 1, True, id="the damage may hide that others joined the founder"),
+        pytest.param("b", 15, True, id="this server joined later"),
+    ],
+)
+def test_last_server_does_not_wait_for_servers_that_have_left(tmp_path, own_id, configuration_index, is_set_aside):
+    async def date_the_configuration(storage):
+        snapshot = (await storage.load()).snapshot
+        await storage.amend_snapshot(replace(snapshot, configuration_index=configuration_index))
+
+    async def start(storage):
+        persister = Persister(storage, None, None, Recorder(), SimpleNamespace(monotonic=None), None)
+        with contextlib.suppress(StorageDamaged):
+            await persister.load(lambda: True, own_id)
+
+    use(tmp_path, fill)
+    use(tmp_path, date_the_configuration)
+    DAMAGES["a missing tail"](tmp_path)
+    use(tmp_path, start)
+    assert (tmp_path / "damaged-1").exists() == is_set_aside
