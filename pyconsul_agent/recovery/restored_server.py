@@ -162,7 +162,8 @@ class RestoreRejoin:
 
     def note_removed_rival(self, name: str) -> None:
         """Handle a removed server's report that it still has a leader. Such a server must never stop this one."""
-        self._removed_rival, self._removed_rival_until = name, self._env.clock.monotonic() + CONTESTED_S
+        if self._rival_addresses:  # a removed machine's word alone is not evidence
+            self._removed_rival, self._removed_rival_until = name, self._env.clock.monotonic() + CONTESTED_S
 
     async def watch_for_rivals(self) -> None:
         """Prompt removed servers that have returned with a leader to contact this server, until cancelled.
@@ -173,12 +174,11 @@ class RestoreRejoin:
         while True:
             await sleep(RIVALS_S)
             trust = self._own.trust
-            removed = set(trust.takeover.earlier_servers) & set(trust.removed)
-            if not removed:
+            if not (trust.restored and trust.removed):
                 continue
             hosts = {*self._lan.wrong_keys(0.0), *(address_of(server)[0] for server in self._rival_addresses)}
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
-            count = await self._census.take([], servers, pinned=removed)
+            count = await self._census.take([], servers, pinned=trust.removed)
             self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
             await all_of([self._call(address_of(server)[0], merges=False) for server in self._rival_addresses])
 

@@ -183,7 +183,7 @@ class GrantService:
     async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if fingerprint in own.trust.removed:
-            if request.objects and signs_nonce and fingerprint in own.trust.takeover.earlier_servers:
+            if request.objects and signs_nonce:
                 self._earlier().note_removed_rival(request.name if NODE_NAME.fullmatch(request.name) else "a server")
             return REMOVED
         if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):
