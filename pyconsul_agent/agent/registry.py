@@ -521,8 +521,8 @@ class Registry:
 
     def _report(self, identity: str, status: str, output: str) -> None:
         defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
-        check, row = self._definitions.get(identity), self.state.check(identity)
-        if check and check.expect and row and is_first_reason(status, row.output, output):
+        row = self.state.check(identity)
+        if row and is_first_reason(status, row.output, output):
             defer = False
         self.kept.confirm(identity)
         now = self._tools.clock.boottime()
