@@ -184,9 +184,9 @@ class AntiEntropy:
         self._ask_for_full()
 
     def note_leaving(self) -> None:
-        """Record that the agent is leaving, so rejected writes are expected.
+        """Record that the agent is leaving, so it registers nothing more, and rejected writes are expected.
 
-        The servers remove the node, and a service's token is not allowed to recreate it.
+        The servers remove the node, and a later registration would recreate it without its gossip check.
         """
         self._is_leaving = True
 
@@ -342,6 +342,8 @@ class AntiEntropy:
             raise error
 
     async def _write_one(self, write: Write, is_full: bool) -> None:
+        if self._is_leaving and not write.removes:
+            return
         try:
             await self._perform(write)
         except Refused as error:
