@@ -10,8 +10,9 @@ from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.health import Health
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.orders import NODE, give_order, target_node
 from pyconsul_agent.wire.go.gotypes import quote
@@ -35,17 +36,35 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     what = "service" if service else "node"
     failed = f"Error {'enabling' if enable else 'disabling'} {what} maintenance"
     named = f" for {quote(service)}" if service else ""
-    if node:
-        if "service" in context.given and not service:
-            return context.complain("-service is empty")
-        query = {"node": node, "service": service, "enable": str(enable).lower(), "reason": context.text("reason")}
-        give_order(context, failed, command_calls.node_order("maintenance", query))
-        named += f" on {node}"
-    else:
-        switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
-        context.api().perform(failed, switch if enable else switch.with_query({"reason": None}))
+    if node and "service" in context.given and not service:
+        return context.complain("-service is empty")
+    try:
+        if node:
+            query = {"node": node, "service": service, "enable": str(enable).lower(), "reason": context.text("reason")}
+            give_order(context, failed, command_calls.node_order("maintenance", query))
+            named += f" on {node}"
+        else:
+            switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
+            context.api().perform(failed, switch if enable else switch.with_query({"reason": None}))
+    except Failure as failure:
+        if candidates := _instance_ids(context, node, service):
+            raise Failure(f"{failure}\n-service takes an ID. The instances of that service are: {candidates}") from None
+        raise
     context.say(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
     return 0
+
+
+def _instance_ids(context: Context, node: str, name: str) -> str:
+    """Return the IDs of a node's instances of the service `name`, or "" if `name` is itself an ID."""
+    if not name:
+        return ""
+    try:
+        found = context.api().json(call(Catalog.node, node) if node else call(LocalAgent.services)) or {}
+    except APIError:  # the original error is shown without a hint
+        return ""
+    services = {service["ID"]: service for service in found.get("Services") or ()} if node else found
+    ids = [] if name in services else [id_ for id_, service in services.items() if service["Service"] == name]
+    return printable(", ".join(sorted(ids)))
 
 
 def _show(context: Context, node: str) -> int:
