@@ -367,6 +367,11 @@ class NetError(ConsulError):
 class DeliveryError(ConsulError):
     """A receiver did not accept a notification. The message contains neither its URL nor its response."""
 
+    def __init__(self, message: str, *, status: int = 0, retry_after_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.status = status
+        self.retry_after_s = retry_after_s
+
 
 class IDTaken(NetError):
     """A join was refused because another live node has this node's ID."""

@@ -16,9 +16,13 @@ groups:
         for: 10m
         annotations: {summary: "{{ $labels.kind }}: the health of an agent is not known"}
       - alert: ConsulServiceDown
-        expr: max by (service) (consul_health_instances{status="healthy"}) == 0
+        expr: max by (service) (consul_health_service_down) > 0
         for: 1m
         annotations: {summary: "{{ $labels.service }} has no healthy instance: run `pyconsul status` to see why"}
+      - alert: ConsulProblem
+        expr: max by (kind) (consul_health_problems{kind!="service"}) > 0
+        for: 5m
+        annotations: {summary: "A problem of the kind {{ $labels.kind }}: run `pyconsul status` to see it"}
       # Replace 3 with your number of servers. A count is needed because a dead server's scrape target disappears
       # when autopilot removes the server.
       - alert: ConsulServerDown

@@ -255,6 +255,11 @@ METHODS: Mapping[str, Access] = {
     "Order.Finish": needs("node:write", on="node"),
     "Order.Give": VALID.judged("service:write on the service, or node:write for the whole node"),
     "Order.Take": needs("node:write", on="node"),
+    "Problem.Dismiss": needs_what(
+        "service:write on service, or operator:write without one",
+        lambda by, request: by.service_write(request.service) if request.service else by.operator_write(),
+    ),
+    "Problem.List": VALID.judged("read access to each problem's node, service or config entry"),
     "PreparedQuery.Apply": VALID.judged("query:write on the new and old names; session:write if unnamed"),
     "PreparedQuery.Execute": ANYONE.judged("node:read and service:read on results, by the query's token if it has one"),
     "PreparedQuery.ExecuteRemote": ANYONE.judged("the same").large(free_bytes=_NESTED_BYTES),

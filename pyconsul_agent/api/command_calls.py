@@ -95,6 +95,16 @@ def node_order(action: str, query: Query) -> Call[Document]:
     return writing("PUT", f"/v1/operator/node/{action}", document, {}).with_query(query)
 
 
+def problems() -> Call[Document]:
+    """Build a call that lists the failing and missing services, machines and gateways."""
+    return reading("/v1/status/problems", document, {})
+
+
+def dismissal(query: Query) -> Call[Document]:
+    """Build a call that dismisses a missing "service", or the lost "servers"."""
+    return writing("PUT", "/v1/operator/notifications/dismiss", document, {}).with_query(query)
+
+
 def notification_test() -> Call[Document]:
     """Build a call that makes the leader send a test message to each notification receiver."""
     return writing("POST", "/v1/operator/notifications/test", document, {})

@@ -32,6 +32,7 @@ from pyconsul_agent.app.settings import (
     grpc_tls_settings,
     http_defaults,
     node_info,
+    notifications_digest,
     own_secrets,
     reloaded,
     request_rates,
@@ -45,7 +46,7 @@ from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, contents, load_contexts
-from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, Removed, StartAgain
+from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, Removed, StartAgain, StorageError
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import Gate
@@ -58,6 +59,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 if TYPE_CHECKING:
+    from pyconsul_agent.app.notifications import Notifications
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
 
 START_AGAIN = -1
@@ -100,6 +102,8 @@ class Agent:
         self.exit_code = 0
         self.failure = ""
         """A one-line reason if the agent stopped because of a failure."""
+        self._unreported_error = ""
+        self._notifications: Notifications | None = None
         self._logs = logs
         self._storage = storage
         self._log = logs.logger()
@@ -147,6 +151,8 @@ class Agent:
             strain=self._metrics.strain,
             http=lambda: self._http,
             failing_recursors=self._failing_recursors,
+            failing_receivers=lambda: self._notifications.failing_receivers() if self._notifications else {},
+            notification_settings=lambda: notifications_digest(self.options),
             proxy_faults=self._proxies.faults,
             join_error=lambda: self._joins.lan.error,
             reload_error=lambda: self._reloader.error,
@@ -254,7 +260,12 @@ class Agent:
         await self._recover()
         if options.auto_encrypt.tls:
             await self._encrypt()
-        await self.delegate.start()
+        self._notify()
+        try:
+            await self.delegate.start()
+        except StorageError as error:
+            self._unreported_error = str(error)
+            raise
         if self._enrollment is not None:
             self._enrollment.start(self._tasks, self.delegate, self._joins.find, self._fatal)
         self._tasks.start(self._stop_if_copy(), "twin watch")
@@ -271,7 +282,6 @@ class Agent:
             self._tasks.start(self._external.run(), "external checks")
         self._tasks.start(self._certificates.run(), "certificates")
         self._tasks.start(self._findings.run(), "findings")
-        self._notify()
         if options.server and options.connect.enabled and options.presented.servers_cache_roots:
             roots = self._cache.prefetch(CA_ROOTS, DCSpecificRequest(datacenter=options.datacenter))
             self._tasks.start(roots, "first CA roots")
@@ -434,8 +444,9 @@ class Agent:
         self._log.event("shutdown_requested")
         await self._tasks.close()
         await self._watches.stop()
-        if not isinstance(self.delegate, ClientNode):
-            await self.delegate.notifier.close()
+        notifications, self._notifications = self._notifications, None
+        if notifications is not None:
+            await notifications.close(self._unreported_error)
         if self._ipc is not None:
             await self._ipc.stop()
         await self._grpc.stop()
@@ -518,12 +529,16 @@ class Agent:
         return self._dns.failing_recursors()
 
     def _notify(self) -> None:
-        """Send notifications to the configured receivers, if this is a server."""
-        if not isinstance(self.delegate, ClientNode):
-            from pyconsul_agent.app.notifications import post_notification, receivers_of
+        """Apply the receivers and the heartbeat, if this is a server."""
+        options, node = self.options, self.delegate
+        is_wanted = options.notifications or options.heartbeat.url
+        if self._notifications is None and is_wanted and not isinstance(node, ClientNode):
+            from pyconsul_agent.app.notifications import Notifications
 
-            post = functools.partial(post_notification, self._handler_client)
-            self.delegate.notifier.use(receivers_of(self.options), post, self._findings.latest)
+            client, findings = self._handler_client, self._findings.latest
+            self._notifications = Notifications(options, self._env, self._log, node, client, findings)
+        if self._notifications is not None:
+            self._notifications.use(options)
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the sections of `consul info`."""
@@ -597,5 +612,6 @@ class Agent:
             return
         self._log.error("fatal error, stopping", error=str(error))
         self.failure = str(error)
+        self._unreported_error = "" if isinstance(error, Removed) else self.failure
         self.exit_code = REMOVED if isinstance(error, Removed) else 1
         self.finished.set()

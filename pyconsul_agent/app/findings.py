@@ -92,6 +92,8 @@ class FindingSources(Record, kw_only=True):
     strain: Strain
     http: Callable[[], HTTPServer]
     failing_recursors: Callable[[], dict[str, str]]
+    failing_receivers: Callable[[], dict[str, str]]
+    notification_settings: Callable[[], str]
     proxy_faults: Callable[[], tuple[ProxyFault, ...]]
     join_error: Callable[[], str]
     reload_error: Callable[[], str]
@@ -180,7 +182,8 @@ class Findings:
             seen = await self._disk.observe(seen)
         if not isinstance(node, ClientNode):
             seen = replace(seen, server=await node.observer.observe())
-            seen = replace(seen, failing_receivers=node.notifier.failing_receivers())
+            seen = replace(seen, failing_receivers=self._sources.failing_receivers())
+            seen = replace(seen, notification_settings=self._sources.notification_settings())
         seen = replace(
             self._with_strain(seen),
             has_leader_report=seen.server.leads or any(self._reports_leading(member) for member in others),
@@ -206,6 +209,7 @@ class Findings:
             self._ledger.told,
             leads=seen.server.leads,
             acls=seen.acls,
+            notifications=seen.notification_settings,
             certificate_ends=self._certificates.issued_ends(),
             valid_s=VALID_INTERVALS * INTERVAL_S * self._scale,
         )

@@ -28,6 +28,7 @@ NOT_IN_PLAIN_CLIENTS = (
     "app.enrollment",
     "app.first_start",
     "app.leader_polls",
+    "app.notifications",
     "app.reenrollment",
     "fsm",
     "raft",

@@ -87,7 +87,7 @@ def routes(
         EventEndpoints(delegate, events, uuid, defaults),
         Operator(delegate, defaults),
         NodeOrders(delegate, defaults),
-        Notifications(delegate, defaults),
+        Notifications(delegate, defaults, tokens),
         PeeringEndpoints(delegate, defaults),
         Keyring(delegate, defaults),
         PreparedQueries(delegate, defaults, cache),

@@ -30,6 +30,7 @@ from pyconsul_agent.server.config import HistoryConfig, ServerConfig
 from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.notifications import digest
 from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.peering import DEFAULT_PORT
 from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
@@ -404,3 +405,12 @@ def _peering_host(options: Options) -> str:
         return at.bind
     own = at.advertise if reachable(at.bind) != at.bind else at.bind  # a wildcard would collide with that listener
     return "" if any(host == own or reachable(host) != host for host in at.grpc_tls) else own
+
+
+def notifications_digest(options: Options) -> str:
+    """Return an ID that is the same on servers with the same receivers and heartbeat. Headers may differ."""
+    receivers = [
+        (block.name, block.url, block.format, block.after, block.severity, sorted(block.services))
+        for block in options.notifications
+    ]
+    return digest(sorted(receivers), options.heartbeat.url, options.heartbeat.interval)

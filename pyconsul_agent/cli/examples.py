@@ -102,6 +102,7 @@ EXAMPLES = {
     "members": "-status failed",
     "migrate check": "/etc/consul.d",
     "monitor": "-log-level debug",
+    "notify dismiss": "web",
     "notify test": "",
     "operator autopilot get-config": "",
     "operator autopilot set-config": "-min-quorum 3",

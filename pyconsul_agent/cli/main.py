@@ -203,7 +203,12 @@ COMMANDS: dict[str, Entry] = {
     ),
     "migrate check": Entry("Lists what would stop working after the migration", "migrate:CHECK"),
     "monitor": Entry("Stream logs from a Consul agent", "monitor:MONITOR"),
-    "notify": Entry("Tests notifications", group_usage=_SUB, help="Servers send notifications about failures."),
+    "notify": Entry(
+        "Tests notifications and dismisses problems",
+        group_usage=_SUB,
+        help="Servers send notifications about failures.",
+    ),
+    "notify dismiss": Entry("Stops reporting a missing service", "notify:DISMISS"),
     "notify test": Entry("Sends a test message to each receiver", "notify:TEST"),
     "operator": Entry(
         "Provides cluster-level tools for Consul operators",

@@ -1,4 +1,4 @@
-"""Collects what `status` shows: the leader, counts, findings and failing instances."""
+"""Collects what `status` shows: the leader, counts, findings, problems and failing instances."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.listings import why_hidden
@@ -30,7 +31,10 @@ def overview(api: API, service: str) -> Document:
     instances = [(node, each) for node in nodes for each in node["Services"] or ()]
     if service:
         instances = [(node, each) for node, each in instances if each["Service"].lower() == service.lower()]
-    if service and not instances and not catalog_error:
+    problems = [] if catalog_error else read_problems(api)
+    if service:
+        problems = [problem for problem in problems if service.lower() in map(str.lower, problem["Services"])]
+    if service and not instances and not catalog_error and not problems:
         hidden = ", or ACLs hide it from this token" if is_partial is not False else ""
         raise Failure(f"The service {quote(service)} has no instances{hidden}")
     failing = [row for node, instance in instances if (row := _failing(node, instance))]
@@ -47,13 +51,56 @@ def overview(api: API, service: str) -> Document:
         "Partial": bool(is_partial),
         "CatalogError": catalog_error,
         "Findings": diagnosis.get("Findings") or [],
+        "Problems": problems,
         "Failing": failing,
+        **({"Passing": _passing(instances)} if service else {}),
     }
 
 
+def read_problems(api: API) -> list[Row]:
+    """Return the servers' problems. If some are hidden or cannot be read, one of unknown severity says so."""
+    try:
+        listed = api.json(command_calls.problems(), absent=404) or {}
+    except APIError as error:
+        if error.status == 403:  # the findings are hidden too, and say so
+            return []
+        return [_unknown_problem(f"The problems of services and machines could not be read: {error}", "")]
+    problems: list[Row] = list(listed.get("Problems") or ())
+    if hidden := listed.get("Hidden"):
+        summary = f"ACLs hide further problems from this token: {hidden}."
+        problems.append(_unknown_problem(summary, "Use a token that can read all nodes and services."))
+    return problems
+
+
+def problem_lines(problem: Row) -> Iterator[str]:
+    """Yield the lines that describe a problem."""
+    yield printable(f"{problem['Severity']}: {problem['Summary']}")
+    for line in filter(None, (*problem["Details"], problem["Action"])):
+        yield printable(f"    {line}")
+
+
+def _unknown_problem(summary: str, action: str) -> Row:
+    texts = {"Kind": "cluster", "Name": "", "Node": "", "Severity": "unknown", "Summary": summary, "Action": action}
+    return {**texts, "Details": [], "Services": [], "Down": [], "Missing": [], "HasChecks": False}
+
+
+def _passing(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
+    return [
+        {
+            "ID": instance["ID"],
+            "Node": node["Node"],
+            "Address": instance["Address"] or node["Address"],
+            "Port": instance.get("Port", 0),
+        }
+        for node, instance in instances
+        if not _failing(node, instance)
+    ]
+
+
 def is_critical(shown: Row) -> bool:
-    """Return whether the overview has a critical instance or finding, or shows no working cluster."""
+    """Return whether the overview has a critical instance, problem or finding, or shows no working cluster."""
     states = [*(row["Status"] for row in shown["Failing"]), *(row["Severity"] for row in shown["Findings"])]
+    states += [problem["Severity"] for problem in shown["Problems"] if not problem["HasChecks"]]
     return CRITICAL in states or not shown["Leader"] or bool(shown["CatalogError"])
 
 

@@ -90,6 +90,13 @@ def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
     return _option("text_map", EMPTY, more)  # type: ignore[no-any-return]
 
 
+def secret_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
+    """Declare a map of secret strings, which is omitted from `repr`."""
+    metadata = {"kind": "text_map", "key": "", **more}
+    declared: Mapping[str, str] = field(default_factory=lambda: EMPTY, metadata=metadata, repr=False)
+    return declared
+
+
 def duration_map(**more: Unpack[FieldOptions]) -> Mapping[str, float]:
     """Declare a map of durations in seconds."""
     return _option("duration_map", EMPTY, more)  # type: ignore[no-any-return]

@@ -24,6 +24,7 @@ from pyconsul_agent.config.fields import (
     optional_integer,
     optional_texts,
     secret,
+    secret_map,
     section,
     sections,
     text,
@@ -438,11 +439,20 @@ class UnixSockets(Record, kw_only=True):
 class ReceiverOptions(Record, kw_only=True):
     """One block of `notifications`."""
 
+    name: str = text()
     url: str = secret()
+    headers: Mapping[str, str] = secret_map()
     format: str = text("json")
     after: float = duration(30.0)
     severity: str = text("warning")
     services: tuple[str, ...] = texts()
+
+
+class HeartbeatOptions(Record, kw_only=True):
+    """The `heartbeat` block."""
+
+    url: str = secret()
+    interval: float = duration(60.0)
 
 
 class Options(Record, kw_only=True):
@@ -585,6 +595,7 @@ class Options(Record, kw_only=True):
     """The paths of the checks in files that use the pre-1.0 `script` key."""
     watches: tuple[Raw, ...] = blocks(reloads=True)
     notifications: tuple[ReceiverOptions, ...] = sections(ReceiverOptions, reloads=True)
+    heartbeat: HeartbeatOptions = section(HeartbeatOptions(), reloads=True)
     config_entries: Raw = block()
 
     # log and metrics

@@ -38,6 +38,7 @@ def confined(options: Options) -> Options:
         checks=(),
         watches=(),
         notifications=(),
+        heartbeat=replace(options.heartbeat, url=""),
         register_containers="",
         external_checks=ExternalCheckOptions(),
         backup=BackupOptions(interval=0.0),

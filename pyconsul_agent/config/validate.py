@@ -499,6 +499,19 @@ def _notifications(options: Options) -> None:
             raise ConfigError(f'{key}: after must be a duration from "0s" to "24h", such as "30s"')
         if not all(receiver.services):
             raise ConfigError(f'{key}: services must be a list of names, such as ["web"]')
+        if receiver.name and not re.fullmatch(r"[\w-]{1,64}", receiver.name):
+            raise ConfigError(f"{key}: name must have at most 64 letters, digits, - and _")
+        if receiver.name and any(other.name == receiver.name for other in options.notifications[:number]):
+            raise ConfigError(f"{key}: another receiver has the name {quote(receiver.name)}")
+        for name, value in receiver.headers.items():
+            if not re.fullmatch(r"[A-Za-z0-9_-]+", name) or not (value.isascii() and value.isprintable()):
+                raise ConfigError(f"{key}: headers must map header names to printable ASCII text")
+            if name.lower() in ("content-length", "transfer-encoding", "connection"):
+                raise ConfigError(f"{key}: headers cannot set {name}")
+    if options.heartbeat.url:
+        _check_secret_url("heartbeat.url", options.heartbeat.url)
+    if not 1 <= options.heartbeat.interval <= DAY_S:
+        raise ConfigError('heartbeat.interval must be a duration from "1s" to "24h"')
 
 
 def _check_secret_url(key: str, url: str) -> None:

@@ -14,7 +14,7 @@ from pyconsul_agent.server.metadata import Codec, MetadataOperation, MetadataTab
 from pyconsul_agent.state import system
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.key_expiry import KEYS_AGED
-from pyconsul_agent.structs.notifications import Incident
+from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService
 from pyconsul_agent.structs.peering import Farewell, TokenExpiry
 from pyconsul_agent.wire.go import gojson, gojson_reader
 
@@ -28,6 +28,7 @@ INCIDENTS_MAX = 1000
 JOIN_TOKENS_MAX = 1024
 KEPT_PREFIXES_MAX = 256
 KEPT_PREFIX_BYTES_MAX = 1024
+LOSSES_MAX = 1000
 PEERINGS_MAX = 256
 
 FROM_SNAPSHOT = "replaced by the snapshot's"
@@ -146,6 +147,29 @@ INCIDENTS = MetadataTable(
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
     on_restore="the leader writes back the incidents whose resolution a receiver still expects",
+)
+MISSING_SERVICES = MetadataTable(
+    "pyconsul-expected/service/",
+    go_json(MissingService),
+    id_name="NAME",
+    content="A service that has gone without being stopped on purpose, and how it went",
+    bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
+    on_restore=FROM_SNAPSHOT,
+)
+ABSENT_MACHINES = MetadataTable(
+    "pyconsul-expected/machine/",
+    go_json(AbsentMachine),
+    id_name="NAME",
+    content="How an enrolled machine left the catalog, and its services",
+    bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
+    on_restore=FROM_SNAPSHOT,
+)
+SERVER_COUNT = MetadataTable(
+    "pyconsul-expected/servers",
+    TEXT,
+    content="The number of enrolled servers when there were last three or more",
+    bound="one row",
+    on_restore=FROM_SNAPSHOT,
 )
 
 # --- peering ----------------------------------------------------------------------------------------------------------

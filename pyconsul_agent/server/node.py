@@ -46,11 +46,10 @@ from pyconsul_agent.server.leader.server_health import ServerState, if_recent
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.metered import MeteredDispatch, metered
 from pyconsul_agent.server.methods import offered
-from pyconsul_agent.server.notifications.channel import Sender
-from pyconsul_agent.server.notifications.notifier import Notifier
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
+from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
 from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
@@ -129,8 +128,8 @@ class ServerNode(ServerDelegate):
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
         if self._enrolling is not None:
             methods.endpoints.extend(self._enrolling.endpoints())
-        self.notifier = self._make_notifier(core)
-        methods.endpoints.extend(self.notifier.endpoints())
+        self.problems = self._make_problem_monitor(core)
+        methods.endpoints.extend(self.problems.endpoints())
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
         self._leader: LeaderLoop = make_leader_loop(
@@ -180,7 +179,7 @@ class ServerNode(ServerDelegate):
                 lambda: len(timers),
                 datacenter=config.datacenter,
                 journal=core.history.journal,
-                more=self.peering.gauges,
+                more=lambda: (*self.peering.gauges(), *self.problems.gauges()),
             ),
             LeaderWatch(
                 lambda: facts_of(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
@@ -213,16 +212,16 @@ class ServerNode(ServerDelegate):
         if core.history.journal is not None:
             core.history.journal.disk_free_bytes = disk_free_bytes
 
-    def _make_notifier(self, core: Core) -> Notifier:
-        sender = Sender(
-            name=core.config.node_name,
-            datacenter=core.config.datacenter,
-            env=core.env,
-            log=core.log,
-            store=core.store,
+    def _make_problem_monitor(self, core: Core) -> ProblemMonitor:
+        return ProblemMonitor(
+            core.config.node_name,
+            core.store,
+            core.raft,
+            core.env.clock,
+            core.log,
+            member=core.lan.member,
             is_leading=lambda: core.raft.is_leader and self._leader.ready,
         )
-        return Notifier(sender, core.raft, core.config.node_id, core.lan.members)
 
     def _make_limiter(self, core: Core) -> RequestLimiter:
         rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")
@@ -329,6 +328,7 @@ class ServerNode(ServerDelegate):
         self._tasks.start(self.peering.keep_port(), "peering port")
         self._tasks.start(self._leader_watch.run(), "leader watch")
         self._tasks.start(self._core.evidence.run(), "health data collection")
+        self._tasks.start(self.problems.run(), "problem monitor")
         self._tasks.start(self._state_watch.run(), "state watch")
         self._tasks.start(self._quota.run(), "storage quota")
         self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")

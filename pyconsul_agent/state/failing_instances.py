@@ -11,6 +11,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 
 CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
+OUTPUT_CHARACTERS_MAX = 300
 
 
 class FailingInstance(Record):
@@ -58,3 +59,8 @@ def failing_instances(store: Store) -> list[FailingInstance]:
 def instance_count(store: Store, service: str) -> int:
     """Return how many instances a service has, in any state."""
     return store.tables.services.count_under("name", fold(service))
+
+
+def output_of(check: HealthCheck) -> str:
+    """Return the start of a check's output as one line."""
+    return " ".join(check.output[:OUTPUT_CHARACTERS_MAX].split()) or "(no output)"

@@ -7,7 +7,7 @@ see docs/internals/raft.md#state-store-rules. Nothing here reads a clock: caller
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -433,6 +433,8 @@ class Store:
         self.lock_delays = LockDelays()
         self.recorder: Recorder | None = None
         """Notified of every commit that wrote a row, before the watchers. It is not notified of restores."""
+        self.on_commit: Callable[[int, Sequence[Replaced]], None] | None = None
+        """Called with the index and the writes of each transaction. It is not called for restores."""
         self.generation = 0
         """The number of restores so far.
 
@@ -644,6 +646,8 @@ class Txn:
         self.store._closed()
         if self._touched:
             self.store._count(self._touched)
+            if self.store.on_commit is not None:
+                self.store.on_commit(self.index, self._undo)
             if self.store.recorder is not None:
                 self.store.recorder.committed(self.index, self._undo, self._cleared)
         if self._expiries:  # after the recorder, which reads the timers of the replaced versions

@@ -62,7 +62,7 @@ from pyconsul_agent.structs.intention_requests import (
 from pyconsul_agent.structs.key_expiry import IndexedKeyExpiries, KeyExpiryRequest
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.metrics_history import MetricsHistory
-from pyconsul_agent.structs.notifications import NotificationTest, NotificationTestRequest
+from pyconsul_agent.structs.notifications import DismissRequest, NotificationTest, NotificationTestRequest, ProblemList
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
     AutopilotHealthReply,
@@ -325,6 +325,8 @@ PREPARED_QUERY_EXECUTE_REMOTE = Method(
 PREPARED_QUERY_EXPLAIN = Method("PreparedQuery.Explain", PreparedQueryExecuteRequest, PreparedQueryExplainResponse)
 PREPARED_QUERY_GET = Method("PreparedQuery.Get", PreparedQuerySpecificRequest, IndexedPreparedQueries)
 PREPARED_QUERY_LIST = Method("PreparedQuery.List", DCSpecificRequest, IndexedPreparedQueries)
+PROBLEM_DISMISS = Method("Problem.Dismiss", DismissRequest, Empty, write=True, is_ours=True)
+PROBLEM_LIST = Method("Problem.List", NodeSpecificRequest, ProblemList, tells_leader=False, is_ours=True)
 SESSION_APPLY = Method("Session.Apply", SessionRequest, str, write=True, metric="session.apply")
 SESSION_GET = Method("Session.Get", SessionSpecificRequest, IndexedSessions)
 SESSION_LIST = Method("Session.List", SessionSpecificRequest, IndexedSessions)

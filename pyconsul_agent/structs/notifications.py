@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.diagnosis import WARNING
@@ -9,8 +11,28 @@ from pyconsul_agent.structs.requests import WriteRequest
 
 RECEIVERS_MAX = 16
 FORMATS = ("json", "slack", "ntfy")
-SERVICE, NODE, FINDING = "service", "node", "finding"
+SERVICE, NODE, FINDING, CLUSTER = "service", "node", "finding", "cluster"
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
+WHILE_FAILING, WITH_MACHINE, CRASH_LOOP = "failing", "machine", "crash-loop"
+SERVICES_LISTED_MAX = 100
+MACHINE_FINDINGS = (
+    "agent-failed",
+    "client-not-returned",
+    "no-leader",
+    "server-missing",
+    "server-silent",
+    "servers-unreachable",
+)
+"""The findings that mean that their node cannot take part in the cluster."""
+NETWORK_FINDINGS = ("agent-silent", "link-broken", "packet-loss")
+"""The findings that one network fault causes on both sides, so that their node may be healthy."""
+
+Key = tuple[str, str, str]
+
+
+def digest(*values: object) -> str:
+    """Return an ID for these settings that is the same on every server, and does not reveal them."""
+    return hashlib.sha256(repr(values).encode("utf-8", "surrogateescape")).hexdigest()[:16]
 
 
 class Receiver(Record, kw_only=True):
@@ -18,6 +40,8 @@ class Receiver(Record, kw_only=True):
 
     label: str
     url: str = field(repr=False)
+    name: str = ""
+    headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     format: str = "json"
     after_s: float = 30.0
     severity: str = WARNING
@@ -25,23 +49,44 @@ class Receiver(Record, kw_only=True):
     services: tuple[str, ...] = ()
     """If set, the receiver is notified only about these services and about failed nodes that run one of them."""
 
+    @property
+    def url_id(self) -> str:
+        """A digest of the URL."""
+        return digest(self.url)
+
+    @property
+    def settings_id(self) -> str:
+        """A digest of the URL, the format and the filters."""
+        return digest(self.url, self.format, self.severity, sorted(self.services))
+
 
 class Problem(GoStruct):
-    """A problem to send notifications about. `kind` is `SERVICE`, `NODE` or `FINDING`."""
+    """Something that needs attention. `kind` is `SERVICE`, `NODE`, `FINDING`, `CLUSTER` or a config entry's kind."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
-    """The service, the node, or the kind of finding."""
+    """The service, the node, the config entry, or the kind of finding."""
     node: str = wire("Node", default="")
     severity: str = wire("Severity", default="")
     summary: str = wire("Summary", default="")
     details: tuple[str, ...] = wire("Details", default=())
     services: tuple[str, ...] = wire("Services", default=())
     """The services that the problem affects."""
+    down: tuple[str, ...] | None = wire("Down", default=None)
+    """The services that it has left without a healthy instance. None in the incidents that 0.4.0 stored."""
+    missing: tuple[str, ...] = wire("Missing", default=())
+    """The services that an operator can dismiss."""
+    action: str = wire("Action", default="")
+    has_checks: bool = wire("HasChecks", default=False)
+    """Whether failing checks in the catalog show this problem."""
 
     @property
-    def key(self) -> tuple[str, str, str]:
-        """The identity of the problem, which stays the same while it lasts."""
+    def key(self) -> Key:
+        """The identity of the problem, which stays the same while its cause lasts."""
+        if self.kind == FINDING and self.name in MACHINE_FINDINGS and self.node:
+            return NODE, self.node, ""
+        if self.kind == FINDING and self.name in NETWORK_FINDINGS:
+            return FINDING, "network", ""
         return self.kind, self.name, self.node
 
 
@@ -58,6 +103,57 @@ class Incident(GoStruct):
     """The severity that the receiver has acknowledged; empty before the first message."""
     resolved_at: str = wire("ResolvedAt", default="")
     resolution: str = wire("Resolution", default="")
+    updates: int = wire("Updates", default=0)
+    """How often a service has lost its last healthy instance since the incident opened."""
+    delivered_updates: int = wire("DeliveredUpdates", default=0)
+    receiver_name: str = wire("ReceiverName", default="")
+    url_id: str = wire("URLID", default="")
+
+    @property
+    def waiting_status(self) -> str:
+        """The status of the next message to send: `FIRING`, `RESOLVED`, or empty if there is none."""
+        if (self.delivered_severity, self.delivered_updates) != (self.problem.severity, self.updates):
+            return FIRING
+        return RESOLVED if self.resolved_at else ""
+
+
+class MissingService(GoStruct):
+    """A service that lost its last instance in the commit `index`. `cause` is how: see `WHILE_FAILING`."""
+
+    name: str = wire("Name", default="")
+    index: int = wire("Index", default=0)
+    cause: str = wire("Cause", default="")
+    node: str = wire("Node", default="")
+    instance: str = wire("Instance", default="")
+    output: str = wire("Output", default="")
+    """The output of the instance's critical check, if it had one."""
+    was_enrolled: bool = wire("WasEnrolled", default=False)
+    """Whether the node was an enrolled machine. If so, retiring it ends the problem."""
+
+
+class AbsentMachine(GoStruct):
+    """An enrolled machine that was removed from the catalog in the commit `index`."""
+
+    name: str = wire("Name", default="")
+    index: int = wire("Index", default=0)
+    has_left: bool = wire("HasLeft", default=False)
+    """Whether it left gracefully, instead of failing."""
+    was_drained: bool = wire("WasDrained", default=False)
+    services: tuple[str, ...] = wire("Services", default=())
+
+
+class ProblemList(GoStruct):
+    """The reply of `Problem.List`. `hidden` counts the problems that the token may not read."""
+
+    problems: tuple[Problem, ...] = wire("Problems", default=())
+    hidden: int = wire("Hidden", default=0)
+
+
+class DismissRequest(WriteRequest):
+    """Arguments of `Problem.Dismiss`. Without a service, it dismisses the lost servers."""
+
+    datacenter: str = wire("Datacenter", default="")
+    service: str = wire("Service", default="")
 
 
 class NotificationTestRequest(WriteRequest):

@@ -42,6 +42,8 @@ class Report(GoStruct):
     """When the sender's cluster-issued certificate expires, in Unix seconds. Omitted if it has none."""
     has_probes: bool = later("Probes", default=False)
     """Whether the sender's release checks commits, links and disk writes. 0.3.0 does not."""
+    notifications: str = later("Notifications", default="")
+    """A digest of a server's receivers and heartbeat. Omitted by clients and by earlier releases."""
     has_orders: bool = later("Orders", default=False)
     """Whether this packet asks the agent to fetch pending operator requests, instead of asking for its findings."""
 
@@ -242,6 +244,8 @@ class Observations(Record, kw_only=True):
     proxy_faults: tuple[ProxyFault, ...] = ()
     failing_receivers: Mapping[str, str] = field(default_factory=dict)
     """The receivers of notifications that have not accepted a message, and why."""
+    notification_settings: str = ""
+    """A digest of a server's receivers and heartbeat."""
     loop_late_s: float = 0.0
     reload_error: str = ""
     config_error: str = ""

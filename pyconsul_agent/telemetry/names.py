@@ -234,6 +234,12 @@ VARYING = (
     )
     + _all(
         "gauge",
+        ("health.problems", "number of problems; reported by servers; pyconsul only (labels: kind, severity)"),
+        (
+            "health.service_down",
+            "1 if a service has no healthy instance and was not stopped or drained on purpose, for up to 500 services; "
+            "reported by servers; pyconsul only (labels: service)",
+        ),
         (
             "health.instances",
             "number of healthy, failing or maintenance instances, for up to 1,000 services; reported by servers; "

@@ -42,6 +42,7 @@ EVERYWHERE |= {f"consul.{name}" for name in EVERYWHERE if name.startswith(("memb
 ELSEWHERE = {
     "runtime.gc_pause_ns", "http.<method>.<path>", "fsm.<command>", "fsm.federation_state.<datacenter>",
     "agent.tls.cert.expiry", "agent.findings", "backup.age_seconds", "health.instances",
+    "health.problems", "health.service_down",
     "peering.healthy", "peering.exported_services", "peering.imported_services", "peering.silent_seconds",
 }  # fmt: skip
 """Proven by their own tests: the first one below, else those of outlets, certificates, findings, backups, peering and

@@ -95,13 +95,14 @@ def test_an_outage_is_reported_after_its_time_and_a_short_one_is_not():
         await watched.set("fail")
         await asyncio.sleep(AFTER_S - 2)
         await watched.set("pass")
-        await asyncio.sleep(3)
+        await asyncio.sleep(35)
         await watched.set("fail")
         await asyncio.sleep(AFTER_S - 1)
         assert watched.receiver.accepted == []
         await watched.until("service", "web", ["firing"], within_s=4)
         await asyncio.sleep(20)  # an interval of the metrics
         gauges = (await watched.site.ok("GET /v1/agent/metrics"))["Gauges"]
+        gauges = [gauge for gauge in gauges if gauge["Name"].endswith("health.instances")]
         counted = {each["Labels"]["status"]: each["Value"] for each in gauges if each["Labels"].get("service") == "web"}
         assert counted == {"healthy": 0, "failing": 1, "maintenance": 0}
         await watched.set("pass")
@@ -188,6 +189,9 @@ def test_a_failing_service_is_not_resolved_by_the_failure_of_its_node():
         await asyncio.sleep(AFTER_S)
         assert watched.receiver.statuses("service", "web") == ["firing"]
         await watched.site.ok("PUT /v1/operator/node/deregister?node=n4&service=web")
+        await asyncio.sleep(2 * AFTER_S)
+        assert watched.receiver.statuses("service", "web") == ["firing"]
+        await watched.site.ok("PUT /v1/operator/notifications/dismiss?service=web")
         await watched.until("service", "web", ["firing", "resolved"])
 
     run(scenario)

@@ -184,6 +184,9 @@ KINDS: Mapping[str, Kind] = {
         "Check the receiver and its URL, then run `notify test`. Messages are queued and will be sent once it works.",
         HOLD_S,
     ),
+    "notifications-differ": Kind(
+        "Give all servers the same `notifications` and `heartbeat`, and reload them.", HANDOVER_S
+    ),
     "peering-failing": Kind(
         "Check that the dialing cluster can reach the other cluster's servers. Run `peering list` in both clusters.",
         HOLD_S,

@@ -9,7 +9,7 @@ from pyconsul_agent.agent.findings.kinds import ENROLLED_ACTIONS, KINDS, OTHER
 from pyconsul_agent.agent.findings.rules import faults_of_peers, own_faults
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, Finding
+from pyconsul_agent.structs.diagnosis import SEVERITIES, UNKNOWN, WARNING, Finding
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import Observations, Report, ReportedFault
 from pyconsul_agent.wire.go.gotime import format_time
@@ -22,6 +22,8 @@ SETTLING_S = 20
 """The longest time that the `SETTLING_KINDS` findings normally last. They appear at every startup or election."""
 SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
 """The kinds that are redundant when the same node has `server-silent`."""
+SILENCE_WARNED_S = 60.0
+"""How long a live agent may fail to report its findings before that is a warning. A restart takes less."""
 ORDER = {kind: place for place, kind in enumerate(KINDS)}
 
 Key = tuple[str, str, str]
@@ -45,8 +47,9 @@ class FindingTracker:
         aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
         own = sorted((fault for fault in aged if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
         self.told = _public(own, seen)
-        merged = sorted(_merged(own, seen), key=_rank)
+        merged = _merged(own, seen)
         self._shown_since = since = _continued(self._shown_since, merged, now)
+        merged = sorted((_escalated(fault, now - since[_key(fault)]) for fault in merged), key=_rank)
         self.findings = tuple(_finding(fault, seen, now - since[_key(fault)]) for fault in merged)
 
     @property
@@ -74,6 +77,10 @@ def _key(fault: Fault) -> Key:
 
 def _rank(fault: Fault) -> tuple[int, int, str]:
     return SEVERITIES.index(fault.severity), ORDER.get(fault.kind, len(ORDER)), fault.node
+
+
+def _escalated(fault: Fault, age_s: float) -> Fault:
+    return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNED_S else fault
 
 
 def _continued(since: dict[Key, float], faults: Iterable[Fault], now: float) -> dict[Key, float]:

@@ -163,6 +163,14 @@ def applications(seen: Observations) -> Iterator[Fault]:
         yield Fault("renewal-failing", WARNING, seen.node, summary)
 
 
+def notification_settings(seen: Observations) -> Iterator[Fault]:
+    """Report a server that would send notifications elsewhere if it became the leader."""
+    for peer in seen.peers if seen.notification_settings else ():
+        if peer.report and peer.report.leads and peer.report.notifications not in ("", seen.notification_settings):
+            summary = f"This server's `notifications` or `heartbeat` differ from those of the leader, {peer.name}."
+            yield Fault("notifications-differ", WARNING, seen.node, summary)
+
+
 def proxies(seen: Observations) -> Iterator[Fault]:
     """Report this agent's Envoy proxies that lack some or all of their configuration."""
     for kind, form in PROXY_SUMMARIES.items():

@@ -365,6 +365,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     progress_rules.disk_writes,
     progress_rules.quota,
     progress_rules.applications,
+    progress_rules.notification_settings,
     progress_rules.proxies,
     _unseen,
 )

@@ -1,4 +1,4 @@
-"""`notify test`: send a test message to each notification receiver."""
+"""`notify`: tests the notification receivers, and dismisses problems."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import at_most
+from pyconsul_agent.cli.failures import Failure, at_most
+from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.listings import needing
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 
@@ -33,6 +34,27 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return int(not results or any(result["Error"] for result in results))
 
 
+def dismiss(context: Context, arguments: Sequence[str]) -> int:
+    """Tell the servers that a missing service, or the lost servers, will not return."""
+    at_most(arguments, 1)
+    service = arguments[0] if arguments else ""
+    if bool(service) == context.on("servers"):
+        raise Failure("Specify either the name of a service or -servers")
+    api = admin_client(context)
+    with needing(api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"):
+        api.body(command_calls.dismissal({"service": service} if service else {"servers": "true"}))
+    context.say(printable(f"The service {service} is no longer expected" if service else "One server is now expected"))
+    return 0
+
+
+DISMISS = Command(
+    "consul notify dismiss [options] [SERVICE]",
+    "Stops reporting a missing service that is not meant to return. It is reported again if it fails again.",
+    dismiss,
+    (ADMIN_DATA_DIR, Flag("servers", "bool", "Instead of a service, accept that the cluster has only one server.")),
+    shared_flags=(CONNECTION,),
+    flags_follow=True,
+)
 TEST = Command(
     "consul notify test [options]",
     "Makes the leader send a test message to each receiver in its `notifications`.",

@@ -14,9 +14,10 @@ from pyconsul_agent.cli.failures import Failure, at_most
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import denial_advice
-from pyconsul_agent.cli.overview import ORDER, Row, is_critical, overview
+from pyconsul_agent.cli.overview import ORDER, Row, is_critical, overview, problem_lines
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.hostport import endpoint
 
 RESPONSE_TIMEOUT_S = 20.0
 RATE_LIMITED_S = 3.0
@@ -89,6 +90,11 @@ def _lines(shown: Row) -> Iterator[str]:
     for finding in shown["Findings"]:
         where = finding["Node"] or "the cluster"
         yield printable(f"  {finding['Severity']}: {where}: {finding['Kind']}: {finding['Summary']}")
+    if problems := [problem for problem in shown["Problems"] if not problem["HasChecks"]]:
+        yield "\nProblems:"
+        yield from (f"  {line}" for problem in problems for line in problem_lines(problem))
+    if shown.get("Passing"):
+        yield "\n" + columnize([("Status", "ID", "Node", "Address"), *map(_passing_row, shown["Passing"])])
     if shown["Failing"]:
         header = ("Status", "Service", "ID", "Node", "Since", "Reason")
         yield "\n" + columnize([header, *map(_failing_row, shown["Failing"])])
@@ -98,6 +104,11 @@ def _counts(shown: Row) -> str:
     states = Counter(row["Status"] for row in shown["Failing"] if row["Service"])
     parts = [f"{shown['Instances'] - states.total()} passing", *(f"{states[s]} {s}" for s in ORDER if states[s])]
     return f"Nodes: {shown['Nodes']}  Services: {shown['Services']}  Instances: {', '.join(parts)}"
+
+
+def _passing_row(row: Row) -> list[str]:
+    address = endpoint(row["Address"], row["Port"]) if row["Port"] else row["Address"]
+    return [printable(cell) for cell in ("passing", row["ID"], row["Node"], address)]
 
 
 def _failing_row(row: Row) -> list[str]:
@@ -112,8 +123,9 @@ def _failing_row(row: Row) -> list[str]:
 
 STATUS = Command(
     "consul status [options] [SERVICE]",
-    "Shows the leader, the findings, and each failing instance with its node, reason and start time. The exit code is "
-    "1 if an instance or a finding is critical. An instance in maintenance is listed, but does not count as critical.",
+    "Shows the leader, the findings, missing services and machines, and each failing instance with its node, reason "
+    "and start time. With SERVICE, it lists all instances of that service. The exit code is 1 if anything is critical. "
+    "An instance in maintenance is listed, but does not count as critical.",
     run,
     (ADMIN_DATA_DIR, FORMAT, Flag("watch", "bool", "Keep running, and print the overview again when it changes.")),
     shared_flags=(CONNECTION,),

@@ -27,6 +27,7 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.overview import Row, problem_lines, read_problems
 from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
@@ -306,6 +307,8 @@ class Outcome(Record):
     seen: Seen | None
     faults: Sequence[str]
     findings: Sequence[Mapping[str, str]] = ()
+    problems: Sequence[Row] = ()
+    """The problems of services, machines and gateways. Upgrades and health checks must not wait for them."""
 
     @property
     def is_broken(self) -> bool:
@@ -324,7 +327,9 @@ def examine(apis: Iterable[API], dial: Callable[[str, int], str | None]) -> Outc
                 return Outcome(None, [_silent(error)])
             faults = [_silent(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
         else:
-            return Outcome(seen, faults_of(seen), _findings_of(seen))
+            faults = faults_of(seen)
+            is_in_cluster = seen.leader and seen.findings is not None and not faults
+            return Outcome(seen, faults, _findings_of(seen), read_problems(api) if is_in_cluster else ())
     return Outcome(None, faults)
 
 
@@ -359,7 +364,10 @@ def tell(context: Context, outcome: Outcome) -> int:
             context.complain(f"    {line}")
     for fault in outcome.faults:
         context.complain(fault)
-    if not outcome.faults and not outcome.findings:
+    for problem in outcome.problems:
+        for line in problem_lines(problem):
+            context.complain(line)
+    if not (outcome.faults or outcome.findings or outcome.problems):
         context.say("all is well")
     return int(outcome.is_broken)
 
@@ -371,7 +379,7 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
     findings = sorted([*outcome.findings, *own], key=lambda each: each["Severity"] != CRITICAL)
     releases = dict(seen.releases) if seen else {}
     document = {"Node": name, "Leader": seen.leader if seen else "", "Releases": releases, "Findings": findings}
-    context.say(json.dumps(document, indent=4))
+    context.say(json.dumps({**document, "Problems": outcome.problems}, indent=4))
     return int(outcome.is_broken)
 
 
@@ -441,7 +449,8 @@ TROUBLESHOOT = Command(
     "consul troubleshoot [options]",
     "Reports problems with the agent and its cluster: where each one is, when it started, and how to fix it. Also "
     "shows each agent's release, and looks up the agent in its own DNS. The exit code is 1 if something is broken. "
-    "Warnings and things that could not be checked are printed, but the exit code stays 0. "
+    "Warnings, things that could not be checked, and failing or missing services, clients and gateways are printed, "
+    "but the exit code stays 0. "
     "Run it on the agent's host.",
     run,
     (

@@ -1,22 +1,63 @@
-"""The `/v1/operator/notifications/test` route."""
+"""The routes that list and dismiss problems, and that test notifications."""
 
 from __future__ import annotations
 
+from http import HTTPStatus
+
+from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.errors import NotRegistered, UnknownMethod
+from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
-from pyconsul_agent.interfaces.http.server.message import Request, Response
+from pyconsul_agent.interfaces.http.params import Defaults
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
-from pyconsul_agent.structs.methods import NOTIFICATION_TEST
-from pyconsul_agent.structs.notifications import NotificationTestRequest
+from pyconsul_agent.structs.methods import NOTIFICATION_TEST, PROBLEM_DISMISS, PROBLEM_LIST
+from pyconsul_agent.structs.notifications import DismissRequest, NotificationTestRequest
+from pyconsul_agent.structs.requests import NodeSpecificRequest
+from pyconsul_agent.wire.netrpc import without_wrapping
 
 
 class Notifications(ServerHandlers):
-    """Asks the leader to send a test message to its notification receivers."""
+    """Passes requests about problems and notifications to the servers."""
+
+    def __init__(self, caller: Caller, defaults: Defaults, tokens: OwnTokens) -> None:
+        super().__init__(caller, defaults)
+        self._tokens = tokens
 
     def routes(self) -> list[Route]:
-        return [Route("/v1/operator/notifications/test", (("POST", self.test),), by_servers("operator:write"))]
+        dismissing = by_servers("service:write, or operator:write for `servers`")
+        return [
+            Route("/v1/operator/notifications/test", (("POST", self.test),), by_servers("operator:write")),
+            Route("/v1/operator/notifications/dismiss", (("PUT", self.dismiss),), dismissing),
+            Route("/v1/status/problems", (("GET", self.problems),), on_node("agent:read", self._defaults.node_name)),
+        ]
 
     async def test(self, request: Request) -> Response:
         """Send a test message to every receiver, and return the results."""
         asked = NotificationTestRequest(**self._write_fields(request))
         tested = await self._caller.call(NOTIFICATION_TEST, asked)
         return self._json(tested, request)
+
+    async def dismiss(self, request: Request) -> Response:
+        """Stop reporting the missing `service`, or with `servers`, that only one server is left."""
+        service = request.query.get("service")
+        if bool(service) == ("servers" in request.query):
+            raise HTTPError(HTTPStatus.BAD_REQUEST, "Specify either service or servers")
+        try:
+            await self._caller.call(PROBLEM_DISMISS, DismissRequest(service=service, **self._write_fields(request)))
+        except NotRegistered as error:
+            raise HTTPError(HTTPStatus.NOT_FOUND, without_wrapping(str(error))) from None
+        return self._json(True, request)
+
+    async def problems(self, request: Request) -> Response:
+        """List the failing and missing services, machines and gateways. Specific to pyconsul."""
+        fields = self._write_fields(request)
+        if self._tokens.is_recovery(fields["token"]):  # the servers do not know this token
+            fields["token"] = self._tokens.agent
+        asked = NodeSpecificRequest(node=self._defaults.node_name, allow_stale=True, **fields)
+        try:
+            listed = await self._caller.call(PROBLEM_LIST, asked)
+        except UnknownMethod:
+            raise HTTPError(HTTPStatus.NOT_FOUND, "The servers run Consul or an earlier release") from None
+        return self._json(listed, request)

@@ -82,6 +82,7 @@ class Reports:
         *,
         leads: bool,
         acls: str = "",
+        notifications: str = "",
         certificate_ends: int = 0,
         valid_s: float = math.inf,
     ) -> None:
@@ -98,6 +99,7 @@ class Reports:
             is_answer=True,
             leads=leads,
             acls=acls,
+            notifications=notifications,
             faults=tuple(faults),
             wall_ns=self._clock.wall_ns(),
             certificate_ends=certificate_ends,

@@ -7,35 +7,37 @@ fails in between leaves the row as it was, so its successor sends the same messa
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
-from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DeliveryError
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
 from pyconsul_agent.server.notifications.episodes import Episodes
-from pyconsul_agent.server.notifications.incidents import IncidentRows
-from pyconsul_agent.server.notifications.messages import Message, render
-from pyconsul_agent.server.notifications.problems import failing_on_failed_nodes, is_worse, problems_for, resolution_of
-from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.notifications.incidents import IncidentTable
+from pyconsul_agent.server.notifications.messages import Message, render, render_waiting
+from pyconsul_agent.server.notifications.outbox import Outbox
+from pyconsul_agent.server.notifications.problems import is_worse, problems_for, resolution_of, unproven
+from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import CRITICAL
-from pyconsul_agent.structs.notifications import FIRING, RESOLVED, SERVICE, Incident, Problem, Receiver
+from pyconsul_agent.structs.diagnosis import Finding
+from pyconsul_agent.structs.notifications import RESOLVED, SERVICE, TEST, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
-Post = Callable[[str, Message], Awaitable[None]]
-"""A function that posts a message to a URL with a timeout. It raises DeliveryError."""
+Post = Callable[[Receiver, Message], Awaitable[None]]
+"""A function that posts a message to a receiver with a timeout. It raises DeliveryError."""
 
 POLL_S = 1.0
-RETRY_S, RETRY_S_MAX = 1.0, 60.0
+UNRECORDED_PAUSE_S = 10.0
 STANDSTILL_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
+RATES = {"slack": (1.0, 1), "ntfy": (0.2, 10)}
+"""The messages per second and the burst for each format, within the limits that Slack and ntfy document."""
 
 
 class Sender(Record, kw_only=True):
@@ -48,16 +50,16 @@ class Sender(Record, kw_only=True):
     store: Store
     is_leading: Callable[[], bool]
     """Returns whether this server is a caught-up leader."""
+    post: Post
 
 
 class Channel:
     """One receiver's timers, incidents and delivery."""
 
-    def __init__(self, receiver: Receiver, sender: Sender, proposer: Proposer, post: Post) -> None:
-        self.receiver = receiver
-        self.rows = IncidentRows(sender.store, proposer, receiver)
+    def __init__(self, receiver: Receiver, sender: Sender, table: IncidentTable) -> None:
         self._sender = sender
-        self._post = post
+        self._now = sender.env.clock.monotonic
+        self._table = table
         self._episodes = Episodes(receiver.after_s)
         self._writing = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
@@ -68,21 +70,31 @@ class Channel:
         self._seen_as_leader: Sequence[Incident] = ()
         self._lost: list[Incident] = []
         """The incidents to store again after a restore."""
-        self._problems: Sequence[Problem] = ()
+        self._detections: Sequence[Detection] = ()
         """The most recently observed problems, before the receiver's filters are applied."""
+        self._paused_until = 0.0
+        self.use(receiver)
+
+    def use(self, receiver: Receiver) -> None:
+        """Apply a receiver's edited settings. Its timers and incidents continue."""
+        self.receiver = receiver
+        self._episodes.after_s = receiver.after_s
+        self._rate = TokenBucket(*RATES.get(receiver.format, (-1.0, 0)), self._now())
 
     @property
     def error(self) -> str:
         """The last delivery error, as long as this server still has a message to deliver."""
-        return self._error if _undelivered([*self._in_memory(), *self._stored()]) else ""
+        return self._error if _waiting([*self._in_memory(), *self._stored()]) else ""
 
-    def observe(self, problems: Sequence[Problem]) -> None:
+    # --- tracking -----------------------------------------------------------------------------------------------------
+
+    def observe(self, detections: Sequence[Detection], findings: Sequence[Finding]) -> None:
         """Update the notification timers with the current problems."""
-        self._problems = problems
+        self._detections = detections
         self._notice_restore()
-        reported = [incident.problem for incident in (*self.rows.all(), *self._lost) if not incident.resolved_at]
-        wanted = problems_for(self.receiver, problems, self._sender.store)
-        self._episodes.update(wanted, reported, self._sender.env.clock.monotonic())
+        reported = [incident.problem for incident in (*self._incidents(), *self._lost) if not incident.resolved_at]
+        doubted = unproven(self.receiver, reported, detections, findings, self._sender.store)
+        self._episodes.update(problems_for(self.receiver, detections), reported, self._now(), doubted)
 
     def _notice_restore(self) -> None:
         """Preserve the incidents that a restore has removed, because the receiver still expects their resolution."""
@@ -91,8 +103,8 @@ class Channel:
             self._seen_as_leader, self._lost = (), []
             return
         if generation != self._generation:
-            self._lost += [incident for incident in self._seen_as_leader if self.rows.get(incident.id) is None]
-        self._seen_as_leader, self._generation = self.rows.all(), generation
+            self._lost += [incident for incident in self._seen_as_leader if self._incident(incident.id) is None]
+        self._seen_as_leader, self._generation = self._incidents(), generation
 
     def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
@@ -103,42 +115,62 @@ class Channel:
                     incident, resolved_at=self._time(), resolution="The cluster has a working leader again."
                 )
         elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, STANDSTILL_S_MIN):
-            self._standstill = self.new_incident(problem, lasted_s)
+            self._standstill = self._new_incident(problem, lasted_s)
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
-        now, store = self._sender.env.clock.monotonic(), self._sender.store
         async with self._writing:
             for incident in list(self._lost):
-                await self.rows.put(incident)
-                self._lost = [each for each in self._lost if each is not incident]
-            still_failing = {
-                (SERVICE, name, "")
-                for name, status in (failing_on_failed_nodes(store) if self.rows.all() else ())
-                if not is_worse(self.receiver.severity, status)
-            }
-            for incident in self.rows.all():
-                if incident.resolved_at:
-                    continue
-                current = self._episodes.current(incident.problem.key)
-                if current is not None and is_worse(current.severity, incident.problem.severity):
-                    await self.rows.put(replace(incident, problem=current))
-                elif self._episodes.has_calmed(incident.problem.key, now) and incident.problem.key not in still_failing:
-                    resolution = resolution_of(incident.problem, self._problems, store)
-                    await self.rows.put(replace(incident, resolved_at=self._time(), resolution=resolution))
+                await self._table.put(self.receiver, incident)
+                self._lost = [lost for lost in self._lost if lost is not incident]
+            for incident in self._incidents():
+                owned = replace(incident, receiver_name=self.receiver.name, url_id=self.receiver.url_id)
+                if (updated := owned if incident.resolved_at else self._updated(owned)) != incident:
+                    await self._table.put(self.receiver, updated)
+            open_keys = {incident.problem.key for incident in self._incidents() if not incident.resolved_at}
             for episode in self._episodes.due():
-                if len(self.rows.all()) < INCIDENTS_MAX:
-                    await self.rows.put(self.new_incident(episode.problem, now - episode.bad_since))
+                problem = episode.detection.problem
+                if problem.key not in open_keys and len(self._incidents()) < INCIDENTS_MAX:
+                    await self._table.put(self.receiver, self._new_incident(problem, self._now() - episode.bad_since))
 
-    def new_incident(self, problem: Problem, age_s: float = 0.0) -> Incident:
-        """Return an incident with a new ID."""
+    def _updated(self, incident: Incident) -> Incident:
+        """Return an open incident as it should be stored now."""
+        stored = incident.problem
+        current = self._episodes.current(stored.key)
+        if current is None:
+            if not self._episodes.has_calmed(stored.key, self._now()):
+                return incident
+            resolution = resolution_of(stored, self._detections, self._sender.store)
+            return replace(incident, resolved_at=self._time(), resolution=resolution)
+        if is_worse(current.severity, stored.severity):
+            return replace(incident, problem=current)
+        if stored.down is None:  # 0.4.0 did not store which services were down
+            return replace(incident, problem=replace(stored, down=current.down))
+        if self._episodes.lasting_outages(stored.key) - set(stored.down):
+            return replace(incident, problem=current, updates=incident.updates + 1)
+        if stored.kind == current.kind == SERVICE and not self._episodes.recent_outages(stored.key):
+            return replace(incident, problem=replace(stored, down=()))  # so that its next total outage is sent
+        return incident
+
+    def _incidents(self) -> list[Incident]:
+        return self._table.of(self.receiver)
+
+    def _incident(self, incident_id: str) -> Incident | None:
+        return next((incident for incident in self._incidents() if incident.id == incident_id), None)
+
+    def _new_incident(self, problem: Problem, age_s: float = 0.0) -> Incident:
         return Incident(id=self._sender.env.uuid(), problem=problem, since=self._time(age_s))
 
-    async def send(self, status: str, incident: Incident) -> None:
-        """Send one message. Raises DeliveryError."""
-        sender = self._sender
-        message = render(self.receiver.format, status, incident, datacenter=sender.datacenter, sender=sender.name)
-        await self._post(self.receiver.url, message)
+    def _time(self, ago_s: float = 0.0) -> str:
+        return format_time(GoTime(int(self._sender.env.clock.wall_ns() / 1e9 - ago_s)))
+
+    # --- delivery -----------------------------------------------------------------------------------------------------
+
+    async def send_test(self, problem: Problem) -> None:
+        """Send a test message. Raises DeliveryError."""
+        sender, incident = self._sender, self._new_incident(problem)
+        message = render(self.receiver.format, TEST, incident, datacenter=sender.datacenter, sender=sender.name)
+        await sender.post(self.receiver, message)
 
     async def deliver(self) -> None:
         """Deliver pending messages until cancelled.
@@ -148,60 +180,54 @@ class Channel:
         await all_of([self._deliver_from(self._stored), self._deliver_from(self._in_memory)])
 
     async def _deliver_from(self, incidents: Callable[[], Sequence[Incident]]) -> None:
-        failed_in_a_row = 0
-        failures: Counter[str] = Counter()
+        outbox = Outbox()
         while True:
-            waiting = _undelivered(incidents())
-            failures = Counter({incident.id: failures[incident.id] for incident in waiting})
-            if not waiting:
+            waiting = _waiting(incidents())
+            if waiting and self._now() >= self._paused_until and self._rate.take(self._now()):
+                await self._deliver(outbox, outbox.ordered(waiting))
+            else:
                 await sleep(POLL_S)
-                continue
-            # Send the oldest message first, but do not let one that the receiver rejects block the others.
-            incident = min(waiting, key=lambda each: failures[each.id])
-            if await self._deliver(incident):
-                failed_in_a_row = 0
-                continue
-            failures[incident.id] += 1
-            await sleep(backoff_s(failed_in_a_row, RETRY_S, RETRY_S_MAX))
-            failed_in_a_row += 1
 
     def _stored(self) -> Sequence[Incident]:
-        return self.rows.all() if self._sender.is_leading() else ()
+        return self._incidents() if self._sender.is_leading() else ()
 
     def _in_memory(self) -> Sequence[Incident]:
         return () if self._standstill is None else (self._standstill,)
 
-    async def _deliver(self, incident: Incident) -> bool:
-        status = RESOLVED if incident.delivered_severity == incident.problem.severity else FIRING
+    async def _deliver(self, outbox: Outbox, waiting: Sequence[Incident]) -> None:
+        sender = self._sender
+        message, count = render_waiting(self.receiver.format, waiting, datacenter=sender.datacenter, sender=sender.name)
         try:
-            await self.send(status, incident)
+            await sender.post(self.receiver, message)
         except DeliveryError as error:
             reason = str(error)
             if reason != self._error:
-                self._sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
-            self._error = reason
-            return False
+                sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
+            self._error, self._paused_until = reason, self._now() + error.retry_after_s
+            await sleep(outbox.failed(waiting[0], error))
+            return
         self._error = ""
+        outbox.delivered()
         try:
-            await self._mark_delivered(status, incident)
+            for incident in waiting[:count]:
+                await self._mark_delivered(incident)
         except ConsulError as failure:
-            self._sender.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
-            return False
-        return True
+            sender.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
+            await sleep(UNRECORDED_PAUSE_S)
 
-    async def _mark_delivered(self, status: str, sent: Incident) -> None:
+    async def _mark_delivered(self, sent: Incident) -> None:
+        def delivered(incident: Incident) -> Incident:
+            return replace(incident, delivered_severity=sent.problem.severity, delivered_updates=sent.updates)
+
         if self._standstill is not None and self._standstill.id == sent.id:
-            self._standstill = None if status == RESOLVED else replace(self._standstill, delivered_severity=CRITICAL)
+            self._standstill = None if sent.waiting_status == RESOLVED else delivered(self._standstill)
             return
         async with self._writing:
-            if status == RESOLVED:
-                await self.rows.delete(sent)
-            elif (stored := self.rows.get(sent.id)) is not None:
-                await self.rows.put(replace(stored, delivered_severity=sent.problem.severity))
-
-    def _time(self, ago_s: float = 0.0) -> str:
-        return format_time(GoTime(int(self._sender.env.clock.wall_ns() / 1e9 - ago_s)))
+            if sent.waiting_status == RESOLVED:
+                await self._table.delete(sent)
+            elif (stored := self._incident(sent.id)) is not None:
+                await self._table.put(self.receiver, delivered(stored))
 
 
-def _undelivered(incidents: Sequence[Incident]) -> list[Incident]:
-    return [each for each in incidents if each.resolved_at or each.delivered_severity != each.problem.severity]
+def _waiting(incidents: Sequence[Incident]) -> list[Incident]:
+    return [incident for incident in incidents if incident.waiting_status]

@@ -6,27 +6,51 @@ spans one could end unreported.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 
 from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.server.notifications.problems import is_worse
-from pyconsul_agent.structs.notifications import Problem
-
-Key = tuple[str, str, str]
+from pyconsul_agent.server.problems.catalog import Detection
+from pyconsul_agent.structs.notifications import Key, Problem
 
 UNREPORTED_KEPT_S = 60.0
 """How long after an unreported outage ends a new leader will still report it."""
 FLAPPING_WINDOW_S = 3600.0
 CALM_S_MIN, CALM_S_MAX = 5.0, 900.0
+GAP_S_MIN = 30.0
+"""A shorter recovery never resets a timer."""
+FLAPPING_SPELLS = 3
+"""From this number of failures on, the recoveries between them count as part of the outage."""
+STEP_S_MAX = 3.0
+"""The most time that one update adds. A longer step means that this server was paused or had no leader."""
+
+
+class Timer(MutableRecord):
+    """Measures a failure across short recoveries. Times are monotonic seconds."""
+
+    began_at: float
+    seen_at: float
+    failed_s: float = 0.0
+    spells: int = 1
+    is_failing: bool = True
+
+    def has_lasted(self, duration_s: float) -> bool:
+        """Return whether the failure is present, and has lasted this long."""
+        lasted_s = self.seen_at - self.began_at if self.spells >= FLAPPING_SPELLS else self.failed_s
+        return self.is_failing and lasted_s >= duration_s
 
 
 class Episode(MutableRecord):
-    """The recent history of one problem. Times are monotonic seconds."""
+    """The recent history of one problem."""
 
-    problem: Problem
+    detection: Detection
     bad_since: float
     good_since: float | None = None
+    instances: dict[str, Timer] = field(default_factory=dict)
+    """A timer for each failing instance, or one for a problem that has none."""
+    outages: dict[str, Timer] = field(default_factory=dict)
+    """A timer for each service that the problem has left without a healthy instance."""
     is_due: bool = False
     """Whether the problem has lasted for the receiver's `after` delay and has no incident yet."""
     has_incident: bool = False
@@ -38,30 +62,38 @@ class Episodes:
     """Tracks how long each problem has been present or absent, for one receiver."""
 
     def __init__(self, after_s: float) -> None:
-        self._after_s = after_s
+        self.after_s = after_s
         self._episodes: dict[Key, Episode] = {}
+        self._updated_at = 0.0
 
-    def update(self, problems: Iterable[Problem], reported: Iterable[Problem], now: float) -> None:
-        """Update the timers from the current problems. `reported` lists those with an unresolved incident."""
-        current: dict[Key, Problem] = {}
-        for problem in problems:
-            if problem.key not in current or is_worse(problem.severity, current[problem.key].severity):
-                current[problem.key] = problem
-        for key, problem in current.items():
-            episode = self._episodes.setdefault(key, Episode(problem, now))
-            if episode.good_since is not None:
-                episode.bad_since, episode.good_since = now, None
-            episode.problem = problem
+    def update(
+        self, detections: Iterable[Detection], reported: Iterable[Problem], now: float, unproven: Set[Key] = frozenset()
+    ) -> None:
+        """Update the timers. `reported` have an open incident, and `unproven` are not known to have recovered."""
+        step_s, self._updated_at = min(now - self._updated_at, STEP_S_MAX), now
+        present: dict[Key, Detection] = {}
+        for detection in detections:
+            key = detection.problem.key
+            if key not in present or is_worse(detection.problem.severity, present[key].problem.severity):
+                present[key] = detection
+        causes = {cause for detection in (*present.values(), *self._recent(now)) for cause in detection.explains}
+        current = {key: detection for key, detection in present.items() if detection.cause not in causes}
+        for key, detection in current.items():
+            episode = self._episodes.setdefault(key, Episode(detection, now))
+            if not episode.instances:
+                episode.bad_since = now
+            episode.detection, episode.good_since = detection, None
         open_keys = set()
         for problem in reported:
             open_keys.add(problem.key)
-            self._episodes.setdefault(problem.key, Episode(problem, now))
+            self._episodes.setdefault(problem.key, Episode(Detection(problem), now))
         for key, episode in list(self._episodes.items()):
             episode.incidents += key in open_keys and not episode.has_incident
             episode.has_incident = key in open_keys
-            if key in current:
-                episode.is_due |= now - episode.bad_since >= self._after_s
-            else:
+            self._time(episode, current.get(key), now, step_s)
+            if key not in current:
+                if episode.has_incident and (key in present or key in unproven):
+                    episode.good_since = now
                 self._age(key, episode, now)
             episode.is_due &= not episode.has_incident
 
@@ -72,7 +104,16 @@ class Episodes:
     def current(self, key: Key) -> Problem | None:
         """Return the problem if it is present now."""
         episode = self._episodes.get(key)
-        return episode.problem if episode is not None and episode.good_since is None else None
+        is_present = episode is not None and any(timer.is_failing for timer in episode.instances.values())
+        return episode.detection.problem if episode is not None and is_present else None
+
+    def lasting_outages(self, key: Key) -> set[str]:
+        """Return the services that a problem has left without a healthy instance for the `after` delay."""
+        return {name for name, timer in self._episodes[key].outages.items() if timer.has_lasted(self.after_s)}
+
+    def recent_outages(self, key: Key) -> set[str]:
+        """Return the services that a problem has left without a healthy instance, now or a short time ago."""
+        return set(self._episodes[key].outages)
 
     def has_calmed(self, key: Key, now: float) -> bool:
         """Return whether a problem has been gone long enough to be resolved.
@@ -82,14 +123,35 @@ class Episodes:
         episode = self._episodes.get(key)
         if episode is None or episode.good_since is None:
             return False
-        first_s = min(max(self._after_s, CALM_S_MIN), CALM_S_MAX)
+        first_s = min(max(self.after_s, CALM_S_MIN), CALM_S_MAX)
         return now - episode.good_since >= backoff_s(episode.incidents - 1, first_s, CALM_S_MAX)
+
+    def _recent(self, now: float) -> Iterator[Detection]:
+        """Yield the problems that have only just cleared. Their effects often last a little longer."""
+        for episode in self._episodes.values():
+            if any(now - timer.seen_at < GAP_S_MIN for timer in episode.instances.values()):
+                yield episode.detection
+
+    def _time(self, episode: Episode, detection: Detection | None, now: float, step_s: float) -> None:
+        instances = (detection.instances or ("",)) if detection else ()
+        down = (detection.problem.down or ()) if detection else ()
+        for timers, failing in ((episode.instances, set(instances)), (episode.outages, set(down))):
+            for name, timer in list(timers.items()):
+                if name in failing:
+                    timer.failed_s += step_s if timer.is_failing else 0.0
+                    timer.spells += not timer.is_failing
+                    timer.seen_at = now
+                elif now - timer.seen_at >= min(max(self.after_s, GAP_S_MIN), CALM_S_MAX):
+                    del timers[name]
+                timer.is_failing = name in failing
+            timers.update({name: Timer(now, now) for name in failing - timers.keys()})
+            episode.is_due |= any(timer.has_lasted(self.after_s) for timer in timers.values())
 
     def _age(self, key: Key, episode: Episode, now: float) -> None:
         if episode.good_since is None:
             episode.good_since = now
         good_s = now - episode.good_since
         episode.is_due &= good_s < UNREPORTED_KEPT_S
-        is_remembered = episode.incidents and good_s < FLAPPING_WINDOW_S
+        is_remembered = episode.instances or (episode.incidents and good_s < FLAPPING_WINDOW_S)
         if not (episode.is_due or episode.has_incident or is_remembered):
             del self._episodes[key]

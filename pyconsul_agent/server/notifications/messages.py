@@ -7,18 +7,22 @@ neutralized.
 
 from __future__ import annotations
 
+import hashlib
 import json
+from collections.abc import Sequence
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, Incident
 
-TEXT_BYTES_MAX = 2800
-"""The maximum size of a message's text.
+TEXT_BYTES_MAX = {"slack": 1800, "ntfy": 2800}
+"""The maximum size of a message's text, without its last line.
 
-Slack allows 3,000 characters per section, and ntfy turns a body over 4,096 bytes into an attachment.
+Discord's Slack-compatible endpoint allows 2,000 characters, and ntfy turns a body over 4,096 bytes into an attachment.
 """
+COMBINED_DETAIL_CHARACTERS = 120
+JSON_TYPE = ("Content-Type", "application/json")
 ZERO_WIDTH_SPACE = "\u200b"
 _TRIGGERS = patterns.pattern(r"[@#\]]|:(?=//)|\.(?=[^\W\d_])")
 """Matches the characters that start a mention, a channel, a Markdown link, a URL or a top-level domain."""
@@ -34,11 +38,8 @@ class Message(Record):
 def render(form: str, status: str, incident: Incident, *, datacenter: str, sender: str) -> Message:
     """Return the message about an incident. `status` is `FIRING`, `RESOLVED` or `TEST`."""
     problem = incident.problem
-    word = problem.severity if status == FIRING else status
-    message_id = f"{incident.id}-{word}"
-    summary = incident.resolution if status == RESOLVED else problem.summary
-    details = (f"It was: {problem.summary}",) if status == RESOLVED else problem.details
-    headers = [("User-Agent", "pyconsul"), ("Idempotency-Key", message_id)]
+    word, summary, details = _content(status, incident)
+    message_id = _message_id(status, incident)
     if form == "json":
         document = {
             "ID": message_id,
@@ -50,25 +51,70 @@ def render(form: str, status: str, incident: Incident, *, datacenter: str, sende
             "Node": problem.node,
             "Services": list(problem.services),
             "Summary": summary,
-            "Details": list(details),
+            "Details": details,
             "Since": incident.since,
             "ResolvedAt": incident.resolved_at if status == RESOLVED else "",
             "Datacenter": datacenter,
             "Sender": sender,
         }
-        return Message((*headers, ("Content-Type", "application/json")), json.dumps(document).encode())
-
-    lines = [f"{word.upper()} in {datacenter}: {summary}", *details]
+        return Message((("Idempotency-Key", message_id), JSON_TYPE), json.dumps(document).encode())
+    text = _escaped(form, [f"{word.upper()} in {datacenter}: {summary}", *details])
     footer = f"\nSince {incident.since}, incident {incident.id}"
-    text = "\n".join(map(_inert, lines))
+    return _text_message(form, word, message_id, _cut(text, TEXT_BYTES_MAX[form]) + footer)
+
+
+def render_waiting(form: str, waiting: Sequence[Incident], *, datacenter: str, sender: str) -> tuple[Message, int]:
+    """Return the next message for these incidents, and how many of them it covers. Only texts are combined."""
+    first = waiting[0]
+    parts: list[str] = []
+    size = 0
+    for incident in waiting if form != "json" else ():
+        word, summary, details = _content(incident.waiting_status, incident)
+        lines = [f"{word.upper()} in {datacenter}: {summary}"]
+        if incident.waiting_status == FIRING:
+            lines += [f"  {detail[:COMBINED_DETAIL_CHARACTERS]}" for detail in incident.problem.details[:1]]
+            lines += [f"  {details[-1]}"] if incident.problem.action else []
+        part = _escaped(form, lines)
+        size += len(part.encode()) + 1
+        if size > TEXT_BYTES_MAX[form]:
+            break
+        parts.append(part)
+    if len(parts) < 2:
+        return render(form, first.waiting_status, first, datacenter=datacenter, sender=sender), 1
+    ids = " ".join(_message_id(incident.waiting_status, incident) for incident in waiting[: len(parts)])
+    message_id = hashlib.sha256(ids.encode()).hexdigest()[:32]
+    return _text_message(form, _content(first.waiting_status, first)[0], message_id, "\n".join(parts)), len(parts)
+
+
+def _content(status: str, incident: Incident) -> tuple[str, str, list[str]]:
+    """Return the word for a message's status or severity, its summary, and its details."""
+    problem = incident.problem
+    if status == RESOLVED:
+        return status, incident.resolution, [f"It was: {problem.summary}"]
+    word = problem.severity if status == FIRING else status
+    return word, problem.summary, [*problem.details, *filter(None, [problem.action])]
+
+
+def _message_id(status: str, incident: Incident) -> str:
+    if status != FIRING:
+        return f"{incident.id}-{status}"
+    return f"{incident.id}-{incident.problem.severity}{f'-{incident.updates}' if incident.updates else ''}"
+
+
+def _text_message(form: str, word: str, message_id: str, text: str) -> Message:
+    key = ("Idempotency-Key", message_id)
     if form == "slack":
-        text = _cut(text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")) + footer
         section = {"type": "section", "text": {"type": "plain_text", "text": text, "emoji": False}}
         slack = {"text": text, "blocks": [section], "mrkdwn": False, "unfurl_links": False, "unfurl_media": False}
-        return Message((*headers, ("Content-Type", "application/json")), json.dumps(slack).encode())
+        return Message((key, JSON_TYPE), json.dumps(slack).encode())
     priority = "high" if word == CRITICAL else "default"
-    headers += [("Content-Type", "text/plain; charset=utf-8"), ("Title", f"Consul: {word}"), ("Priority", priority)]
-    return Message(tuple(headers), (_cut(text) + footer).encode())
+    headers = (key, ("Content-Type", "text/plain; charset=utf-8"), ("Title", f"Consul: {word}"), ("Priority", priority))
+    return Message(headers, text.encode())
+
+
+def _escaped(form: str, lines: Sequence[str]) -> str:
+    text = "\n".join(map(_inert, lines))
+    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;") if form == "slack" else text
 
 
 def _inert(line: str) -> str:
@@ -76,6 +122,6 @@ def _inert(line: str) -> str:
     return _TRIGGERS.sub(rf"\g<0>{ZERO_WIDTH_SPACE}", printable)
 
 
-def _cut(text: str) -> str:
+def _cut(text: str, bytes_max: int) -> str:
     data = text.encode()
-    return text if len(data) <= TEXT_BYTES_MAX else data[:TEXT_BYTES_MAX].decode("utf-8", "ignore") + "..."
+    return text if len(data) <= bytes_max else data[:bytes_max].decode("utf-8", "ignore") + "..."

@@ -1,76 +1,114 @@
-"""Derives the current problems from the catalog and the findings.
-
-This module does no I/O.
-"""
+"""Groups the problems and the findings by cause, and decides whether and how each was resolved. Does no I/O."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.failing_instances import (
-    MAINTENANCE,
-    FailingInstance,
-    failing_checks,
-    failing_instances,
-    instance_count,
-    state_of,
-)
+from pyconsul_agent.server.problems.catalog import Detection, described, limited
+from pyconsul_agent.state.failing_instances import MAINTENANCE, failing_checks, failing_instances, instance_count
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, WARNING, Finding
-from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.notifications import FINDING, NODE, SERVICE, Problem, Receiver
+from pyconsul_agent.structs.notifications import (
+    CLUSTER,
+    FINDING,
+    MACHINE_FINDINGS,
+    NETWORK_FINDINGS,
+    NODE,
+    SERVICE,
+    SERVICES_LISTED_MAX,
+    Key,
+    Problem,
+    Receiver,
+)
 
 COMMITS_STALLED = "commits-stalled"
-DETAILS_MAX = 10
-OUTPUT_CHARACTERS_MAX = 300
-ABOUT_A_SILENT_NODE = ("agent-failed", "agent-silent", "server-silent", "server-missing", "link-broken", "packet-loss")
-"""The finding kinds that are redundant for a node that is already known to have failed."""
+SERVER_OUTAGE, NETWORK_FAULT = "a server is unreachable", "the network fails"
+SERVER_FINDINGS = ("server-silent", "server-missing")
+SERVER_OUTAGE_EFFECTS = ("no-failure-tolerance", "elections-repeated", "commits-slow", "server-lagging")
+UNOBSERVED_FINDINGS = ("agent-silent", "not-observed", *MACHINE_FINDINGS)
+"""The findings that mean that an agent's other findings are not known."""
 
 
-def current_problems(store: Store, findings: Sequence[Finding]) -> list[Problem]:
-    """Return the current problems that can be stored as incidents.
+def with_findings(detections: Sequence[Detection], findings: Sequence[Finding], excused: Set[str]) -> list[Detection]:
+    """Return one problem for each cause. `excused` has the lowercase names of the machines that may be away.
 
-    A failed node is reported once, without separate problems for its instances or for being unresponsive.
+    An unreachable machine is one problem, whichever checks and findings show it. So is a network that loses packets.
     """
-    node_checks: dict[str, list[HealthCheck]] = defaultdict(list)
-    for check in failing_checks(store):
-        if not check.service_id:
-            node_checks[check.node].append(check)
-    dead = {node for node, checks in node_checks.items() if any(check.check_id == SERF_HEALTH for check in checks)}
-    instances = [instance for instance in failing_instances(store) if instance.state != MAINTENANCE]
-    services: dict[str, set[str]] = defaultdict(set)
-    for instance in instances:
-        services[instance.node].add(instance.service)
-    problems = [
-        _node_problem(node, checks, sorted(services[node]), is_dead=node in dead)
-        for node, checks in node_checks.items()
-        if state_of(checks) != MAINTENANCE
-    ]
-    problems += _service_problems(store, instances, dead)
-    problems += [
-        _finding_problem(finding)
-        for finding in findings
-        if finding.kind != COMMITS_STALLED and not (finding.node in dead and finding.kind in ABOUT_A_SILENT_NODE)
-    ]
-    return problems
+    by_key = {
+        detection.problem.key: replace(detection, problem=described(detection.problem)) for detection in detections
+    }
+    groups: dict[Key, list[Finding]] = defaultdict(list)
+    is_server_away = any(finding.kind in SERVER_FINDINGS and finding.node.lower() in excused for finding in findings)
+    for finding in findings:
+        is_excused = finding.kind in (*MACHINE_FINDINGS, *NETWORK_FINDINGS) and finding.node.lower() in excused
+        if not (is_excused or finding.kind == COMMITS_STALLED or (finding.kind == "link-broken" and is_server_away)):
+            groups[Problem(kind=FINDING, name=finding.kind, node=finding.node).key].append(finding)
+    unreachable = {name for kind, name, _ in groups if kind == NODE}
+    for key, group in groups.items():
+        if key[0] == NODE:
+            by_key[key] = _unreachable_machine(group, by_key.get(key))
+        elif group[0].kind not in NETWORK_FINDINGS:
+            is_effect = group[0].kind in SERVER_OUTAGE_EFFECTS
+            by_key[key] = Detection(_finding_problem(group), cause=SERVER_OUTAGE if is_effect else "")
+        elif unexplained := [finding for finding in group if finding.node not in unreachable]:
+            problem = _finding_problem(unexplained)
+            explains = (SERVER_OUTAGE,) if problem.name == "link-broken" else ()
+            by_key[key] = Detection(problem, explains=explains, cause=NETWORK_FAULT)
+    return list(by_key.values())
 
 
-def problems_for(receiver: Receiver, problems: Iterable[Problem], store: Store) -> Iterator[Problem]:
-    """Yield the problems that pass a receiver's filters, plus one for each listed service that has no instances."""
+def problems_for(receiver: Receiver, detections: Iterable[Detection]) -> Iterator[Detection]:
+    """Yield the problems that pass a receiver's filters."""
     wanted = {name.lower() for name in receiver.services}
-    for problem in problems:
+    for detection in detections:
+        problem = detection.problem
         if is_worse(receiver.severity, problem.severity):
             continue
         if not wanted or any(name.lower() in wanted for name in problem.services):
-            yield replace(problem, services=problem.services[: DETAILS_MAX * 10])
-    for name in receiver.services:
-        if not instance_count(store, name):
-            summary = f"Service {name} has no instances."
-            yield Problem(kind=SERVICE, name=name, severity=CRITICAL, summary=summary, services=(name,))
+            down = [name for name in problem.down or () if not wanted or name.lower() in wanted]
+            services = problem.services[:SERVICES_LISTED_MAX]
+            shown = replace(problem, services=services, down=tuple(down[:SERVICES_LISTED_MAX]), missing=())
+            yield replace(detection, problem=shown)
+
+
+def unproven(
+    receiver: Receiver,
+    reported: Sequence[Problem],
+    detections: Sequence[Detection],
+    findings: Sequence[Finding],
+    store: Store,
+) -> set[Key]:
+    """Return the reported problems that may have disappeared only because their subject has."""
+    if not reported:
+        return set()
+    wanted = {name.lower() for name in receiver.services}
+    down = {name.lower() for detection in detections for name in detection.problem.down or ()}
+    down = down & wanted if wanted else down
+    failing = down | {
+        instance.service.lower()
+        for instance in failing_instances(store)
+        if instance.state != MAINTENANCE and any(check.check_id == SERF_HEALTH for check in instance.checks)
+        if any(check.service_id and not is_worse(receiver.severity, check.status) for check in instance.checks)
+    }
+    unobserved = {finding.node for finding in findings if finding.kind in UNOBSERVED_FINDINGS}
+    unobserved.update(
+        detection.problem.name
+        for detection in detections
+        if detection.problem.kind == NODE and not detection.problem.has_checks
+    )
+
+    def is_unproven(problem: Problem) -> bool:
+        if problem.kind == FINDING:
+            return problem.node in unobserved
+        if problem.kind == SERVICE:
+            return problem.name.lower() in failing
+        return any(name.lower() in down for name in problem.down or ())
+
+    return {problem.key for problem in reported if is_unproven(problem)}
 
 
 def is_worse(severity: str, other: str) -> bool:
@@ -91,45 +129,30 @@ def missing_leader(server: str) -> Problem:
 
 def stalled_commits(findings: Iterable[Finding]) -> Problem | None:
     """Build the problem that reports a leader unable to commit, or return None if there is no such finding."""
-    return next((_finding_problem(finding) for finding in findings if finding.kind == COMMITS_STALLED), None)
+    return next((_finding_problem([finding]) for finding in findings if finding.kind == COMMITS_STALLED), None)
 
 
-def failing_on_failed_nodes(store: Store) -> set[tuple[str, str]]:
-    """Return the services whose own checks were failing when their node failed, each with the status of such a check.
-
-    Only the node is reported then, but an open incident of the service must not be resolved by that.
-    """
-    return {
-        (instance.service, check.status)
-        for instance in failing_instances(store)
-        if instance.state != MAINTENANCE and any(check.check_id == SERF_HEALTH for check in instance.checks)
-        for check in instance.checks
-        if check.service_id
-    }
-
-
-def resolution_of(problem: Problem, current: Iterable[Problem], store: Store) -> str:
+def resolution_of(problem: Problem, current: Iterable[Detection], store: Store) -> str:
     """Describe how a problem was resolved. `current` lists all problems, before the receiver's filters.
 
-    The text distinguishes a real recovery from a subject that was removed or drained, stopped responding, or only
-    became less severe.
+    The text distinguishes a real recovery from a subject that was removed or drained, or only became less severe.
     """
-    if remaining := next((each for each in current if each.key == problem.key), None):
+    if remaining := next((found.problem for found in current if found.problem.key == problem.key), None):
         return f"No longer reported to this receiver, but still {remaining.severity}: {remaining.summary}"
     if problem.kind == FINDING:
-        subject = f"The finding {problem.name} of {problem.node or 'the cluster'}"
-        gossip = store.tables.checks.get(check_key(problem.node, SERF_HEALTH))
-        if gossip is not None and gossip.status == CRITICAL:
-            return f"{subject} is no longer reported, because that node has failed."
-        return f"{subject} is gone."
+        return f"The finding {problem.name} of {problem.node or 'the cluster'} is gone."
     if problem.kind == NODE:
         if store.tables.nodes.get(fold(problem.name)) is None:
-            return f"Node {problem.name} was removed from the catalog."
+            return f"Node {problem.name} was removed from the catalog, and is no longer expected."
         is_drained = any(check.node == problem.name and not check.service_id for check in failing_checks(store))
         return f"Node {problem.name} {'is in maintenance' if is_drained else 'has recovered'}."
+    if problem.kind == CLUSTER:
+        return "The cluster has the expected number of servers."
+    if problem.kind != SERVICE:
+        return f"The {problem.kind} {problem.name} was corrected or deleted."
     total = instance_count(store, problem.name)
     if not total:
-        return f"Service {problem.name} is no longer registered."
+        return f"Service {problem.name} is no longer registered, and no longer expected."
     states = [each.state for each in failing_instances(store) if each.service.lower() == problem.name.lower()]
     out = sum(state != WARNING for state in states)
     if out:
@@ -137,55 +160,30 @@ def resolution_of(problem: Problem, current: Iterable[Problem], store: Store) ->
     return f"Service {problem.name} has recovered: {total - len(states)} of {total} instances pass."
 
 
-def _node_problem(node: str, checks: Sequence[HealthCheck], services: Sequence[str], *, is_dead: bool) -> Problem:
-    details = [] if is_dead else [f"{check.name or check.check_id}: {_output(check)}" for check in checks]
-    details = _limited(details)
-    if services:
-        details.append(f"Its services: {', '.join(_limited(services))}")
-    summary = f"Node {node} has failed." if is_dead else f"Node {node} has failing checks."
-    return Problem(
-        kind=NODE,
-        name=node,
-        severity=state_of(checks),
-        summary=summary,
-        details=tuple(details),
-        services=tuple(services),
+def _unreachable_machine(findings: Sequence[Finding], known: Detection | None) -> Detection:
+    """Combine the findings about a machine, the most severe first, with its problem in the catalog."""
+    worst = findings[0]
+    problem = Problem(kind=NODE, name=worst.node, severity=worst.severity, summary=f"Node {worst.node} is unreachable.")
+    if known is not None:
+        problem = known.problem
+    problem = replace(
+        problem,
+        severity=worst.severity if is_worse(worst.severity, problem.severity) else problem.severity,
+        details=(*limited([f"{finding.kind}: {finding.summary}" for finding in findings]), *problem.details),
+        action=problem.action or worst.action,
     )
+    is_server = any(finding.kind in SERVER_FINDINGS for finding in findings)
+    return Detection(problem, explains=(SERVER_OUTAGE, NETWORK_FAULT) if is_server else ())
 
 
-def _service_problems(store: Store, instances: Iterable[FailingInstance], dead: set[str]) -> Iterator[Problem]:
-    by_service: dict[str, list[tuple[FailingInstance, HealthCheck]]] = defaultdict(list)
-    for instance in instances:
-        own_checks = [check for check in instance.checks if check.service_id]
-        if own_checks and instance.node not in dead:
-            by_service[instance.service].append((instance, own_checks[0]))  # critical ones come first
-    for name, failing in by_service.items():
-        failing.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
-        details = [f"{each.service_id} on {each.node} is {check.status}: {_output(check)}" for each, check in failing]
-        yield Problem(
-            kind=SERVICE,
-            name=name,
-            severity=failing[0][1].status,
-            summary=f"Service {name} is failing on {len(failing)} of {instance_count(store, name)} instances.",
-            details=tuple(_limited(details)),
-            services=(name,),
-        )
-
-
-def _finding_problem(finding: Finding) -> Problem:
+def _finding_problem(findings: Sequence[Finding]) -> Problem:
+    first, *others = (f"{finding.node or 'The cluster'}: {finding.kind}: {finding.summary}" for finding in findings)
     return Problem(
         kind=FINDING,
-        name=finding.kind,
-        node=finding.node,
-        severity=finding.severity,
-        summary=f"{finding.node or 'The cluster'}: {finding.kind}: {finding.summary}",
-        details=(finding.action,),
+        name=findings[0].kind,
+        node=findings[0].node,
+        severity=findings[0].severity,
+        summary=first,
+        details=limited(others),
+        action=findings[0].action,
     )
-
-
-def _output(check: HealthCheck) -> str:
-    return " ".join(check.output[:OUTPUT_CHARACTERS_MAX].split()) or "(no output)"
-
-
-def _limited(lines: Sequence[str]) -> list[str]:
-    return [*lines[:DETAILS_MAX], *([f"and {len(lines) - DETAILS_MAX} more"] if len(lines) > DETAILS_MAX else [])]

@@ -34,7 +34,7 @@ WITHOUT_A_CALL = {
     r"/internal/|POST /v1/discovery-chain|/coordinate/update": "for agents, proxies and tools",
     r"/status/diagnosis|/health/external": "for `troubleshoot` and the web interface",
     r"/operator/enrollment/": "for the `cluster` commands and the web interface",
-    r"/operator/(node/|notifications/)|/changes/kept": "for operators' commands",
+    r"/operator/(node/|notifications/)|/changes/kept|/status/problems": "for operators' commands",
     r"PUT /v1/kv-expiry/": "`kv.put` calls it when it is given `expire_after`",
     r"/exported-services": "`config.get` reads the entry that has the exports",
 }

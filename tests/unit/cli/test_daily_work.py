@@ -173,3 +173,29 @@ def test_a_test_fails_if_one_receiver_does():
 def test_the_advice_without_a_token_names_the_admin_token_of_hosts_and_containers(agent):
     err = run(agent, "members", token="")[2]
     assert "/var/lib/pyconsul/admin.token" in err and "/data/admin.token" in err
+
+
+def test_status_and_maint_name_the_instances_of_a_service(agent):
+    for port in (8001, 8002):
+        put(agent, "agent/service/register", {"Name": "shop", "ID": f"shop-{port}", "Port": port})
+    rows = [line.split() for line in run(agent, "status", "shop")[1].splitlines()[-2:]]
+    assert [row[:3] for row in rows] == [["passing", "shop-8001", "n1"], ["passing", "shop-8002", "n1"]]
+    for node in ([], ["-node=n1"]):
+        code, _, err = run(agent, "maint", "-enable", "-service=shop", *node)
+        assert code == 1 and err.endswith("The instances of that service are: shop-8001, shop-8002\n")
+    for port in (8001, 8002):
+        put(agent, f"agent/service/deregister/shop-{port}")
+
+
+def test_first_output_of_a_failing_check_is_shown_until_the_missing_service_is_dismissed(agent):
+    put(agent, "agent/service/register", {"Name": "db", "Check": {"TTL": "1h"}})
+    put(agent, "agent/check/fail/service:db?note=wrong+port")
+    wait_for(lambda: failing(agent, "db") == (1, [("critical", "db", "n1", "wrong port")]))
+    put(agent, "agent/service/deregister/db")
+    code, out, _ = run(agent, "status", "db")
+    assert code == 1 and "wrong port" in out and "`pyconsul notify dismiss db`" in out
+    code, out, err = run(agent, "troubleshoot")
+    assert code == 0 and "Service db is missing" in err and "all is well" not in out
+    assert run(agent, "notify", "dismiss", "db") == (0, "The service db is no longer expected\n", "")
+    assert failing(agent) == (0, [])
+    assert "not reported as missing" in run(agent, "notify", "dismiss", "db")[2]

@@ -107,6 +107,7 @@ IN_CLUSTER = {
     ],
     "/v1/status/leader": "10.0.0.1:8300",
     "/v1/status/diagnosis": {"Reason": "", "Release": "0.2.0", "Findings": []},
+    "/v1/status/problems": {"Problems": [], "Hidden": 0},
     "/v1/catalog/nodes": [{"Node": name, "ID": "1"} for name in "abc"],
     "/v1/health/node/a": [{"CheckID": "serfHealth", "Status": "passing"}],
 }

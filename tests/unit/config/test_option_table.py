@@ -206,7 +206,7 @@ def founded(flags):
         seen["lifetime"] = certificate.not_valid_after_utc - certificate.not_valid_before_utc
         seen["names"] = names.get_values_for_type(x509.DNSName)
         seen["has_copy"] = site.files(server).exists("/ca.pem")
-        seen["receivers"] = len(server.server.notifier._channels)
+        seen["receivers"] = server.agent._notifications is not None
 
     seen = {}
     simulate(scenario)
@@ -218,6 +218,7 @@ OF_A_FOUNDER = {
     "enrollment.certificate_ttl": "24h",
     "enrollment.https_names": ["consul.example"],
     "notifications": [{"url": "http://10.0.0.9/hook"}],
+    "heartbeat.url": "http://10.0.0.9/ping",
 }
 
 
@@ -232,7 +233,8 @@ def test_raft_protocol_other_than_3_is_refused():
         configured({"raft_protocol": 2})
 
 
-TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file"}  # the last needs a real process: test_dev_and_files.py
+TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file", "heartbeat.interval"}
+"""`pid_file` needs a real process (test_dev_and_files.py), and tests/sim/test_problems.py times the heartbeat."""
 
 
 def outcome(look, options):

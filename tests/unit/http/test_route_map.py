@@ -12,6 +12,7 @@ OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines
 OURS |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
 OURS |= {f"/v1/operator/enrollment/{name}" for name in ("removal-plan", "retirement")}
 OURS |= {"/v1/operator/node/maintenance", "/v1/operator/node/deregister", "/v1/operator/notifications/test"}
+OURS |= {"/v1/operator/notifications/dismiss", "/v1/status/problems"}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
 /v1/session/create PUT

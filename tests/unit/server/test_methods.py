@@ -6,8 +6,8 @@ import pytest
 
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.methods import offered
-from pyconsul_agent.server.notifications.notifier import Notifier
 from pyconsul_agent.server.peering.switch import PeeringSwitch
+from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import METHODS, Where
 
@@ -18,7 +18,8 @@ def endpoints(connect_enabled=True):
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
     found = offered(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
     found += (
-        Notifier(core, core, "", list).endpoints() + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
+        ProblemMonitor("", core, core, core, core, member=bool, is_leading=bool).endpoints()
+        + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
     )
     return {endpoint.method.name: endpoint.method for endpoint in found}
 

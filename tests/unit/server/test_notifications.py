@@ -4,10 +4,17 @@ import json
 
 import pytest
 
-from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.app.notifications import retry_after_s
+from pyconsul_agent.errors import ConfigError, DeliveryError
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.notifications.episodes import Episodes
-from pyconsul_agent.server.notifications.messages import ZERO_WIDTH_SPACE, render
-from pyconsul_agent.structs.notifications import FIRING, Incident, Problem
+from pyconsul_agent.server.notifications.messages import ZERO_WIDTH_SPACE, render, render_waiting
+from pyconsul_agent.server.notifications.outbox import Outbox
+from pyconsul_agent.server.notifications.problems import unproven, with_findings
+from pyconsul_agent.server.problems.catalog import Detection
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.diagnosis import Finding
+from pyconsul_agent.structs.notifications import FIRING, Incident, Problem, Receiver
 from tests.unit.config.option_table_support import configured
 
 WEB = Problem(kind="service", name="web", severity="critical", summary="Service web is failing.")
@@ -18,7 +25,7 @@ def messages_in(is_bad, duration_s, after_s=30):
     """Return the times and kinds of the messages that a leader would send."""
     episodes, is_open, sent = Episodes(after_s), False, []
     for now in range(duration_s):
-        episodes.update([WEB] if is_bad(now) else [], [WEB] if is_open else [], now)
+        episodes.update([Detection(WEB)] if is_bad(now) else [], [WEB] if is_open else [], now)
         if is_open and episodes.has_calmed(WEB.key, now):
             is_open = False
             sent.append((now, "resolved"))
@@ -32,7 +39,7 @@ def test_an_outage_fires_after_its_time_and_resolves_after_as_long_again():
     assert messages_in(lambda now: 10 <= now < 100, 4000) == [(40, "firing"), (130, "resolved")]
 
 
-@pytest.mark.parametrize(("bad_s", "good_s", "most"), [(5, 5, 0), (40, 5, 1), (40, 40, 3), (35, 200, 7)])
+@pytest.mark.parametrize(("bad_s", "good_s", "most"), [(5, 60, 0), (5, 5, 1), (40, 5, 1), (40, 40, 3), (35, 200, 7)])
 def test_a_check_that_flaps_for_a_day_does_not_flood(bad_s, good_s, most):
     assert len(messages_in(lambda now: now % (bad_s + good_s) < bad_s, 86_400)) == most
 
@@ -46,7 +53,7 @@ def test_a_quiet_hour_resets_the_damping():
 def test_a_server_that_is_elected_soon_after_an_unreported_outage_reports_it(elected_at, is_due):
     episodes = Episodes(30)
     for now in range(elected_at):
-        episodes.update([WEB] if now < 40 else [], [], now)
+        episodes.update([Detection(WEB)] if now < 40 else [], [], now)
     assert bool(list(episodes.due())) is is_due
 
 
@@ -84,6 +91,9 @@ def test_names_and_output_cause_no_mention_link_or_header(form):
         ({"url": "https://example.com/s3cr3t", "after": "25h"}, "after must be a duration"),
         ({"url": "https://example.com/s3cr3t", "services": "web"}, "services': source data must be an array"),
         ({"url": "https://example.com/s3cr3t", "service": ["web"]}, "service"),
+        ({"url": "https://example.com/", "headers": {"Authorization": "s3cr3t\r\nX: y"}}, "printable ASCII"),
+        ({"url": "https://example.com/", "headers": {"Content-Length": "1"}}, "cannot set Content-Length"),
+        ({"url": "https://example.com/", "name": "https://example.com/s3cr3t"}, "name must have"),
     ],
 )
 def test_a_wrong_receiver_is_refused_without_repeating_its_url(block, error):
@@ -94,3 +104,75 @@ def test_a_wrong_receiver_is_refused_without_repeating_its_url(block, error):
 
 def test_a_receiver_does_not_show_its_url():
     assert "s3cr3t" not in repr(configured({"notifications": [{"url": "https://user:s3cr3t@example.com/s3cr3t"}]}))
+
+
+def test_instances_that_start_one_after_the_other_do_not_add_up():
+    episodes = Episodes(30)
+    for now in range(200):
+        episodes.update([Detection(WEB, instances=(f"web-{now // 20}",))], [], now)
+    assert list(episodes.due()) == []
+
+
+def test_pause_of_the_server_does_not_count_as_an_outage():
+    episodes = Episodes(30)
+    for now in (0, 1, 100):
+        episodes.update([Detection(WEB)], [], now)
+    assert list(episodes.due()) == []
+
+
+def due_after_a_minute(*findings):
+    episodes = Episodes(30)
+    for now in range(60):
+        episodes.update(with_findings([], findings, set()), [], now)
+    return [(episode.detection.problem.kind, episode.detection.problem.name) for episode in episodes.due()]
+
+
+def warning(kind, node):
+    return Finding(kind=kind, severity="warning", node=node)
+
+
+def test_findings_of_one_network_fault_are_one_problem():
+    effects = [warning("link-broken", "s1"), warning("packet-loss", "s2"), warning("no-failure-tolerance", "")]
+    silent = Finding(kind="server-silent", severity="critical", node="s3")
+    assert due_after_a_minute(*effects) == [("finding", "link-broken")]
+    assert due_after_a_minute(silent, warning("server-missing", "s3"), *effects) == [("node", "s3")]
+
+
+def test_finding_of_a_silent_agent_is_not_resolved():
+    disk = Problem(kind="finding", name="disk-space", node="c1")
+    receiver = Receiver(label="", url="")
+    assert unproven(receiver, [disk], [], [warning("agent-silent", "c1")], Store()) == {disk.key}
+    assert unproven(receiver, [disk], [], [warning("agent-silent", "c2")], Store()) == set()
+
+
+def waiting_incidents():
+    warnings = [replace(WEB, severity="warning", summary=f"Service app-{number} is failing.") for number in range(200)]
+    return [Incident(id=str(number), problem=problem) for number, problem in enumerate([*warnings, WEB])]
+
+
+@pytest.mark.parametrize(("form", "characters_max"), [("slack", 2000), ("ntfy", 4096)])
+def test_waiting_texts_are_combined_within_the_size_limit_with_the_critical_one_first(form, characters_max):
+    message, count = render_waiting(form, Outbox().ordered(waiting_incidents()), datacenter="dc1", sender="s1")
+    text = json.loads(message.body)["text"] if form == "slack" else message.body.decode()
+    assert text.startswith("CRITICAL in dc1: Service web")
+    assert 10 < count == len(text.splitlines())
+    assert len(text) <= characters_max
+
+
+def test_json_receiver_gets_one_incident_in_each_request():
+    assert render_waiting("json", waiting_incidents(), datacenter="dc1", sender="s1")[1] == 1
+
+
+@pytest.mark.parametrize(("status", "next_id"), [(429, "200"), (400, "0")])
+def test_refused_message_gives_way_to_others_unless_the_rate_was_limited(status, next_id):
+    outbox, waiting = Outbox(), waiting_incidents()
+    outbox.failed(outbox.ordered(waiting)[0], DeliveryError("", status=status))
+    assert outbox.ordered(waiting)[0].id == next_id
+
+
+@pytest.mark.parametrize(
+    ("header", "wait_s"),
+    [("30", 30), ("1.5", 1.5), ("Thu, 01 Jan 1970 00:02:00 GMT", 60), ("999999", 3600), ("", 0), ("-1", 0), ("nan", 0)],
+)
+def test_retry_after_is_read_as_seconds_or_a_date(header, wait_s):
+    assert retry_after_s(header, wall_s=60) == wait_s

@@ -1,0 +1,50 @@
+"""Decides which of a receiver's waiting messages to send next, and when. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.errors import DeliveryError
+from pyconsul_agent.structs.diagnosis import CRITICAL
+from pyconsul_agent.structs.notifications import FIRING, Incident
+
+RETRY_S, RETRY_S_MAX = 1.0, 60.0
+TOO_MANY_REQUESTS = 429
+
+
+class Outbox:
+    """The order of messages, and the delay after a failed delivery."""
+
+    def __init__(self) -> None:
+        self._failures: Counter[str] = Counter()
+        """How often each incident has led a failed message since the last delivery."""
+        self._failed_in_a_row = 0
+        self._sends_singly = False
+
+    def ordered(self, waiting: Sequence[Incident]) -> list[Incident]:
+        """Return the incidents that the next message may cover: critical ones first, and otherwise the oldest.
+
+        One that the receiver has refused goes behind the others, so that it cannot block them.
+        """
+        self._failures = Counter({incident.id: self._failures[incident.id] for incident in waiting})
+
+        def rank(incident: Incident) -> tuple[int, bool, bool]:
+            is_firing = incident.waiting_status == FIRING
+            return self._failures[incident.id], not (is_firing and incident.problem.severity == CRITICAL), not is_firing
+
+        return sorted(waiting, key=rank)[: 1 if self._sends_singly else None]
+
+    def delivered(self) -> None:
+        """Note that the receiver has accepted a message."""
+        self._failures.clear()
+        self._failed_in_a_row, self._sends_singly = 0, False
+
+    def failed(self, first: Incident, error: DeliveryError) -> float:
+        """Note a failed message that began with `first`, and return the seconds to wait."""
+        if error.status != TOO_MANY_REQUESTS and not error.retry_after_s:
+            self._failures[first.id] += 1
+            self._sends_singly = 400 <= error.status < 500
+        self._failed_in_a_row += 1
+        return backoff_s(self._failed_in_a_row - 1, RETRY_S, RETRY_S_MAX)

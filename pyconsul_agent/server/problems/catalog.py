@@ -1,0 +1,256 @@
+"""Derives the problems of machines and services from the catalog and from what is expected in it. Does no I/O."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.server.problems.expected import SERVERS_SERVICE, Expected
+from pyconsul_agent.state.failing_instances import (
+    MAINTENANCE,
+    FailingInstance,
+    failing_checks,
+    failing_instances,
+    instance_count,
+    output_of,
+    state_of,
+)
+from pyconsul_agent.state.registration import SERF_HEALTH
+from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.notifications import (
+    CLUSTER,
+    CRASH_LOOP,
+    NODE,
+    SERVICE,
+    WHILE_FAILING,
+    WITH_MACHINE,
+    MissingService,
+    Problem,
+)
+
+DETAILS_MAX = 10
+MISSING_SUMMARIES = {
+    CRASH_LOOP: "Service {} keeps appearing and disappearing without staying healthy.",
+    WHILE_FAILING: "Service {} is missing: its last instance was removed while it was failing.",
+    WITH_MACHINE: "Service {} is missing: its last instance went away with its machine.",
+}
+
+
+class Detection(Record):
+    """A problem, with the facts that decide when it is sent and who may see it."""
+
+    problem: Problem
+    instances: tuple[str, ...] = ()
+    """The failing instances of a service. Each is timed separately, so that a rolling deployment does not add up."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that the details name."""
+    explains: tuple[str, ...] = ()
+    cause: str = ""
+    """A problem is not sent to a receiver that hears of one whose `explains` includes this."""
+
+
+class CatalogProblems:
+    """One evaluation of the catalog. `listed` has the services that must always have an instance."""
+
+    def __init__(self, store: Store, expected: Expected, listed: Sequence[str]) -> None:
+        self._store = store
+        self._expected = expected
+        self._listed = listed
+        self._machines = expected.enrolled_machines()
+        self._absent = expected.absent_machines()
+        self._missing = {service.name.lower(): service for service in expected.missing_services()}
+        self._node_checks: dict[str, list[HealthCheck]] = defaultdict(list)
+        for check in failing_checks(store):
+            if not check.service_id:
+                self._node_checks[check.node].append(check)
+        instances = failing_instances(store)
+        self._instances = [instance for instance in instances if instance.state != MAINTENANCE]
+        unusable = Counter(instance.service.lower() for instance in instances if instance.state != WARNING)
+        self._down = {
+            name
+            for name in {instance.service.lower() for instance in self._instances if instance.state == CRITICAL}
+            if unusable[name] == instance_count(store, name)
+        }
+        self.excused = {
+            *(node.lower() for node, checks in self._node_checks.items() if state_of(checks) == MAINTENANCE),
+            *(name for name, machine in self._absent.items() if machine.was_drained),
+            *(name for name, machine in self._machines.items() if machine.retire_after_s),
+        }
+        """The lowercase names of the machines that may be away: drained and ephemeral ones."""
+
+    def detect(self) -> list[Detection]:
+        """Return the problems. A machine is reported once, together with the services that it has taken down."""
+        machines = [*self._failing_nodes(), *self._absent_machines()]
+        explained = {name.lower() for machine in machines for name in machine.problem.down or ()}
+        services = {detection.problem.name.lower(): detection for detection in self._failing_services(explained)}
+        for name, missing in self._missing.items():
+            if name not in explained:
+                services[name] = _missing_service(missing, services.get(name))
+        for name in self._listed:
+            if not instance_count(self._store, name) and name.lower() not in explained:
+                services.setdefault(name.lower(), _listed_service(name))
+        return [*machines, *services.values(), *self._lost_servers()]
+
+    def _failing_nodes(self) -> Iterator[Detection]:
+        by_node: dict[str, set[str]] = defaultdict(set)
+        for instance in self._instances:
+            by_node[instance.node].add(instance.service)
+        for node, checks in self._node_checks.items():
+            has_failed, severity = _has_failed(checks), state_of(checks)
+            if severity == MAINTENANCE or (has_failed and node.lower() in self.excused):
+                continue
+            services = sorted(by_node[node])
+            outputs = [f"{check.name or check.check_id}: {output_of(check)}" for check in checks if not has_failed]
+            problem = Problem(
+                kind=NODE,
+                name=node,
+                severity=severity,
+                summary=f"Node {node} has failed." if has_failed else f"Node {node} has failing checks.",
+                details=(*limited(outputs), *_its_services(services)),
+                services=tuple(services),
+                down=tuple(name for name in services if severity == CRITICAL and name.lower() in self._down),
+                has_checks=True,
+            )
+            yield Detection(problem, nodes=(node,))
+
+    def _absent_machines(self) -> Iterator[Detection]:
+        lost: dict[str, list[MissingService]] = defaultdict(list)
+        for service in self._missing.values():
+            if service.cause == WITH_MACHINE:
+                lost[service.node.lower()].append(service)
+        names = {key: services[0].node for key, services in lost.items()}
+        names |= {key: machine.name for key, machine in self._machines.items() if machine.role in ("server", "client")}
+        names |= {key: machine.name for key, machine in self._absent.items()}
+        for key, name in names.items():
+            if key in self.excused or self._expected.has_agent(name):
+                continue
+            absent, down = self._absent.get(key), tuple(sorted(service.name for service in lost[key]))
+            has_failed = absent is not None and not absent.has_left
+            services = sorted({*down, *(absent.services if absent else ())})
+            state = "has failed" if has_failed else "has left the cluster" if absent else "is not in the cluster"
+            retire = f", or run `pyconsul cluster retire {shlex.quote(name)}` if it is gone permanently"
+            problem = Problem(
+                kind=NODE,
+                name=name,
+                severity=CRITICAL if has_failed or down else WARNING,
+                summary=f"Node {name} {state}.",
+                details=_its_services(services),
+                services=tuple(services),
+                down=down,
+                missing=down,
+                action=f"Start its agent{retire if key in self._machines else ''}.",
+            )
+            yield Detection(problem, nodes=(name,))
+
+    def _failing_services(self, explained: set[str]) -> Iterator[Detection]:
+        by_service: dict[str, list[tuple[FailingInstance, HealthCheck]]] = defaultdict(list)
+        for instance in self._instances:
+            name = instance.service.lower()
+            own_checks = [check for check in instance.checks if check.service_id]
+            if own_checks and not _has_failed(instance.checks):
+                by_service[name].append((instance, own_checks[0]))  # critical ones come first
+            elif name in self._down and name not in explained:  # its ephemeral machine has failed
+                by_service[name].append((instance, instance.checks[0]))
+        for key, failing in by_service.items():
+            failing.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
+            name, severity = failing[0][0].service, failing[0][1].status
+            details = [
+                f"{instance.service_id} on {instance.node} is {check.status}: {output_of(check)}"
+                for instance, check in failing
+            ]
+            total = instance_count(self._store, name)
+            problem = Problem(
+                kind=SERVICE,
+                name=name,
+                severity=severity,
+                summary=f"Service {name} is failing on {len(failing)} of {total} instances.",
+                details=limited(details),
+                services=(name,),
+                down=(name,) if key in self._down and severity == CRITICAL else (),
+                has_checks=True,
+            )
+            yield Detection(
+                problem,
+                instances=tuple(f"{instance.node}/{instance.service_id}" for instance, _ in failing),
+                nodes=tuple(instance.node for instance, _ in failing[:DETAILS_MAX]),
+                explains=(f"service {key}",) if severity == CRITICAL else (),
+                cause=self._proxied_service(failing[0][0]),
+            )
+
+    def _proxied_service(self, instance: FailingInstance) -> str:
+        """Return the cause of a failing sidecar, whose alias check fails whenever its service does."""
+        row = self._store.tables.services.get(service_key(instance.node, instance.service_id))
+        if row is None or row.service.kind != "connect-proxy":
+            return ""
+        return f"service {row.service.proxy.destination_service_name.lower()}"
+
+    def _lost_servers(self) -> Iterator[Detection]:
+        if count := self._expected.lost_server_count():
+            problem = Problem(
+                kind=CLUSTER,
+                name="servers",
+                severity=WARNING,
+                summary=f"The cluster has 1 of its {count} servers left, so it cannot tolerate a server failure.",
+                services=(SERVERS_SERVICE,),
+                action="Add servers, or run `pyconsul notify dismiss -servers` if one is enough.",
+            )
+            yield Detection(problem)
+
+
+def described(problem: Problem) -> Problem:
+    """Return a problem whose texts name the services in `down` and `missing`, which ACLs may have filtered."""
+    summary, action = problem.summary, problem.action
+    if problem.kind == NODE and problem.down:
+        summary += f" No healthy instance is left of {', '.join(limited(problem.down))}."
+    if problem.missing:
+        name = shlex.quote(problem.missing[0]) if len(problem.missing) == 1 else "SERVICE"
+        action = f"{action} If the service is no longer needed, run `pyconsul notify dismiss {name}`.".lstrip()
+    return replace(problem, summary=summary, action=action)
+
+
+def limited(lines: Sequence[str]) -> tuple[str, ...]:
+    """Return the first lines, and a count of the others."""
+    return *lines[:DETAILS_MAX], *([f"and {len(lines) - DETAILS_MAX} more"] if len(lines) > DETAILS_MAX else [])
+
+
+def _missing_service(service: MissingService, failing: Detection | None) -> Detection:
+    """Return the problem of a missing service. In a crash loop, `failing` describes its current instances."""
+    last = f"{service.instance} on {service.node} was removed"
+    last += f" while critical: {service.output}" if service.output else "."
+    problem = Problem(
+        kind=SERVICE,
+        name=service.name,
+        severity=CRITICAL,
+        summary=MISSING_SUMMARIES.get(service.cause, "Service {} is missing.").format(service.name),
+        details=failing.problem.details if failing else (last,),
+        services=(service.name,),
+        down=(service.name,),
+        missing=(service.name,),
+    )
+    nodes = failing.nodes if failing else (service.node,)
+    return Detection(problem, nodes=nodes, explains=(f"service {service.name.lower()}",))
+
+
+def _listed_service(name: str) -> Detection:
+    problem = Problem(
+        kind=SERVICE,
+        name=name,
+        severity=CRITICAL,
+        summary=f"Service {name} has no instances.",
+        services=(name,),
+        down=(name,),
+        action="Start the service, or remove it from `services` in the servers' `notifications`.",
+    )
+    return Detection(problem)
+
+
+def _has_failed(failing: Sequence[HealthCheck]) -> bool:
+    return any(check.check_id == SERF_HEALTH for check in failing)
+
+
+def _its_services(services: Sequence[str]) -> tuple[str, ...]:
+    return (f"Its services: {', '.join(limited(services))}",) if services else ()

@@ -1,0 +1,286 @@
+"""Remembers the services and machines that have disappeared, because the catalog keeps no trace of them.
+
+Every server sees how an instance was removed while it applies the commit, and the leader then stores the loss. Until
+that row arrives, each server keeps the loss in memory, so an election in between does not lose it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.server.metadata import CachedReader, MetadataTable
+from pyconsul_agent.server.metadata_tables import (
+    ABSENT_MACHINES,
+    LOSSES_MAX,
+    MACHINES,
+    MISSING_SERVICES,
+    SERVER_COUNT,
+)
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, output_of, state_of
+from pyconsul_agent.state.recorder import Replaced
+from pyconsul_agent.state.registration import SERF_HEALTH
+from pyconsul_agent.state.store import ServiceRow, Store, check_key, service_key
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.notifications import (
+    CRASH_LOOP,
+    SERVICES_LISTED_MAX,
+    WHILE_FAILING,
+    WITH_MACHINE,
+    AbsentMachine,
+    MissingService,
+)
+from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+
+if TYPE_CHECKING:
+    from pyconsul_agent.structs.enrollment import Machine
+
+LossT = TypeVar("LossT", MissingService, AbsentMachine)
+
+UNSTORED_KEPT_S = 60.0
+"""How long a follower waits for the leader to store a loss. After that, the leader has decided that it is none."""
+STABLE_S = 30.0
+"""How long a service must stay registered for its run to count as a success."""
+RESTART_PERIOD_S = 50.0
+"""The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
+CRASH_LOOP_RUNS = 3
+SERVERS_ADVISED = 3
+SERVERS_SERVICE = "consul"
+
+
+class Run(Record):
+    """A period in which a service has instances, and the number of short runs directly before it."""
+
+    started_at: float
+    short_runs: int = 0
+
+
+class Losses(Generic[LossT]):
+    """A table of losses, together with the losses that this server has seen and the leader has not stored yet."""
+
+    def __init__(self, table: MetadataTable[LossT], store: Store) -> None:
+        self._table: MetadataTable[LossT] = table
+        self._store = store
+        self._reader: CachedReader[LossT] = CachedReader(table, store)
+        self._unstored: BoundedCache[str, tuple[LossT, float]] = BoundedCache(LOSSES_MAX)
+
+    def all(self) -> dict[str, LossT]:
+        """Return the losses by lowercase name, the oldest first."""
+        return self._stored() | {name: loss for name, (loss, _) in self._unstored.items()}
+
+    def get(self, name: str) -> LossT | None:
+        """Return the loss with this lowercase name, or None."""
+        return self._unstored[name][0] if name in self._unstored else self._table.get(self._store.tables, name)
+
+    def add(self, loss: LossT, now: float) -> None:
+        """Note a loss that the leader must store."""
+        self._unstored.put(loss.name.lower(), (loss, now))
+
+    def drop_unstored(self, before: float) -> None:
+        """Drop the losses in memory that have been stored, or were noted before a time."""
+        stored = self._stored() if self._unstored else {}
+        for name, (loss, noted_at) in list(self._unstored.items()):
+            if noted_at < before or (name in stored and stored[name].index == loss.index):
+                del self._unstored[name]
+
+    async def delete(self, proposer: Proposer, name: str) -> None:
+        """Delete a loss. Raises RPCError."""
+        self._unstored.pop(name, None)
+        if self._table.entry(self._store.tables, name) is not None:
+            await self._table.delete(proposer, name)
+
+    async def store(self, proposer: Proposer, is_over: Callable[[LossT], bool]) -> None:
+        """Store the new losses, and delete those that are over or exceed the limit. Raises RPCError."""
+        losses = self.all()
+        for position, (name, listed) in enumerate(losses.items()):
+            # The loss may have been replaced or dismissed during the previous write.
+            loss = self._unstored[name][0] if name in self._unstored else listed
+            if is_over(loss) or position < len(losses) - LOSSES_MAX:
+                await self.delete(proposer, name)
+            elif name in self._unstored:
+                await self._table.put(proposer, loss, name)
+
+    def _stored(self) -> dict[str, LossT]:
+        return {loss.name.lower(): loss for loss in self._reader.oldest_first()}
+
+
+class Expected:
+    """Tracks what should exist, but is not in the catalog. `has_left` returns whether a member left gracefully."""
+
+    def __init__(self, store: Store, now: Callable[[], float], has_left: Callable[[str], bool]) -> None:
+        self._store = store
+        self._now = now
+        self._has_left = has_left
+        self._enrolled = CachedReader(MACHINES, store)
+        self._services = Losses(MISSING_SERVICES, store)
+        self._machines = Losses(ABSENT_MACHINES, store)
+        self._runs: BoundedCache[str, Run] = BoundedCache(LOSSES_MAX)
+        self._started_at = now()
+        self._generation = store.generation
+
+    def enrolled_machines(self) -> dict[str, Machine]:
+        """Return the enrolled machines by lowercase name."""
+        return {machine.name.lower(): machine for machine in self._enrolled.values()}
+
+    def absent_machines(self) -> dict[str, AbsentMachine]:
+        """Return how each enrolled machine that is not in the catalog has left it, if that is known."""
+        return {name: machine for name, machine in self._machines.all().items() if not self._is_machine_over(machine)}
+
+    def missing_services(self) -> list[MissingService]:
+        """Return the services that have gone without being stopped on purpose, or that are in a crash loop."""
+        return [service for service in self._services.all().values() if not self._is_service_over(service)]
+
+    def lost_server_count(self) -> int:
+        """Return the number of servers that a cluster with only one server left used to have, or else 0."""
+        return int(SERVER_COUNT.get(self._store.tables) or 0) if self._server_count() == 1 else 0
+
+    def has_agent(self, node: str) -> bool:
+        """Return whether the catalog lists a node as a gossip member, alive or failed."""
+        return self._store.tables.checks.get(check_key(node, SERF_HEALTH)) is not None
+
+    def tidy_up(self, *, is_leading: bool) -> None:
+        """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
+        self._notice_restore()
+        self._drop_unstored(-math.inf if is_leading else self._now() - UNSTORED_KEPT_S)
+
+    def _notice_restore(self) -> None:
+        """Forget the losses from before a restore. Those after it stay: a start restores a snapshot too."""
+        if self._generation != self._store.generation:
+            self._generation = self._store.generation
+            self._drop_unstored(math.inf)
+
+    def _drop_unstored(self, before: float) -> None:
+        self._services.drop_unstored(before)
+        self._machines.drop_unstored(before)
+
+    async def store(self, proposer: Proposer) -> None:
+        """As the leader, bring the stored rows up to date. Raises RPCError."""
+        await self._machines.store(proposer, self._is_machine_over)
+        await self._services.store(proposer, self._is_service_over)
+        count = self._server_count()
+        if count >= SERVERS_ADVISED and SERVER_COUNT.get(self._store.tables) != str(count):
+            await SERVER_COUNT.put(proposer, str(count))
+
+    async def dismiss_service(self, proposer: Proposer, name: str) -> None:
+        """Stop expecting a service. Raises RPCError."""
+        self._runs.pop(name.lower(), None)
+        await self._services.delete(proposer, name.lower())
+
+    async def dismiss_servers(self, proposer: Proposer) -> None:
+        """Stop expecting more than one server. Raises RPCError."""
+        await SERVER_COUNT.delete(proposer)
+
+    # --- commits ------------------------------------------------------------------------------------------------------
+
+    def committed(self, index: int, replaced: Sequence[Replaced]) -> None:
+        """Note the losses in a commit, which has just been applied."""
+        self._notice_restore()
+        tables = self._store.tables
+        added: dict[str, int] = defaultdict(int)
+        removed: list[ServiceRow] = []
+        checks: dict[tuple[str, str], list[HealthCheck]] = defaultdict(list)
+        for table, key, old in replaced:
+            if table is tables.services:
+                row = table.get(key)
+                if old is None and row is not None:
+                    added[row.service.service.lower()] += 1
+                elif old is not None and row is None:
+                    removed.append(old)
+            elif table is tables.checks and old is not None and table.get(key) is None:
+                checks[old.node.lower(), old.service_id].append(old)
+        for name, count in added.items():
+            if tables.services.count_under("name", fold(name)) == count:
+                self._start_run(name)
+        for (node, service_id), node_checks in list(checks.items()):
+            if not service_id and any(check.check_id == SERF_HEALTH for check in node_checks):
+                services = {row.service.service for row in removed if row.node.lower() == node} - {SERVERS_SERVICE}
+                self._machine_removed(index, node_checks, sorted(services))
+        for row in removed:
+            node = row.node.lower()
+            remaining = tables.checks.lookup("node_service", service_key(node, ""))
+            self._instance_removed(index, row, [*checks[node, row.service.id], *checks[node, ""], *remaining])
+
+    def _start_run(self, name: str) -> None:
+        now, last = self._now(), self._runs.get(name)
+        is_restart = last is not None and now - last.started_at < RESTART_PERIOD_S
+        self._runs.put(name, Run(now, last.short_runs if last and is_restart else 0))
+
+    def _end_run(self, name: str) -> int:
+        """Return the number of consecutive short runs, including the one that has just ended."""
+        run = self._runs.pop(name, None)
+        if run is None or self._now() - run.started_at >= STABLE_S:
+            return 0
+        return self._runs.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
+
+    def _machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
+        gossip = next(check for check in checks if check.check_id == SERF_HEALTH)
+        if not self._is_retired(gossip.node):
+            machine = AbsentMachine(
+                name=gossip.node,
+                index=index,
+                has_left=gossip.status != CRITICAL and self._has_left(gossip.node),
+                was_drained=state_of(checks) == MAINTENANCE,
+                services=tuple(services[:SERVICES_LISTED_MAX]),
+            )
+            self._machines.add(machine, self._now())
+
+    def _instance_removed(self, index: int, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
+        name = row.service.service
+        if name == SERVERS_SERVICE or row.service.kind == "connect-proxy" or self._has_instance_in_use(name):
+            return
+        if state_of(checks) == MAINTENANCE:
+            self._runs.pop(name.lower(), None)
+            return
+        failing = next((check for check in checks if check.status == CRITICAL), None)
+        short_runs = self._end_run(name.lower())
+        is_looping = short_runs >= CRASH_LOOP_RUNS
+        is_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
+        # A scheduler waits longer after each crash, so a loop continues until a run is stable.
+        known = self._services.get(name.lower())
+        is_looping |= short_runs > 0 and known is not None and known.cause == CRASH_LOOP
+        if is_with_machine or is_looping or failing is not None:
+            service = MissingService(
+                name=name,
+                index=index,
+                cause=WITH_MACHINE if is_with_machine else CRASH_LOOP if is_looping else WHILE_FAILING,
+                node=row.node,
+                instance=row.service.id,
+                output=output_of(failing) if failing else "",
+                was_enrolled=not self._is_retired(row.node) or (is_with_machine and bool(self._enrolled.values())),
+            )
+            self._services.add(service, self._now())
+
+    # --- the state ----------------------------------------------------------------------------------------------------
+
+    def _server_count(self) -> int:
+        return sum(machine.role == "server" for machine in self._enrolled.values())
+
+    def _has_instance_in_use(self, name: str) -> bool:
+        checks = self._store.tables.checks
+        return any(
+            checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
+            and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
+            for row in self._store.tables.services.each("name", fold(name))
+        )
+
+    def _is_retired(self, node: str) -> bool:
+        return MACHINES.entry(self._store.tables, node) is None
+
+    def _is_machine_over(self, machine: AbsentMachine) -> bool:
+        return self.has_agent(machine.name) or self._is_retired(machine.name)
+
+    def _is_service_over(self, service: MissingService) -> bool:
+        if service.was_enrolled and self._is_retired(service.node):
+            return True
+        if service.cause != CRASH_LOOP:
+            return self._has_instance_in_use(service.name)
+        if self._store.tables.services.first("name", fold(service.name)) is None:
+            return False
+        run = self._runs.get(service.name.lower()) or Run(self._started_at)
+        return self._now() - run.started_at >= STABLE_S or not self._has_instance_in_use(service.name)

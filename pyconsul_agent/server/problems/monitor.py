@@ -1,0 +1,168 @@
+"""Keeps a server's model of problems up to date, and serves it to commands, metrics and the notifier."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import ConsulError, NotRegistered
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, described
+from pyconsul_agent.server.problems.expected import Expected
+from pyconsul_agent.server.problems.gateways import gateway_problems
+from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
+from pyconsul_agent.state.recorder import Replaced
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.diagnosis import CRITICAL
+from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.methods import Empty
+from pyconsul_agent.structs.notifications import (
+    CLUSTER,
+    NODE,
+    SERVICE,
+    DismissRequest,
+    NotificationTest,
+    NotificationTestRequest,
+    Problem,
+    ProblemList,
+)
+from pyconsul_agent.structs.requests import NodeSpecificRequest
+from pyconsul_agent.wire.go.gotypes import quote
+
+if TYPE_CHECKING:
+    from pyconsul_agent.server.notifications.notifier import Notifier
+
+INTERVAL_S = 1.0
+
+
+class ProblemMonitor(Family):
+    """The problems as one server sees them. `is_leading` is true once this server is a caught-up leader."""
+
+    def __init__(
+        self,
+        name: str,
+        store: Store,
+        raft: RaftNode,
+        clock: Clock,
+        log: Log,
+        *,
+        member: Callable[[str], Member | None],
+        is_leading: Callable[[], bool],
+    ) -> None:
+        self._name = name
+        self.store = store
+        self.raft = raft
+        self._clock = clock
+        self._log = log
+        self._member = member
+        self.is_leading = is_leading
+        self._expected = Expected(store, clock.monotonic, self._has_left)
+        self._writing = asyncio.Lock()
+        """Keeps a loss from being stored again while it is being dismissed."""
+        self._counted: set[tuple[str, str]] = set()
+        self._down_reads_left: dict[str, int] = {}
+        self.notifier: Notifier | None = None
+        """Set once notifications are configured."""
+        store.on_commit = self._committed
+
+    async def run(self) -> None:
+        """Store the losses while this server is the leader, until cancelled."""
+        while True:
+            await sleep(INTERVAL_S)
+            if self.raft.leader_id:
+                self._expected.tidy_up(is_leading=self.raft.is_leader)
+            if self.is_leading():
+                try:
+                    async with self._writing:
+                        await self._expected.store(self.raft)
+                except ConsulError as error:
+                    self._log.debug("failed to store the missing services and machines", error=str(error))
+
+    def detect(self) -> tuple[list[Detection], set[str]]:
+        """Return the current problems, and the lowercase names of the machines that may be away."""
+        catalog = CatalogProblems(self.store, self._expected, self.notifier.listed_services() if self.notifier else ())
+        return [*catalog.detect(), *gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)], catalog.excused
+
+    def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+        """Yield the number of problems, and the services that are down. Call it once per metrics interval."""
+        problems = [detection.problem for detection in self.detect()[0]]
+        counts = Counter((problem.kind, problem.severity) for problem in problems)
+        self._counted.update(counts)
+        for kind, severity in sorted(self._counted):
+            yield "health.problems", counts[kind, severity], {"kind": kind, "severity": severity}
+        down = {name.lower() for problem in problems for name in problem.down or ()}
+        recovered = {name: left - 1 for name, left in self._down_reads_left.items() if left and name not in down}
+        shown = [*dict.fromkeys(sorted(down), GONE_SHOWN_READS).items(), *recovered.items()]
+        self._down_reads_left = dict(shown[: SERVICES_MAX // 2])
+        for name in self._down_reads_left:
+            yield "health.service_down", float(name in down), {"service": name}
+
+    @serves(methods.PROBLEM_LIST)
+    async def list_problems(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> ProblemList:
+        """Return the problems that the caller may read, critical ones first. `request.node` is the calling agent."""
+        is_member = who.authorizer.node_write(request.node) and self._member(request.node) is not None
+        detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
+        visible = [_filtered(detection, who.authorizer, is_member=is_member) for detection in detections]
+        return ProblemList(problems=tuple(map(described, filter(None, visible))), hidden=visible.count(None))
+
+    @serves(methods.PROBLEM_DISMISS)
+    async def dismiss(self, request: DismissRequest) -> Empty:
+        """Stop expecting a missing service, or without a service, the lost servers. Raises NotRegistered."""
+        async with self._writing:
+            if not request.service:
+                if not self._expected.lost_server_count():
+                    raise NotRegistered("the cluster does not report lost servers")
+                await self._expected.dismiss_servers(self.raft)
+            elif any(service.name.lower() == request.service.lower() for service in self._expected.missing_services()):
+                await self._expected.dismiss_service(self.raft, request.service)
+            else:
+                raise NotRegistered(f"the service {quote(request.service)} is not reported as missing")
+        return Empty()
+
+    @serves(methods.NOTIFICATION_TEST)
+    async def test(self, request: NotificationTestRequest) -> NotificationTest:
+        """Send a test message to every receiver, whatever its filters."""
+        return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())
+
+    def _committed(self, index: int, replaced: Sequence[Replaced]) -> None:
+        # A server that replays its log would revive losses that were dismissed long ago.
+        if self.raft.has_caught_up:
+            self._expected.committed(index, replaced)
+
+    def _has_left(self, name: str) -> bool:
+        member = self._member(name)
+        return member is not None and member.status in (MemberStatus.LEAVING, MemberStatus.LEFT)
+
+
+def _filtered(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:
+    """Return the part of a problem that a token may read, or None. A member already knows all others from gossip."""
+    problem = detection.problem
+    if problem.kind == NODE:
+        is_visible = is_member or rights.node_read(problem.name)
+    elif problem.kind == SERVICE:
+        is_visible = rights.service_read(problem.name)
+    elif problem.kind == CLUSTER:
+        is_visible = is_member or rights.operator_read()
+    else:
+        is_visible = rights.mesh_read() or rights.service_read_all()
+    if not is_visible:
+        return None
+    if all(map(rights.node_read, detection.nodes)) and all(map(rights.service_read, problem.services)):
+        return problem
+    return replace(
+        problem,
+        details=(),
+        services=tuple(filter(rights.service_read, problem.services)),
+        down=tuple(filter(rights.service_read, problem.down or ())),
+        missing=tuple(filter(rights.service_read, problem.missing)),
+    )

@@ -1,0 +1,168 @@
+"""What disappears is a problem until someone says that it was meant to go, and one cause is one incident."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from pyconsul_agent.errors import StorageError
+from pyconsul_agent.server.notifications.last_message import STABLE_S
+from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
+from tests.sim.enrollment_support import ROUTES
+from tests.support.acl_cluster import API
+
+LEFT_WITH_DB = ("critical", "Node n4 has left the cluster. No healthy instance is left of db.")
+
+
+@pytest.mark.heavy
+def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
+    async def scenario(office):
+        site = office.site
+        await office.n4.leave()
+        await office.until_sent(1)
+        assert await office.problems() == [LEFT_WITH_DB]
+        assert office.messages[0]["Services"] == ["db", "web"]
+        assert "`pyconsul notify dismiss db`" in office.messages[0]["Details"][-1]
+        recovery_token = site.read(office.n5, "recovery.token").strip()
+        listed = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=recovery_token)
+        assert [problem["Summary"] for problem in listed["Problems"]] == [LEFT_WITH_DB[1]]
+        policy = await site.ok("PUT /v1/acl/policy", {"Name": "agent", "Rules": 'agent "n5" { policy = "read" }'})
+        limited = (await site.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+        hidden = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=limited)
+        assert hidden == {"Problems": [], "Hidden": 1}
+        dismissal = "PUT /v1/operator/notifications/dismiss?service=db"
+        assert (await site.said(dismissal, token=limited))[0] == 403
+
+        for node in office.servers:
+            node.kill(power_loss=True)
+            node.start()
+        await site.serving(*office.servers, office.n5)
+        await asyncio.sleep(20)
+        assert await office.problems() == [LEFT_WITH_DB]
+        gauges = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
+        down = [(gauge["Labels"], gauge["Value"]) for gauge in gauges if gauge["Name"].endswith("service_down")]
+        assert down == [({"service": "db"}, 1)]
+
+        await site.ok(dismissal, at=office.n5)
+        assert await office.problems(site.cluster.leader) == [("warning", "Node n4 has left the cluster.")]
+        assert (await site.said(dismissal))[0] == 404
+        await site.ok(f"POST {ROUTES}retirement", {"Subject": "n4"})
+        await office.until_sent(2)
+        assert await office.problems() == []
+        assert office.sent() == [("firing", "node", "n4"), ("resolved", "node", "n4")]
+
+    in_office(scenario, after="15s")
+
+
+@pytest.mark.heavy
+def test_service_without_checks_that_keeps_restarting_is_one_incident_until_it_is_stable():
+    async def scenario(office):
+        for gap_s in (15, 15, 30, 60):
+            await office.register(office.n5, "checkout")
+            await asyncio.sleep(3)
+            await office.deregister(office.n5, "checkout")
+            await asyncio.sleep(gap_s)
+        await office.register(office.n5, "checkout")
+        await asyncio.sleep(25)
+        assert office.sent() == [("firing", "service", "checkout")]
+        assert "keeps appearing and disappearing" in office.messages[0]["Summary"]
+        await office.until_sent(2, within_s=20)
+
+    in_office(scenario, after="5s")
+
+
+@pytest.mark.heavy
+def test_edited_receiver_keeps_its_incident_and_hears_of_the_last_instance():
+    async def scenario(office):
+        office.response = "429 Too Many Requests\r\nRetry-After: 20"
+        await office.set(office.n4, "web", "fail")
+        await office.site.cluster.until("an attempt", lambda: office.heads, 20)
+        office.response = "200 OK"
+        await office.until_sent(1)
+        assert office.heads[1][0] - office.heads[0][0] >= 20
+
+        edited = {"name": "pager", "url": f"{URL}/new", "after": "5s", "headers": {"Authorization": "Bearer s3cr3t"}}
+        office.site.secrets.add("s3cr3t")
+        for node in office.servers:
+            node.flags["notifications"] = [{**edited, "services": ["web"]}]
+            await office.ok(node, "PUT /v1/agent/reload")
+        await office.set(office.n5, "web", "fail")
+        await office.until_sent(2)
+        first, second = office.messages
+        assert (second["Incident"], second["Summary"]) == (
+            first["Incident"],
+            "Service web is failing on 2 of 2 instances.",
+        )
+        assert second["ID"] != first["ID"]
+        assert "\r\nAuthorization: Bearer s3cr3t\r\n" in office.heads[-1][1]
+
+        follower = next(node for node in office.servers if not node.is_leader)
+        follower.flags["notifications"] = []
+        await office.ok(follower, "PUT /v1/agent/reload")
+        await asyncio.sleep(25)
+        findings = (await office.ok(office.n5, "GET /v1/status/diagnosis"))["Findings"]
+        assert [(finding["Kind"], finding["Node"]) for finding in findings] == [("notifications-differ", follower.name)]
+        assert {round(after - before) for before, after in pairwise(office.heartbeats[-3:])} <= {
+            HEARTBEAT_INTERVAL_S,
+            HEARTBEAT_INTERVAL_S + 1,
+        }
+
+    in_office(scenario, name="pager", after="5s", severity="critical")
+
+
+@pytest.mark.long
+def test_isolated_server_is_one_incident_from_the_leader():
+    async def scenario(office):
+        follower = next(node for node in office.servers if not node.is_leader)
+        office.site.cluster.isolate(follower)
+        await asyncio.sleep(150)
+        by_leader = [message for message in office.messages if message["Sender"] != follower.name]
+        assert [(message["Kind"], message["Name"]) for message in by_leader] == [("node", follower.name)]
+
+    in_office(scenario)
+
+
+@pytest.mark.long
+def test_server_in_a_crash_loop_sends_one_last_message_and_resolves_it_when_stable():
+    async def scenario(office):
+        follower = next(node for node in office.servers if not node.is_leader)
+        for _ in range(4):
+            follower.agent._fatal(StorageError("input/output error"))
+            await asyncio.sleep(5)
+            follower.start()
+            await asyncio.sleep(3)
+        await asyncio.sleep(STABLE_S + 5)
+        firing, resolved = (message for message in office.messages if message["Name"] == "fatal-error")
+        assert firing["Summary"].endswith(f"{follower.name} has stopped because of a fatal error: input/output error")
+        assert (resolved["Incident"], resolved["Status"]) == (firing["Incident"], "resolved")
+        office.site.cluster.complaints.clear()
+
+    in_office(scenario)
+
+
+@pytest.mark.long
+def test_single_remaining_server_is_a_problem_until_it_is_dismissed():
+    async def scenario(office):
+        for node in [node for node in office.servers if not node.is_leader]:
+            await node.leave()
+            await asyncio.sleep(10)
+            await office.site.ok(f"POST {ROUTES}retirement", {"Subject": node.name})
+        ((severity, summary),) = await office.problems()
+        assert (severity, "1 of its 3 servers" in summary) == ("warning", True)
+        await office.site.ok("PUT /v1/operator/notifications/dismiss?servers")
+        assert await office.problems() == []
+
+    in_office(scenario)
+
+
+@pytest.mark.long
+def test_check_that_changes_while_its_agent_leaves_does_not_register_the_node_again():
+    async def scenario(office):
+        leaving = asyncio.create_task(office.n4.leave())
+        while await office.site.ok("GET /v1/catalog/node/n4"):
+            await asyncio.sleep(0.05)
+        await office.register(office.n4, "late", "critical")
+        await leaving
+        assert await office.site.ok("GET /v1/catalog/node/n4") is None
+
+    in_office(scenario)
