@@ -184,6 +184,8 @@ browse("an instance goes into maintenance and back, and is deregistered", async 
   await register("app-01", { Service: { ID: "trial-1", Service: "trial", Port: 80 } });
   await open(page, "services/trial/instances");
   await page.getByRole("button", { name: "Take out for maintenance" }).click();
+  await page.getByRole("heading", { name: "Take trial-1 on app-01 out for maintenance?" }).waitFor();
+  await page.getByText("No healthy instance of trial will be left.").waitFor();
   await page.getByLabel("Reason").fill("new disk");
   await page.getByRole("button", { name: "Take it out" }).click();
   await page.locator(".instance .word.maintenance").first().waitFor();
@@ -262,6 +264,7 @@ browse("rights that reach the agent later than their index are shown", async (pa
 
 browse("an agent that knows nothing yet", async (page) => {
   await page.route("**/v1/status/diagnosis*", (route) => route.fulfill({ json: { Servers: [], Findings: [] } }));
+  await page.route("**/v1/status/problems*", (route) => route.fulfill({ json: { Problems: [], Hidden: 0 } }));
   const past = { Index: 3, Changes: [], Since: { Time: new Date() } };
   await page.route("**/v1/changes*", (route) => route.fulfill({ json: past }));
   await page.route(/\/v1\/(internal\/ui|health|catalog\/nodes|kv|connect|config|query|session)/, (route) => {

@@ -11,6 +11,7 @@ async function calm(page, others = {}) {
   const answers = {
     "health-summary": { json: summaryOf([{ Name: "web", Nodes: ["n"], Instances: 1 }]) },
     "status/diagnosis": { json: { Servers: [], Findings: [] } },
+    "status/problems": { json: { Problems: [], Hidden: 0 } },
     changes: { json: { Index: 1, Changes: [], More: false, Since: { Time: new Date() } } },
     ...others,
   };
@@ -56,8 +57,10 @@ browse("the overview names a service that was removed while it failed, and none 
     await register("leaver", { Service: { Service: name }, Check: { Name: name, ServiceID: name, Status } });
   await deregister("leaver");
   await open(page, "overview");
-  await lineOf(page, /^reapedgone.*removed while it was critical/).waitFor();
+  await lineOf(page, /^reapedgone.*removed while it was failing/).waitFor();
   assert.equal(await lineOf(page, /^retired/).count(), 0);
+  await page.getByRole("button", { name: "Dismiss reaped" }).click();
+  await lineOf(page, /^reaped/).waitFor({ state: "detached" });
 });
 
 browse("the overview keeps a flapping service while it passes", async (page) => {

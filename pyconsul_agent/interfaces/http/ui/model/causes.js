@@ -4,7 +4,7 @@
  */
 
 import { byHealth } from "./catalog.js";
-import { instanceHealth, isMaintenance, WORST_FIRST } from "./health.js";
+import { instanceHealth, WORST_FIRST } from "./health.js";
 import { isFlapping } from "./journal.js";
 
 /**
@@ -12,24 +12,23 @@ import { isFlapping } from "./journal.js";
  * @typedef {import("./journal.js").Journal} Journal
  * @typedef {import("./journal.js").Row} Row
  * @typedef {import("./types.js").Check} Check
+ * @typedef {import("./types.js").Problem} Problem
  * @typedef {import("./upstreams.js").Unreachable} Unreachable
  * @typedef {{ key: string, name: string, health: import("./health.js").Health, after: string[] }} Common `after` has the
  *   keys of what may have caused it
  * @typedef {Common & { kind: "service", service: import("./fleet.js").ServiceHealth, checks: Check[] }} FailingService
  * @typedef {Common & { kind: "node", checks: Check[] }} FailingNode
- * @typedef {Common & { kind: "gone", callers: string[], removal?: Row }} Gone
+ * @typedef {Common & { kind: "gone", callers: string[], removal?: Row, problem?: Problem }} Gone
  * @typedef {Common & { kind: "denied" } & import("./upstreams.js").Denial} Denied
  * @typedef {Common & { kind: "flapping", changes: Row[] }} Flapping a service or node that passes at the moment
  * @typedef {FailingService | FailingNode | Gone | Denied | Flapping} Cause
  */
 
-/** So long a service that nobody declares as an upstream is named after it was removed while it failed. */
-const GONE_MS = 3_600_000;
 const SIDECAR = /-sidecar-proxy$/;
 
-/** @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @returns {Cause[]} */
-export function causes(fleet, unreachable, journal) {
-  const [gone, denied] = [goneOf(fleet, unreachable, journal), deniedOf(unreachable)];
+/** @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @param {Problem[]} problems @returns {Cause[]} */
+export function causes(fleet, unreachable, journal, problems) {
+  const [gone, denied] = [goneOf(problems, unreachable, journal), deniedOf(unreachable)];
   const failing = [...failingServices(fleet, gone, denied), ...failingNodes(fleet)];
   const listed = new Set(failing.map((cause) => cause.key));
   const flapping = flappingOf(fleet, journal).filter((cause) => !listed.has(cause.key));
@@ -100,31 +99,29 @@ function deniedOf({ denied }) {
   }));
 }
 
-/** Upstreams without an instance, and services whose last one was removed while it failed. @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @returns {Gone[]} */
-function goneOf(fleet, { absent }, journal) {
+/** Upstreams without an instance, and the services that the servers miss. @param {Problem[]} problems @param {Unreachable} unreachable @param {Journal} journal @returns {Gone[]} */
+function goneOf(problems, { absent }, journal) {
   const removals = journal.registrations?.rows.filter((row) => row.Op === "delete") ?? [];
   const last = new Map(removals.map((row) => [row.ServiceName ?? "", row]));
-  const failed = (journal.recent?.rows ?? []).filter(
-    (row) => row.Op === "delete" && row.PreviousStatus === "critical" && !isMaintenance({ CheckID: row.CheckID ?? "" }),
+  const missing = new Map(
+    problems.flatMap((problem) =>
+      (problem.Kind === "service" && !problem.HasChecks ? [problem.Name] : problem.Missing).map((name) => [
+        name,
+        problem,
+      ]),
+    ),
   );
-  const wasFailing = (/** @type {Row} */ { Index, Node, ServiceID }) =>
-    failed.some((row) => row.Index === Index && row.Node === Node && ["", ServiceID].includes(row.ServiceID));
-  const lost = [...last]
-    .filter(
-      ([name, row]) =>
-        fleet.seesAllNodes && !fleet.byName.has(name) && Date.now() - row.at < GONE_MS && wasFailing(row),
-    )
-    .map(([name]) => name);
-  const names = new Set([...absent.keys(), ...lost]);
+  const names = new Set([...absent.keys(), ...missing.keys()]);
   return [...names]
     .filter((name) => !SIDECAR.test(name) || !last.has(name.replace(SIDECAR, "")))
     .map((name) => ({
       kind: "gone",
       key: `gone ${name}`,
       name,
-      health: absent.has(name) ? "critical" : "warning",
+      health: "critical",
       callers: [...(absent.get(name) ?? [])],
       removal: last.get(name),
+      problem: missing.get(name),
       after: [],
     }));
 }

@@ -5,7 +5,7 @@
  * this agent, another agent (which the leader passes an order to), or nobody ("external", known from the catalog only).
  */
 
-import { put, url } from "../core/api.js";
+import { ask, put, Refusal, url } from "../core/api.js";
 import { route } from "../core/route.js";
 import { isHome } from "./self.js";
 
@@ -43,6 +43,33 @@ export function hasAgent(owner) {
  */
 function tellCatalog(action, body) {
   return put(`/v1/catalog/${action}`, { Datacenter: route().dc, ...body });
+}
+
+/**
+ * The services whose last healthy instance a drain would take, or undefined if they cannot be read.
+ * @param {{ node: string, service?: string }} what
+ * @returns {Promise<string[] | undefined>}
+ */
+export async function lastInstancesOf({ node, service }) {
+  const isDrained = (/** @type {Instance} */ { Node, Service }) =>
+    Node.Node === node && (!service || Service.ID === service);
+  const isStranded = async (/** @type {string} */ name) => {
+    /** @type {Instance[]} */
+    const instances = (await ask(url`/v1/health/service/${name}`)).data;
+    const healthy = instances.filter(({ Checks }) => Checks.every((check) => check.Status !== "critical"));
+    return healthy.length > 0 && healthy.every(isDrained);
+  };
+  try {
+    /** @type {import("./types.js").Service[]} */
+    const local = (await ask(url`/v1/catalog/node-services/${node}`)).data?.Services ?? [];
+    const drained = local.filter(({ ID, Kind }) => (service ? ID === service : Kind !== "connect-proxy"));
+    const names = [...new Set(drained.map(({ Service }) => Service))];
+    const stranded = await Promise.all(names.map(isStranded));
+    return names.filter((_, place) => stranded[place]);
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    return undefined;
+  }
 }
 
 /**

@@ -29,6 +29,8 @@ export function headline({ fleet, causes, findings, isLoading, isOld, hasGaps })
   if (hasGaps || findings.length) return "No failing checks, but data is incomplete";
   if (!services.length) return "No services yet";
   const resting = services.filter((service) => service.health !== "passing").length;
+  const unserved = services.filter((service) => !service.tally.passing && !service.tally.warning).length;
+  if (unserved) return `${count(unserved, "service")} out of service for maintenance`;
   if (resting) return `No failures; ${count(resting, "service")} in maintenance`;
   return services.length === 1 ? "The only service is healthy" : `All ${number(services.length)} services are healthy`;
 }

@@ -26,6 +26,24 @@ export function findingsOf({ data, error }, isHome) {
   return { findings: data?.Findings ?? [], unknown: "" };
 }
 
+/**
+ * The problems that neither a failing check nor a missing service shows: absent machines, and gateways.
+ * @param {import("../model/types.js").Problem[]} problems
+ * @returns {Finding[]}
+ */
+export function asFindings(problems) {
+  return problems
+    .filter((problem) => !problem.HasChecks && problem.Kind !== "service")
+    .map(({ Kind, Severity, Summary, Details, Action }) => ({
+      Kind,
+      Severity,
+      Node: "",
+      Summary: [Summary, ...Details].join(" "),
+      Since: "",
+      Action,
+    }));
+}
+
 /** @param {Finding[]} findings */
 export function agentFindingsView(findings) {
   return (

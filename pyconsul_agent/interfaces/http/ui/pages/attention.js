@@ -1,5 +1,6 @@
 /** The lines of what needs somebody: failing services and nodes, what is gone, denied or flapping. */
 
+import { put, url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { inWords, total } from "../model/health.js";
@@ -9,6 +10,7 @@ import { count, duration, number } from "../model/words.js";
 import { rulingView } from "../parts/change.js";
 import { checkLine, healthWord } from "../parts/check.js";
 import { DENIED } from "../parts/mesh.js";
+import { attempt } from "../parts/notice.js";
 import { flappingTag, sinceView, timeView } from "../parts/since.js";
 
 /**
@@ -76,22 +78,26 @@ function causeView(cause, fleet, journal) {
 }
 
 /** @param {import("../model/causes.js").Gone} cause */
-function goneView({ name, health, callers, removal }) {
+function goneView({ name, health, callers, removal, problem }) {
+  const dismiss = () =>
+    attempt(() => put(url`/v1/operator/notifications/dismiss?service=${name}`), `${name} is no longer expected`);
   return [
     h(
       "div",
       null,
       h("a", { href: to("services", name, "timeline") }, name),
-      h("span", { class: `word ${health}` }, removal ? "gone" : "no instances"),
+      h("span", { class: `word ${health}` }, removal || problem?.Missing.length ? "gone" : "no instances"),
       sinceView(removal && { at: removal.at, isExact: true, isFlapping: false }),
     ),
-    removal &&
+    removal && h("p", { class: "related" }, `Its last instance, ${removal.ServiceID} on ${removal.Node}, was removed.`),
+    problem && h("p", { class: "related" }, problem.Summary),
+    namesView("Upstream of ", callers),
+    problem?.Missing.includes(name) &&
       h(
         "p",
-        { class: "related" },
-        `Its last instance, ${removal.ServiceID} on ${removal.Node}, was removed${callers.length ? "" : " while it was critical"}.`,
+        null,
+        h("button", { type: "button", "aria-label": `Dismiss ${name}`, onclick: () => void dismiss() }, "Dismiss"),
       ),
-    namesView("Upstream of ", callers),
   ];
 }
 

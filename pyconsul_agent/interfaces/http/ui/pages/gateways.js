@@ -40,14 +40,16 @@ export function gatewaysPage(page) {
     });
     if (!gateways.length && !routes.length)
       return emptyList("No gateways yet", "Start one with `connect envoy -gateway`.");
-    return [
+    return h(
+      "div",
+      { class: "gateways" },
       entries.isFiltered && hiddenNote("gateways and routes"),
       gateways.length > 0 && table("Gateways", ["Gateway", "Kind", "Instances", "Status"], gateways),
       routes.length > 0 && [
         h("h2", { key: "routes" }, "Routes"),
         table("Routes", ["Route", "Kind", "Gateways", "Services", "Status"], routes.map(routeRow)),
       ],
-    ];
+    );
   };
   return () => [
     pageHead({ title: "Gateways", about: "Where traffic enters and leaves the mesh." }),
@@ -57,11 +59,12 @@ export function gatewaysPage(page) {
 
 /** @param {Entry} entry @param {boolean} hasEntry @param {import("../core/view.js").Child[]} cells */
 function row({ Kind, Name }, hasEntry, cells) {
+  const labels = Kind.endsWith("-route") ? ["Kind", "Gateways", "Services"] : ["Kind", "Instances"];
   return h(
     "tr",
     { key: `${Kind} ${Name}` },
     h("th", { scope: "row" }, hasEntry ? h("a", { href: to("config", Kind, Name) }, Name) : Name),
-    [Kind, ...cells].map((cell) => h("td", null, cell)),
+    [Kind, ...cells].map((cell, column) => h("td", { "data-label": labels[column] }, cell)),
   );
 }
 

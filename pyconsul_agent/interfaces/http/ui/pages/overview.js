@@ -14,7 +14,7 @@ import { pageHead } from "../parts/page-head.js";
 import { timeView } from "../parts/since.js";
 import { emptyList, hiddenNote, whenThere } from "../parts/states.js";
 import { changesList } from "../parts/timeline.js";
-import { agentFindingsView, findingsOf } from "./agent-findings.js";
+import { agentFindingsView, asFindings, findingsOf } from "./agent-findings.js";
 import { attentionView } from "./attention.js";
 import { certificateView, diagnosisView, membersView, serversView } from "./cluster.js";
 import { fleetMap } from "./fleet-map.js";
@@ -32,6 +32,7 @@ export function overviewPage(page) {
   const leader = page.watch(LEADER, OFTEN);
   const journal = new Journal(page, source);
   const diagnosis = page.watch("/v1/status/diagnosis", OFTEN);
+  const listed = page.watch("/v1/status/problems", OFTEN);
   const agent = page.watch(SELF, { every: 600_000 });
   const upstreams = watchUpstreams(page, source);
   const side = watchSide(page, leader, journal);
@@ -44,16 +45,20 @@ export function overviewPage(page) {
     // Diagnosis, members and certificate are the serving agent's, whatever datacenter is asked for.
     const isOwn = !agent.isLoading && isHome(agent.data);
     const diagnosed = isOwn && !diagnosis.error ? diagnosis.data : undefined;
-    const { findings, unknown } = agent.isLoading ? { findings: [], unknown: "" } : findingsOf(diagnosis, isOwn);
+    const { findings: own, unknown } = agent.isLoading ? { findings: [], unknown: "" } : findingsOf(diagnosis, isOwn);
+    /** @type {import("../model/types.js").Problem[]} */
+    const problems = (isOwn && !listed.error && listed.data?.Problems) || [];
+    const findings = [...own, ...asFindings(problems)];
     const leaderless = leader.data === "";
     /** @type {Seen} */
     const seen = {
       fleet,
       findings,
-      causes: causes(fleet, unreachable, journal),
-      isLoading: !source.data || [agent, diagnosis, leader, unreachable, journal].some((each) => each.isLoading),
+      causes: causes(fleet, unreachable, journal, problems),
+      isLoading:
+        !source.data || [agent, diagnosis, listed, leader, unreachable, journal].some((each) => each.isLoading),
       isOld: Boolean(source.data && (source.error || leaderless)),
-      hasGaps: Boolean(unknown || unreachable.unknown),
+      hasGaps: Boolean(unknown || unreachable.unknown || (isOwn && (listed.error || listed.data?.Hidden))),
     };
     const past = journal.unknown && `Start times, flapping and removals are not known. ${journal.unknown}`;
     return [

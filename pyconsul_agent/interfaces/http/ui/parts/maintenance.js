@@ -1,7 +1,8 @@
 /** Taking a service or a node out of service for a while, and bringing it back. */
 
 import { h } from "../core/view.js";
-import { setMaintenance } from "../model/manage.js";
+import { lastInstancesOf, setMaintenance } from "../model/manage.js";
+import { listed } from "../model/words.js";
 import { openDialog } from "./dialog.js";
 import { attempt } from "./notice.js";
 
@@ -9,9 +10,9 @@ import { attempt } from "./notice.js";
 
 /** @param {What} what @param {import("../model/manage.js").Owner} owner @param {boolean} isOut */
 export function maintenanceButton(what, owner, isOut) {
-  const name = what.service ?? what.node;
+  const name = what.service ? `${what.service} on ${what.node}` : what.node;
   const act = async () => {
-    const reason = isOut ? "" : await askReason(name);
+    const reason = isOut ? "" : await askReason(name, await lastInstancesOf(what));
     if (reason === undefined) return;
     await attempt(
       () => setMaintenance(what, owner, !isOut, reason),
@@ -25,8 +26,15 @@ export function maintenanceButton(what, owner, isOut) {
   );
 }
 
-/** @param {string} name @returns {Promise<string | undefined>} undefined if somebody thought better of it */
-function askReason(name) {
+/**
+ * @param {string} name
+ * @param {string[] | undefined} stranded the services that lose their last healthy instance, if that is known
+ * @returns {Promise<string | undefined>} undefined if the dialog was canceled
+ */
+function askReason(name, stranded) {
+  const warning = stranded
+    ? stranded.length > 0 && `No healthy instance of ${listed(stranded)} will be left.`
+    : "It is not known whether other healthy instances are left.";
   return openDialog((/** @type {(result?: string) => void} */ close) =>
     h(
       "form",
@@ -38,6 +46,7 @@ function askReason(name) {
       },
       h("h2", { id: "dialog-title" }, `Take ${name} out for maintenance?`),
       h("p", { class: "soft" }, "Until it is brought back, DNS and health queries leave it out."),
+      warning && h("p", { class: "last-seen", role: "alert" }, warning),
       h(
         "label",
         { class: "field" },
