@@ -61,12 +61,16 @@ class Result:
     folder: Path = field(default_factory=Path)
 
 
+def with_advice(stderr: str) -> str:
+    """Append the advice that pyconsul prints after Consul's message when no agent is reachable."""
+    return f"{stderr}{NO_AGENT_ADVICE}\n" if NO_AGENT.search(stderr) else stderr
+
+
 def problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """Describe how a run differs from its recording. The result is empty if they match."""
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
-    if NO_AGENT.search(run["stderr"]):
-        run = {**run, "stderr": f"{run['stderr']}{NO_AGENT_ADVICE}\n"}
+    run = {**run, "stderr": with_advice(run["stderr"])}
     return differences(run, ours, hostname)
 
 

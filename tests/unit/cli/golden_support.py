@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from conformance.cli.compare import with_advice
 from pyconsul_agent.cli.main import main
 
 GOLDEN = Path(__file__).resolve().parents[3] / "conformance" / "golden" / "cli"
@@ -62,7 +63,7 @@ def replay(run, address, **more):
 def assert_same(run, result, address):
     code, out, err = result
     assert code == run["exit"]
-    for got, recorded in ((out, run["stdout"]), (err, run["stderr"])):
+    for got, recorded in ((out, run["stdout"]), (err, with_advice(run["stderr"]))):
         recorded = recorded.replace("127.0.0.1:8500", address)
         if "{{USAGE}}" in recorded:
             head = recorded.split("{{USAGE}}")[0]
