@@ -18,8 +18,8 @@ def _can_bind(address: str) -> bool:
 
 
 HAS_PROC = os.path.isdir("/proc/self")
+HAS_LOOPBACK_ADDRESSES = _can_bind("127.0.0.2")
+NO_LOOPBACK_ADDRESSES = "needs Linux: loopback addresses other than 127.0.0.1"
 
 needs_proc = pytest.mark.skipif(not HAS_PROC, reason="needs Linux: /proc")
-needs_loopback_addresses = pytest.mark.skipif(
-    not _can_bind("127.0.0.2"), reason="needs Linux: loopback addresses other than 127.0.0.1"
-)
+needs_loopback_addresses = pytest.mark.skipif(not HAS_LOOPBACK_ADDRESSES, reason=NO_LOOPBACK_ADDRESSES)

@@ -15,9 +15,12 @@ from tests.support.certificates import Authority
 from tests.support.checks import outcome
 from tests.support.loops import run_async, until_clean
 from tests.support.memory_files import MemoryFiles
+from tests.support.platforms import needs_loopback_addresses
 from tests.unit.agent.checks_http2_support import OK, grpc_server, message
 
 CA, PUBLIC = Authority("ours"), Authority("public")
+pytestmark = needs_loopback_addresses
+
 HOST = own("127.0.25.1")
 AGENT, AGENT_KEY = CA.sign("client.dc1.consul")
 FILES = MemoryFiles({"ca": CA.pem, "agent": AGENT, "agent-key": AGENT_KEY})

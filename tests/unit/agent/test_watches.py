@@ -20,6 +20,7 @@ from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.watch.plan import Request
 from tests.support.loops import run_async, run_sim
+from tests.support.platforms import needs_proc
 from tests.support.processes import is_running
 from tests.support.raft_cluster import Recorder
 
@@ -234,6 +235,7 @@ def test_a_reload_ends_what_is_gone_and_leaves_the_rest_alone():
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
+@needs_proc
 def test_a_program_is_killed_with_its_children_when_the_watch_ends(tmp_path, uvloop):
     script = f"sleep 1000 & echo $! $$ > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/pids; cat >/dev/null; wait"
 

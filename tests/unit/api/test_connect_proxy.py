@@ -22,6 +22,7 @@ from pyconsul_agent.proxy.config import ProxyConfig, from_registration
 from pyconsul_agent.proxy.running import Proxy
 from tests.support.addresses import own
 from tests.support.mesh import PATIENCE_S, ScriptedAgent, connected, echoes, eventually, log_into, serving
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import OURS, ROOT
 from tests.support.waiting import wait_for
 from tests.unit.cli.golden_support import CLOSED, replay
@@ -60,6 +61,7 @@ async def followed(consul, monkeypatch):
         await asyncio.wait([task])
 
 
+@needs_loopback_addresses
 async def test_a_proxy_follows_its_registration_and_keeps_open_connections(followed):
     caller, proxy, local, _ = followed
     await caller.put(REGISTER, definition(local, at(9191)))
@@ -80,6 +82,7 @@ async def test_a_proxy_follows_its_registration_and_keeps_open_connections(follo
         assert await reader.read(1) == b"2"
 
 
+@needs_loopback_addresses
 async def test_a_taken_port_is_tried_again_while_a_query_on_a_unix_socket_serves(followed, tmp_path):
     caller, _, local, lines = followed
     path = str(tmp_path / "s")
@@ -95,6 +98,7 @@ async def test_a_taken_port_is_tried_again_while_a_query_on_a_unix_socket_serves
     await eventually(lambda: echoes((HOST, 9191)))
 
 
+@needs_loopback_addresses
 async def test_a_proxy_serves_again_after_a_restart_of_its_agent(consul, followed):
     caller, _, local, _ = followed
     await caller.put(REGISTER, definition(local, at(9191)))
@@ -136,6 +140,7 @@ async def test_a_rotation_of_the_root_refuses_no_connection(consul):
     assert outcomes["refused"] == 0 and min(outcomes["old to old"], outcomes["new to new"]) >= 6
 
 
+@needs_loopback_addresses
 def test_programs_without_asyncio_relay_through_private_sockets(consul):
     native = {"Name": "db", "Address": HOST, "Port": 8443, "Connect": {"Native": True}}
     consul.send("PUT", REGISTER, json.dumps(native).encode())

@@ -19,6 +19,9 @@ from pyconsul_agent.proxy.running import Proxy
 from tests.support.addresses import own
 from tests.support.loops import run_async
 from tests.support.mesh import PATIENCE_S, ScriptedAgent, connected, echo, echoes, eventually, log_into, serving
+from tests.support.platforms import needs_loopback_addresses
+
+pytestmark = needs_loopback_addresses
 
 HOST = own("127.0.228.1")
 PUBLIC, UPSTREAM, CLOSED = (HOST, 21000), (HOST, 9191), (HOST, 1)

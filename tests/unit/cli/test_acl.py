@@ -11,6 +11,7 @@ from pyconsul_agent.cli.main import COMMANDS, load, main
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
 from tests.support.addresses import own
 from tests.support.issuer import Issuer
+from tests.support.platforms import HAS_LOOPBACK_ADDRESSES, NO_LOOPBACK_ADDRESSES
 from tests.support.processes import HTTP_PORT, OURS, AgentProcess, words_of
 from tests.support.waiting import wait_for
 from tests.unit.cli.commands_support import ask
@@ -21,6 +22,8 @@ ADDRESS = own("127.0.218.1")
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory):
+    if not HAS_LOOPBACK_ADDRESSES:
+        pytest.skip(NO_LOOPBACK_ADDRESSES)
     folder = tmp_path_factory.mktemp("acl")
     words = words_of(OURS, "one", ADDRESS, folder, "-server", "-bootstrap", DEFAULT_DENY)
     process = AgentProcess(words, ADDRESS, folder / "log").start()

@@ -12,6 +12,7 @@ from pyconsul_agent.cli.commands import install, install_containers
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire.join_token import JoinToken
+from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import PROGRAM, SEEN, command, enroll, fake_system, handed
 
@@ -181,7 +182,7 @@ def test_a_strict_umask_hides_nothing_from_the_service(system, monkeypatch):
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o755, 0o755, 0o644, 0o750]
 
 
-@pytest.mark.parametrize("way", ["flag", "pipe"])
+@pytest.mark.parametrize("way", ["flag", pytest.param("pipe", marks=needs_proc)])
 def test_a_server_token_restarts_a_running_client_for_its_promotion(system, way):
     token = JoinToken("server", "ab" * 32, bytes(24)).text()
     enroll("client")

@@ -17,6 +17,7 @@ from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.tls import load_contexts
+from tests.support.platforms import needs_proc
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
 
@@ -96,7 +97,7 @@ def test_settings_name_the_folder_of_the_machines(tmp_path, monkeypatch):
         (["-renew"], "consul-tls/ca/ca.pem: no such file or directory"),
         (["-additional-ipaddress=nonsense"], "failed to parse certificate"),
         (["-days=999999999"], "exceeds the maximum validity"),
-        (["-out=/proc/x"], "no such file or directory"),
+        pytest.param(["-out=/proc/x"], "no such file or directory", marks=needs_proc),
     ],
 )
 def test_what_cannot_be_is_refused_in_one_line(tmp_path, monkeypatch, arguments, text):

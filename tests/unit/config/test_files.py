@@ -11,6 +11,7 @@ from pyconsul_agent.config.sources import FILE_BYTES_MAX, Sources, load
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
 from tests.support.loops import run_async
+from tests.support.platforms import needs_proc
 
 
 def read(*paths, format=""):
@@ -85,6 +86,7 @@ def test_an_endless_file_that_is_named_is_refused():
     assert "larger than" in refusal("/dev/zero", format="hcl")
 
 
+@needs_proc
 def test_a_pipe_that_is_named_is_read(tmp_path):
     """As shells make them: `-config-file <(...)`."""
     reading, writing = os.pipe()

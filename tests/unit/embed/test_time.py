@@ -13,6 +13,7 @@ import pytest
 from pyconsul_agent import Agent, Cluster, ConsulError
 from pyconsul_agent.env.loop_thread import TurnableLoop
 from tests.support.loops import run_async
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.waiting import SLOWNESS
 
 HOST = "127.0.0.1"
@@ -98,6 +99,7 @@ async def test_a_cluster_has_one_clock():
         assert (check["CheckID"], check["Status"]) == ("serfHealth", "critical")
 
 
+@needs_loopback_addresses
 async def test_time_that_cannot_be_turned_says_why(consul):
     for wrong in ("soon", "-1s", -1.0, float("inf"), float("nan")):
         with pytest.raises(ValueError):
@@ -109,6 +111,7 @@ async def test_time_that_cannot_be_turned_says_why(consul):
 
 
 @pytest.mark.parametrize("more", [{}, {"bootstrap": False}])
+@needs_loopback_addresses
 async def test_a_server_that_joins_founds_no_cluster_of_its_own(consul, more):
     await consul.kv.put("key", "first")
     async with Agent(node_name="other", retry_join=[f"{consul.http[0]}:8301"], **more) as other:
