@@ -2,12 +2,13 @@
 
 import pytest
 
-from pyconsul_agent.cli.settings import access, keys
+from pyconsul_agent.cli.settings import access, entries, keys
 from pyconsul_agent.cli.settings.scope import MANIFEST
 from tests.unit.cli.settings_support import ROOT, site_in
 
 RULES = 'key_prefix "app/" { policy = "write" }\n'
 LARGE = "x" * (keys.BATCH_BYTES_MAX + 1)
+SERVICE_DEFAULTS = 'Kind = "service-defaults"\nName = "web"\nProtocol = "{}"\n'
 
 
 @pytest.fixture
@@ -131,3 +132,39 @@ def test_changing_a_role_in_use_needs_no_consent_unless_it_is_emptied(site):
     ):
         site.write({"roles/app.json": role})
         assert site.apply(*flags)[0] == code, role
+
+
+@pytest.mark.parametrize("event", ["changed", "deleted"])
+def test_config_entry_is_not_written_over_a_concurrent_change(site, monkeypatch, tmp_path, event):
+    perform = entries._perform
+    (tmp_path / "other.hcl").write_text(SERVICE_DEFAULTS.format("grpc"))
+    concurrent = {
+        "changed": ("write", tmp_path / "other.hcl"),
+        "deleted": ("delete", "-kind=service-defaults", "-name=web"),
+    }
+
+    def perform_after_another_write(*arguments):
+        assert site.run("config", *concurrent[event])[0] == 0
+        perform(*arguments)
+
+    site.write({"config/web.hcl": SERVICE_DEFAULTS.format("tcp")})
+    assert site.apply()[0] == 0
+    monkeypatch.setattr(entries, "_perform", perform_after_another_write)
+    site.write({"config/web.hcl": SERVICE_DEFAULTS.format("http2")})
+    code, _, err = site.apply()
+    assert code == 1 and "changed" in err
+    assert "http2" not in site.run("config", "read", "-kind=service-defaults", "-name=web")[1]
+
+
+def test_excluded_keys_are_not_pruned(site):
+    site.put("app/old", "app/state", "app/state/a")
+    site.write({MANIFEST: '{"Prefixes": ["app/"], "Exclude": ["app/state"]}', "kv/app/a": "1"})
+    assert site.apply("-prune")[0] == 0
+    assert set(site.keys()) == {"app/a", "app/state", "app/state/a"}
+
+
+@pytest.mark.parametrize("prefixes", ['"app/"', '["app/", 1]'])
+def test_manifest_with_anything_but_a_list_of_strings_is_refused(site, prefixes):
+    site.write({MANIFEST: f'{{"Prefixes": {prefixes}}}', "kv/app/a": "1"})
+    code, _, err = site.apply()
+    assert (code, site.keys()) == (1, {}) and "must be a list of strings" in err
