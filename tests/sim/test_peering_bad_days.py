@@ -84,6 +84,7 @@ def test_a_token_for_a_port_that_is_taken_leaves_no_peering():
         await make_env(east.lab.world, east.leader.host).net.listen(asyncio.Protocol, east.leader.ip, 8503)
         status, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
         assert status == 500 and "cannot accept peers" in text and "already in use" in text
+        assert "free that port" in text
         await until(east, "the state", lambda: east.state("west"), ("none", ""))
 
     simulate(scenario)
@@ -98,6 +99,25 @@ def test_port_without_a_certificate_names_the_ca_as_the_cause(monkeypatch):
     async def scenario(east, west):
         _, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
         assert "the Connect CA must first sign the port's certificate: Vault is sealed" in text
+
+    simulate(scenario)
+
+
+def test_finding_does_not_blame_the_port_when_the_ca_cannot_sign(monkeypatch):
+    async def sealed(service, csr):
+        raise RPCError("Vault is sealed")
+
+    async def scenario(east, west):
+        await east.token_for("west")
+        monkeypatch.setattr(PeeringService, "_sign_own", sealed)
+        server = east.leader
+        server.kill()
+        server.start()
+        await asyncio.sleep(90)
+        findings = (await east.ok("GET /v1/status/diagnosis"))["Findings"]
+        [finding] = [found for found in findings if found["Kind"] == "peering-port-closed"]
+        assert "Vault is sealed" in finding["Summary"]
+        assert "that port" not in finding["Summary"] + finding["Action"]
 
     simulate(scenario)
 

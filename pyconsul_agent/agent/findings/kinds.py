@@ -193,7 +193,7 @@ KINDS: Mapping[str, Kind] = {
         public="A cluster peering is failing, so imported or exported services may be outdated.",
     ),
     "peering-terminated": Kind("Remove the peering with `peering delete`. To peer again, generate a new token."),
-    "peering-port-closed": Kind("Free that port, or set ports.grpc_tls to another one on every server.", HOLD_S),
+    "peering-port-closed": Kind("Fix the cause that the summary names. The server retries automatically.", HOLD_S),
     "peer-unknown": Kind(
         "Compare the peer name with the output of `peering list`. Correct or remove the reference, or create the "
         "peering.",

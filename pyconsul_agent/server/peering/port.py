@@ -51,12 +51,10 @@ class PeeringPort:
         if not is_needed:
             await self.close()
             return
-        config, problem = self._core.config, ""
+        problem = ""
         try:
             await self._renew()
-            if config.peering_host and not self._port.addresses:
-                await self._port.listen(config.peering_host, config.peering_port, self._context, mode=0, owner=(-1, -1))
-                self._log.info("accepting cluster peers", address=endpoint(config.peering_host, config.peering_port))
+            await self._listen()
         except (ConsulError, OSError, ValueError) as error:
             problem = str(error)
         if problem and problem != self.problem:
@@ -87,6 +85,16 @@ class PeeringPort:
 
     def _context(self) -> ssl.SSLContext | None:
         return None if self._leaf is None else self._leaf.context
+
+    async def _listen(self) -> None:
+        host, port = self._core.config.peering_host, self._core.config.peering_port
+        if not host or self._port.addresses:
+            return
+        try:
+            await self._port.listen(host, port, self._context, mode=0, owner=(-1, -1))
+        except (ConsulError, OSError) as error:
+            raise ValueError(f"{error}; free that port, or set ports.grpc_tls to another one on all servers") from error
+        self._log.info("accepting cluster peers", address=endpoint(host, port))
 
     async def _renew(self) -> None:
         """Renew the peering certificate if it is due.
