@@ -140,6 +140,20 @@ def test_server_in_a_crash_loop_sends_one_last_message_and_resolves_it_when_stab
     in_office(scenario)
 
 
+@pytest.mark.heavy
+def test_list_of_problems_is_not_empty_without_a_leader():
+    async def scenario(office):
+        survivor, *others = office.servers
+        assert await office.problems(survivor) == []
+        for node in others:
+            node.kill()
+        await asyncio.sleep(10)
+        [(severity, summary)] = await office.problems(survivor)
+        assert severity == "unknown" and "has no leader" in summary
+
+    in_office(scenario)
+
+
 @pytest.mark.long
 def test_single_remaining_server_is_a_problem_until_it_is_dismissed():
     async def scenario(office):

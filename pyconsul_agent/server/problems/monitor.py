@@ -23,7 +23,7 @@ from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
 from pyconsul_agent.state.recorder import Replaced
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.diagnosis import CRITICAL
+from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.notifications import (
@@ -113,7 +113,16 @@ class ProblemMonitor(Family):
         is_member = who.authorizer.node_write(request.node) and self._member(request.node) is not None
         detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
         visible = [_filtered(detection, who.authorizer, is_member=is_member) for detection in detections]
-        return ProblemList(problems=tuple(map(described, filter(None, visible))), hidden=visible.count(None))
+        problems = (*map(described, filter(None, visible)), *self._doubts())
+        return ProblemList(problems=problems, hidden=visible.count(None))
+
+    def _doubts(self) -> Iterator[Problem]:
+        """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
+        if self.raft.leader_id and self.raft.has_caught_up:
+            return
+        cause = "has not caught up with the leader" if self.raft.leader_id else "has no leader"
+        summary = f"The problems of services and machines may be outdated, because the responding server {cause}."
+        yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Run `troubleshoot` to see why.")
 
     @serves(methods.PROBLEM_DISMISS)
     async def dismiss(self, request: DismissRequest) -> Empty:
