@@ -23,6 +23,7 @@ class ErrorCode(enum.StrEnum):
     UNSUPPORTED = "unsupported"
     QUOTA_EXCEEDED = "quota-exceeded"
     LIVENESS_UNKNOWN = "liveness-unknown"
+    NOTHING_TO_DISMISS = "nothing-to-dismiss"
     UNKNOWN_CHANGE_KIND = "unknown-change-kind"
 
     # errors that only older releases return
@@ -88,6 +89,7 @@ _MESSAGES = {
     ErrorCode.UNKNOWN_TO_0_3_0: 'unknown field "RetireAfter"|only gossip and ca',
     ErrorCode.QUOTA_EXCEEDED: "storage quota exceeded: ",
     ErrorCode.LIVENESS_UNKNOWN: "it is not certain yet that the machine is gone",
+    ErrorCode.NOTHING_TO_DISMISS: "is not reported as missing|the cluster does not report lost servers",
     ErrorCode.UNKNOWN_CHANGE_KIND: "unknown kind",
     ErrorCode.ACLS_DISABLED: "ACL support disabled",
     ErrorCode.ALREADY_EXISTS: "already exists",

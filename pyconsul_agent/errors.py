@@ -19,6 +19,7 @@
     │   ├── Unsupported         an agent or server is Consul or an older release, and lacks the feature
     │   ├── QuotaExceeded       the servers have no room for more data
     │   ├── LivenessUnknown     a machine may still be running
+    │   ├── NothingToDismiss    the problem is not reported
     │   ├── ACLsDisabled, UnknownMethod, NotRegistered, LeaderBusy
     │   ├── UnknownMember, UnknownQuery, UnknownEntryKind, LegacyIDRefused, BootstrapOver
     │   └── TooManyCalls        by any agent; SigningRateLimited
@@ -153,6 +154,12 @@ class LivenessUnknown(RPCError):
     error_code = ErrorCode.LIVENESS_UNKNOWN.value
 
 
+class NothingToDismiss(RPCError):
+    """The problem that the caller wants to dismiss is not reported."""
+
+    error_code = ErrorCode.NOTHING_TO_DISMISS.value
+
+
 class ACLsDisabled(RPCError):
     """ACLs are disabled on the server that received the call."""
 
@@ -278,6 +285,7 @@ _CLASSES: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.QUOTA_EXCEEDED: QuotaExceeded,
     ErrorCode.UNSUPPORTED: Unsupported,
     ErrorCode.LIVENESS_UNKNOWN: LivenessUnknown,
+    ErrorCode.NOTHING_TO_DISMISS: NothingToDismiss,
     ErrorCode.STREAM_CLOSED: Disconnected,
 }
 """The class for each cause. If a message indicates several causes, the first one here decides."""

@@ -45,7 +45,8 @@ def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
 
         await site.ok(dismissal, at=office.n5)
         assert await office.problems(site.cluster.leader) == [("warning", "Node n4 has left the cluster.")]
-        assert (await site.said(dismissal))[0] == 404
+        for node in (*office.servers, office.n5):
+            assert await site.said(dismissal, at=node) == (404, 'the service "db" is not reported as missing')
         await site.ok(f"POST {ROUTES}retirement", {"Subject": "n4"})
         await office.until_sent(2)
         assert await office.problems() == []

@@ -6,7 +6,7 @@ from http import HTTPStatus
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import NotRegistered, UnknownMethod
+from pyconsul_agent.errors import NothingToDismiss, UnknownMethod
 from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -46,7 +46,7 @@ class Notifications(ServerHandlers):
             raise HTTPError(HTTPStatus.BAD_REQUEST, "Specify either service or servers")
         try:
             await self._caller.call(PROBLEM_DISMISS, DismissRequest(service=service, **self._write_fields(request)))
-        except NotRegistered as error:
+        except NothingToDismiss as error:
             raise HTTPError(HTTPStatus.NOT_FOUND, without_wrapping(str(error))) from None
         return self._json(True, request)
 

@@ -12,7 +12,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, NotRegistered
+from pyconsul_agent.errors import ConsulError, NothingToDismiss
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.family import Family, serves
@@ -126,16 +126,16 @@ class ProblemMonitor(Family):
 
     @serves(methods.PROBLEM_DISMISS)
     async def dismiss(self, request: DismissRequest) -> Empty:
-        """Stop expecting a missing service, or without a service, the lost servers. Raises NotRegistered."""
+        """Stop expecting a missing service, or without a service, the lost servers. Raises NothingToDismiss."""
         async with self._writing:
             if not request.service:
                 if not self._expected.lost_server_count():
-                    raise NotRegistered("the cluster does not report lost servers")
+                    raise NothingToDismiss("the cluster does not report lost servers")
                 await self._expected.dismiss_servers(self.raft)
             elif any(service.name.lower() == request.service.lower() for service in self._expected.missing_services()):
                 await self._expected.dismiss_service(self.raft, request.service)
             else:
-                raise NotRegistered(f"the service {quote(request.service)} is not reported as missing")
+                raise NothingToDismiss(f"the service {quote(request.service)} is not reported as missing")
         return Empty()
 
     @serves(methods.NOTIFICATION_TEST)
