@@ -142,6 +142,21 @@ def test_server_in_a_crash_loop_sends_one_last_message_and_resolves_it_when_stab
 
 
 @pytest.mark.heavy
+def test_restored_snapshot_does_not_make_a_failed_machine_healthy():
+    async def scenario(office):
+        archive = await office.site.snapshot()
+        office.n4.kill()
+        await office.until_sent(1)
+        failed = await office.problems()
+        await office.site.ok("PUT /v1/snapshot", archive)
+        assert await office.problems(office.site.cluster.leader) == failed
+        await asyncio.sleep(15)
+        assert office.sent() == [("firing", "node", "n4")]
+
+    in_office(scenario, after="5s")
+
+
+@pytest.mark.heavy
 def test_list_of_problems_is_not_empty_without_a_leader():
     async def scenario(office):
         survivor, *others = office.servers

@@ -189,6 +189,7 @@ class LeaderLoop:
         self.ready = False
         await self._running.close()
         await self._establish_all()
+        await self._reconciler.correct_checks(self._members())
         for done in self._reasserts:
             if not done.done():
                 done.set_result(None)

@@ -100,6 +100,13 @@ class Reconciler:
         for name, node in unknown.items():
             await self._unknown(node, self._now() - self._unknown_since[name])
 
+    async def correct_checks(self, members: Sequence[Member]) -> None:
+        """Reconcile the members whose gossip check contradicts their status, as it may in a restored snapshot."""
+        for member in members:
+            check = self._serf_check(member.name)
+            if check is not None and (check.status == "passing") != (member.status in ALIVE):
+                await self.member(member)
+
     async def _unknown(self, node: Node, for_s: float) -> None:
         """Handle a node unknown to gossip. It may only be down, because a restarted server forgets failed members."""
         if for_s >= patience_s(self._store(), node.node):

@@ -116,6 +116,9 @@ def test_later_duties_begin_after_the_members_were_reconciled_and_anew_after_a_r
             await asyncio.sleep(1.0)
             order.append("reconciled")
 
+        async def correct_checks(self, members):
+            pass
+
     def duty(name):
         async def work():
             order.append(name)
