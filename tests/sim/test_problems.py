@@ -142,6 +142,19 @@ def test_server_in_a_crash_loop_sends_one_last_message_and_resolves_it_when_stab
 
 
 @pytest.mark.heavy
+def test_failed_machine_that_is_forced_to_leave_is_still_reported_as_failed():
+    async def scenario(office):
+        office.n4.kill()
+        await office.until_sent(1)
+        await office.site.ok("PUT /v1/agent/force-leave/n4")
+        await asyncio.sleep(5)
+        assert "db" not in await office.site.ok("GET /v1/catalog/services")
+        assert await office.problems() == [("critical", "Node n4 has failed. No healthy instance is left of db.")]
+
+    in_office(scenario, after="5s")
+
+
+@pytest.mark.heavy
 def test_restored_snapshot_does_not_make_a_failed_machine_healthy():
     async def scenario(office):
         archive = await office.site.snapshot()

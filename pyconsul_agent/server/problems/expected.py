@@ -49,6 +49,8 @@ STABLE_S = 30.0
 """How long a service must stay registered for its run to count as a success."""
 RESTART_PERIOD_S = 50.0
 """The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
+LATE_LEAVE_S = 3.0
+"""How long gossip may report a member as failed because its intent to leave arrives after the news that it is gone."""
 CRASH_LOOP_RUNS = 3
 SERVERS_ADVISED = 3
 SERVERS_SERVICE = "consul"
@@ -121,6 +123,7 @@ class Expected:
         self._services = Losses(MISSING_SERVICES, store)
         self._machines = Losses(ABSENT_MACHINES, store)
         self._runs: BoundedCache[str, Run] = BoundedCache(LOSSES_MAX)
+        self._failed_at: BoundedCache[str, float] = BoundedCache(LOSSES_MAX)
         self._started_at = now()
         self._generation = store.generation
 
@@ -194,6 +197,8 @@ class Expected:
                     removed.append(old)
             elif table is tables.checks and old is not None and table.get(key) is None:
                 checks[old.node.lower(), old.service_id].append(old)
+            elif table is tables.checks and old is not None and old.check_id == SERF_HEALTH and old.status != CRITICAL:
+                self._failed_at.put(old.node.lower(), self._now())  # used only if the check is critical now
         for name, count in added.items():
             if tables.services.count_under("name", fold(name)) == count:
                 self._start_run(name)
@@ -220,11 +225,13 @@ class Expected:
 
     def _machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
         gossip = next(check for check in checks if check.check_id == SERF_HEALTH)
+        failed_for_s = self._now() - self._failed_at.pop(gossip.node.lower(), -math.inf)
+        had_failed = gossip.status == CRITICAL and failed_for_s > LATE_LEAVE_S  # `force-leave` also makes it leave
         if not self._is_retired(gossip.node):
             machine = AbsentMachine(
                 name=gossip.node,
                 index=index,
-                has_left=gossip.status != CRITICAL and self._has_left(gossip.node),
+                has_left=not had_failed and self._has_left(gossip.node),
                 was_drained=state_of(checks) == MAINTENANCE,
                 services=tuple(services[:SERVICES_LISTED_MAX]),
             )
