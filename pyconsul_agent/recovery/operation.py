@@ -32,7 +32,9 @@ class Operation:
         self._own_address = own_address
         identity = stored_identity(env.files, data_dir)
         if identity is None or identity.grant.role != SERVER:
-            raise ConfigError(f"{data_dir} is not the data directory of an enrolled server")
+            raise ConfigError(
+                f"{data_dir} is not the data directory of an enrolled server: run this command on a server"
+            )
         self.identity = identity
         self._trust = trust = identity.grant.trust
         self._now = env.clock.monotonic

@@ -9,6 +9,7 @@ import itertools
 
 import pytest
 
+from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.raft import lost_writes
 from pyconsul_agent.recovery import plan as planning
 from pyconsul_agent.recovery.operation import Operation, RecoveryFailed
@@ -189,5 +190,17 @@ def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
         operation._exchange._key = own_key(site.files(client), DATA_DIR, make=False)
         with pytest.raises(RecoveryFailed, match="only an enrolled server's key"):
             await operation.begin(plan)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_recovery_on_a_client_says_to_run_it_on_a_server():
+    async def scenario(site):
+        site.flags = QUIET
+        await site.found()
+        client = await site.join(await site.token("client"))
+        with pytest.raises(ConfigError, match="run this command on a server"):
+            operation_on(site, client)
 
     simulate(scenario)
