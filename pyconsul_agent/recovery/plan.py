@@ -20,7 +20,7 @@ class Plan(Record, kw_only=True):
     state: ClusterState
     reports: Sequence[ServerReport]
     missing: Mapping[str, str]
-    """The servers that did not report, by address, each with the reason."""
+    """The servers that did not report and may have later writes, by address, each with the reason."""
     server: ServerReport = ServerReport()
     """The server that has a leader, or that has the best copy."""
     source: DataCopy = DataCopy()
@@ -41,13 +41,18 @@ def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Pl
     server, source = max(copies, key=lambda pair: _rank(*pair))
     voters = {voter.id for voter in source.voters}
     can_elect = have_quorum(len(voters), (not report.is_complete for report in current if report.id in voters))
+    lost_entries = max(max(report.reached for report in current) - source.index, 0)
+    # A later write needs a quorum of these voters. If all of them report none, other addresses, such as those of
+    # retired servers, cannot have one. A voter without a log is no witness.
+    witnesses = {report.id for report in current if report.reached}
+    is_latest = bool(voters) and voters <= witnesses and not lost_entries
     return Plan(
         state=ClusterState.CAN_ELECT if can_elect else ClusterState.RECOVERABLE,
         reports=reports,
-        missing=missing,
+        missing={} if is_latest else missing,
         server=server,
         source=source,
-        lost_entries=max(max(report.reached for report in current) - source.index, 0),
+        lost_entries=lost_entries,
     )
 
 

@@ -49,6 +49,20 @@ def test_plan_continues_from_the_best_copy(case):
 
 
 @pytest.mark.parametrize(
+    ("reports", "is_listed"),
+    [
+        ([damaged("a", 90), intact("b", 100), damaged("c", 80)], False),
+        ([damaged("a", 90), intact("b", 100)], True),
+        ([damaged("a", 90), intact("b", 100), intact("c", 0, is_complete=False)], True),
+        ([damaged("a", 90), damaged("b", 70), damaged("c", 80)], True),
+    ],
+    ids=["all voters report", "a voter is missing", "a voter has no log", "later entries are lost"],
+)
+def test_plan_lists_a_former_server_only_if_it_may_have_later_writes(reports, is_listed):
+    assert ("old" in make_plan(reports, {"old": "no route to host"}).missing) is is_listed
+
+
+@pytest.mark.parametrize(
     ("reports", "state"),
     [
         ([damaged("a", 90), leader("b")], ClusterState.HAS_LEADER),
