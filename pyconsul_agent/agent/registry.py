@@ -54,6 +54,9 @@ CHECKS_MAX = 16_384
 
 T = TypeVar("T")
 
+FIRST_REASON_S = 5.0
+"""How long the first output of a failing check is deferred. Consul defers it for minutes, like any other output."""
+
 
 class NotTTL(ValueError):
     """Raised when a TTL update targets a check that has no TTL."""
@@ -521,14 +524,17 @@ class Registry:
 
     def _report(self, identity: str, status: str, output: str) -> None:
         defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
-        row = self.state.check(identity)
-        if row and is_first_reason(status, row.output, output):
+        check, row = self._definitions.get(identity), self.state.check(identity)
+        is_urgent = row is not None and is_first_reason(status, row.output, output)
+        if is_urgent and check and check.expect:
             defer = False
         self.kept.confirm(identity)
         now = self._tools.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=defer):
             interval = self._settings.update_interval_s
             delay = interval / 2 + self._tools.random.uniform(0, interval)
+            if is_urgent:
+                delay = min(delay, FIRST_REASON_S)
             loop = asyncio.get_running_loop()
             if (before := self._deferrals.pop(identity, None)) is not None:
                 before.cancel()  # the deferred output was already sent with a status change

@@ -190,6 +190,7 @@ def test_status_and_maint_name_the_instances_of_a_service(agent):
 def test_first_output_of_a_failing_check_is_shown_until_the_missing_service_is_dismissed(agent):
     put(agent, "agent/service/register", {"Name": "db", "Check": {"TTL": "1h"}})
     put(agent, "agent/check/fail/service:db?note=wrong+port")
+    agent.advance("5s")
     wait_for(lambda: failing(agent, "db") == (1, [("critical", "db", "n1", "wrong port")]))
     put(agent, "agent/service/deregister/db")
     code, out, _ = run(agent, "status", "db")
