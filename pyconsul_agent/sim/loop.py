@@ -17,6 +17,7 @@ import contextvars
 import gc
 import hashlib
 import heapq
+import inspect
 import random
 import struct
 from collections.abc import Callable, Coroutine
@@ -279,6 +280,8 @@ class SimLoop(asyncio.BaseEventLoop):
     def _asyncgen_finalizer_hook(self, agen: Any) -> None:
         """Close an abandoned generator unless its process is dead. It may be collected while any process is running."""
         if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(OWNER.get()):
+            if inspect.iscoroutine(awaited := getattr(agen, "ag_await", None)):
+                _close(awaited)  # closing a task does not reach into the generators that it uses
             return
         super()._asyncgen_finalizer_hook(agen)  # type: ignore[misc]
 
@@ -348,7 +351,10 @@ def discard_task(task: asyncio.Task[Any]) -> None:
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     asyncio.tasks._unregister_task(task)
-    coroutine = task.get_coro()
+    _close(task.get_coro())
+
+
+def _close(coroutine: Any) -> None:
     for _ in range(CLOSE_ATTEMPTS_MAX):
         try:
             coroutine.close()
