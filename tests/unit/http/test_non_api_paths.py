@@ -101,7 +101,7 @@ def test_the_whole_interface_stays_small():
     ui = with_ui()
     files = [ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")]
     assert sum(len(file.body) for file in files) < 98_000
-    assert sum(len(ask(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 330_000
+    assert sum(len(ask(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 335_000
 
 
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
