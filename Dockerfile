@@ -56,7 +56,7 @@ re2, pyconsul_agent.interfaces.ipc.server, pyconsul_agent.cli.main, pyconsul_age
 ENV PYCONSUL_PRELOAD=0 \
     PATH=/opt/pyconsul/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox \
     PYTHONUNBUFFERED=1 SHELL=/bin/bash PYCONSUL_ADDRESS_FILE=/dev/shm/pyconsul-http
-EXPOSE 8300 8301 8301/udp 8302 8302/udp 8500 8600 8600/udp
+EXPOSE 8300 8301 8301/udp 8302 8302/udp 8500
 # Keep agents that register containers as services from registering other agents.
 LABEL SERVICE_IGNORE=true
 VOLUME ["/data", "/consul/data"]
@@ -66,6 +66,7 @@ ENTRYPOINT ["/bin/start"]
 
 FROM runtime AS consul
 ENV PYCONSUL_RUN_AS=consul
+EXPOSE 8600 8600/udp
 CMD ["agent", "-dev", "-client", "0.0.0.0"]
 
 # The last stage is the default target.
