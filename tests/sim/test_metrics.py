@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.serf.effects import ReplaceSnapshot
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.request_limits import RequestRates
@@ -241,11 +242,11 @@ async def names(m, leader):
 
 
 async def limits(m):
-    bucket = m.run.nodes["client1"].agent.delegate._bucket
     async with m.feeding("client1", "client.rpc.exceeded", "client.rpc.failed"):
-        bucket.take = lambda now: False
-        assert (await m.run.ask("client1", "GET", "/v1/kv/a")).status == 429
-        del bucket.take
+        bucket, take = m.run.nodes["client1"].agent.delegate._bucket, TokenBucket.take
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(TokenBucket, "take", lambda self, *args: self is not bucket and take(self, *args))
+            assert (await m.run.ask("client1", "GET", "/v1/kv/a")).status == 429
 
 
 async def snapshots(m, leader, follower):
