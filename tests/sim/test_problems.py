@@ -28,6 +28,10 @@ def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
         assert [problem["Summary"] for problem in listed["Problems"]] == [LEFT_WITH_DB[1]]
         policy = await site.ok("PUT /v1/acl/policy", {"Name": "agent", "Rules": 'agent "n5" { policy = "read" }'})
         limited = (await site.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+        assert (await API(site.env.net, office.n5).ask("GET /v1/status/problems", token=limited)).status == 403
+        rules = policy["Rules"] + '\nnode "n5" { policy = "read" }'
+        await site.ok(f"PUT /v1/acl/policy/{policy['ID']}", {"Name": "agent", "Rules": rules})
+        await asyncio.sleep(1)
         hidden = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=limited)
         assert hidden == {"Problems": [], "Hidden": 1}
         dismissal = "PUT /v1/operator/notifications/dismiss?service=db"

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, NothingToDismiss
+from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenied
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.family import Family, serves
@@ -109,10 +110,16 @@ class ProblemMonitor(Family):
 
     @serves(methods.PROBLEM_LIST)
     async def list_problems(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> ProblemList:
-        """Return the problems that the caller may read, critical ones first. `request.node` is the calling agent."""
-        is_member = who.authorizer.node_write(request.node) and self._member(request.node) is not None
+        """Return the problems that the caller may read, critical ones first. `request.node` is the calling agent.
+
+        Raises PermissionDenied for a token that may read no problem at all, so that it cannot cause any work.
+        """
+        rights = who.authorizer
+        if max(rights.nodes.highest, rights.services.highest, rights.operator, rights.mesh) < READ:
+            raise PermissionDenied(lacks="node:read")
+        is_member = rights.node_write(request.node) and self._member(request.node) is not None
         detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
-        visible = [_filtered(detection, who.authorizer, is_member=is_member) for detection in detections]
+        visible = [_filtered(detection, rights, is_member=is_member) for detection in detections]
         problems = (*map(described, filter(None, visible)), *self._doubts())
         return ProblemList(problems=problems, hidden=visible.count(None))
 
@@ -144,9 +151,13 @@ class ProblemMonitor(Family):
         return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())
 
     def _committed(self, index: int, replaced: Sequence[Replaced]) -> None:
-        # A server that replays its log would revive losses that were dismissed long ago.
-        if self.raft.has_caught_up:
-            self._expected.committed(index, replaced)
+        tables = self.store.tables
+        for table, _, _ in replaced:
+            if table is tables.services or table is tables.checks:
+                # A server that replays its log would revive losses that were dismissed long ago.
+                if self.raft.has_caught_up:
+                    self._expected.committed(index, replaced)
+                return
 
     def _has_left(self, name: str) -> bool:
         member = self._member(name)
