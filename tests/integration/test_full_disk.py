@@ -25,38 +25,43 @@ def small_disk(tmp_path):
     subprocess.run(["umount", str(folder)], check=True)
 
 
+def fill(disk):
+    """Use all free space, as another program would."""
+    with open(disk / "other", "wb", buffering=0) as file, pytest.raises(OSError, match="No space left"):
+        while True:
+            file.write(VALUE)
+
+
 def test_a_full_disk_ends_the_server_and_loses_nothing(tmp_path, small_disk):
+    subprocess.run(["mount", "-o", "remount,size=96m", str(small_disk)], check=True)
     agent = Agent(tmp_path, own("127.0.185.1"), "n1", "-server", "-bootstrap").start()
     try:
-        wait_for(lambda: agent.put("/v1/kv/first", b"1"), what="a leader")
-        kept = []
-        for number in range(200):
+        wait_for(lambda: agent.put("/v1/kv/first", VALUE), what="a leader")
+        assert agent.put("/v1/kv/busy", b"000" + VALUE)
+        fill(small_disk)
+        acknowledged = 0
+        for number in range(1, 200):  # the quota would refuse new keys, but not values of the same size
             try:
-                if not agent.put(f"/v1/kv/{number}", VALUE):
+                if not agent.put("/v1/kv/busy", b"%03d" % number + VALUE):
                     break
             except OSError:
                 break
-            kept.append(number)
-        assert 0 < len(kept) < 200
+            acknowledged = number
         assert agent.wait() == 1
         assert "fatal error, stopping" in agent.out + agent.err
         assert "full" in agent.out + agent.err
-        subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
+        (small_disk / "other").unlink()
         agent.start()
         wait_for(lambda: agent.put("/v1/kv/after", b"1"), what="a leader again")
-        assert all(agent.ask("GET", f"/v1/kv/{number}?raw") == (200, VALUE) for number in kept)
+        assert agent.ask("GET", "/v1/kv/first?raw") == (200, VALUE)
+        possible = [(200, b"%03d" % number + VALUE) for number in (acknowledged, acknowledged + 1)]
+        assert agent.ask("GET", "/v1/kv/busy?raw") in possible
     finally:
         agent.close()
 
 
 def test_a_disk_that_is_full_at_the_start_is_named(tmp_path, small_disk):
-    with open(small_disk / "other", "wb") as file:
-        try:
-            while True:
-                file.write(VALUE)
-                file.flush()
-        except OSError:
-            file.truncate(file.tell())
+    fill(small_disk)
     agent = Agent(tmp_path, own("127.0.185.2"), "n1", "-server", "-bootstrap").start()
     try:
         agent.assert_refused("no space left on device")
