@@ -1,6 +1,6 @@
 """`Record`, the base class for the package's data types: a frozen `msgspec.Struct`.
 
-msgspec is used here not for serialization, but because it creates, copies and compares instances in C. This module
+msgspec creates, copies and compares instances in C, and `wire.typed_decoding` uses it to decode them. This module
 adds field metadata and hides secrets from `repr`. The public Python API, and modules that must load without
 third-party packages, use standard dataclasses instead.
 
@@ -70,9 +70,9 @@ class _RecordType(msgspec.StructMeta):
             given = body.get(key, msgspec.NODEFAULT)
             declared[key] = each = replace(given if isinstance(given, Field) else Field(given), name=key, type=hint)
             if each.default_factory is not None:
-                body[key] = msgspec.field(default_factory=each.default_factory)
+                body[key] = msgspec.field(default_factory=each.default_factory, name=each.metadata.get("wire"))
             elif isinstance(given, Field):
-                body[key] = msgspec.field(default=each.default)
+                body[key] = msgspec.field(default=each.default, name=each.metadata.get("wire"))
         options.setdefault("kw_only", any(getattr(base, "_kw_only", False) for base in bases))
         body |= {"_declared": declared, "_kw_only": options["kw_only"]}
         return super().__new__(cls, name, bases, body, **options)

@@ -105,8 +105,11 @@ def later(name: str, default: Any, **more: Any) -> Any:
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(wire, later))
-class GoStruct(Record, kw_only=True):
-    """The base of transmitted or stored structs: frozen, with keyword-only fields declared by `wire` and `later`."""
+class GoStruct(Record, kw_only=True, forbid_unknown_fields=True):
+    """The base of transmitted or stored structs: frozen, with keyword-only fields declared by `wire` and `later`.
+
+    Messages may have unknown fields. `forbid_unknown_fields` only makes msgspec leave those to the lenient decoder.
+    """
 
 
 def written_if(field_: Field, hint: Any, mark: str) -> str:

@@ -16,6 +16,12 @@ TENANCY = (b"Partition", b"Namespace")
 ZERO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
 
 
+@cache
+def hints_of(form: Any) -> Mapping[str, Any]:
+    """Return the types of a struct's fields. Evaluating them is slow, so all codecs share the result."""
+    return typing.get_type_hints(form)
+
+
 def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Wrap the builder of an `Open` struct so that it also keeps unknown fields."""
 
@@ -42,7 +48,7 @@ def is_set(key: object, item: Any) -> bool:
 @cache
 def shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
     """Return a struct's wire field names, and (name, struct type, is in a map) for each field that holds structs."""
-    hints = typing.get_type_hints(form)
+    hints = hints_of(form)
     named = {each.metadata["wire"].encode(): hints[each.name] for each in fields(form)}
     nested = [(key, *inner) for key, hint in named.items() if (inner := _struct_in(hint))]
     return DERIVED.union(named), nested

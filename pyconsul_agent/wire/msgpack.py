@@ -5,7 +5,8 @@ bytes are both "raw" (`a0`-`bf`, `da`, `db`). A nil slice, map, pointer or []byt
 empty value of its type at the top level.
 
 Decoding is lenient: unknown keys are skipped, missing and nil fields are zero, and the newer string and bin types are
-accepted. As in Consul, a number in place of a string, or a float in place of an integer, is rejected.
+accepted. As in Consul, a number in place of a string, or a float in place of an integer, is rejected. Ordinary
+messages take a faster path with the same results, `wire.typed_decoding`.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, written_if
-from pyconsul_agent.wire.field_shapes import keeping_unknown, shape
+from pyconsul_agent.wire.field_shapes import hints_of, keeping_unknown, shape
 from pyconsul_agent.wire.go.compiled import compile_function
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
+from pyconsul_agent.wire.typed_decoding import DECLINED, typed_decoder
 
 T = TypeVar("T")
 Convert = Callable[[Any], Any]
@@ -76,6 +78,14 @@ def _pack_slowly(value: object) -> bytes:
 
 def decode(form: type[T], data: bytes) -> T:
     """Decode `data` as `form` (a struct, `list[...]`, `str`, `bool`, ...). Raises DecodeError."""
+    any_form: Any = form
+    if (decoder := typed_decoder(any_form)) is not None:
+        try:
+            value: T = decoder(data)
+        except DECLINED:
+            pass  # the lenient decoder accepts the message, or says what is wrong with it
+        else:
+            return value
     return build(form, unpack(data))
 
 
@@ -163,7 +173,7 @@ def _own_form(kind: type) -> tuple[Convert, Convert]:
 @cache
 def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
     """Return a function that converts a struct to a map of its field values, sorted by wire name."""
-    hints = typing.get_type_hints(kind)
+    hints = hints_of(kind)
     lines = ["result = {}"]
     for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
         key, item, hint = repr(field.metadata["wire"]), f"value.{field.name}", hints[field.name]
@@ -340,7 +350,7 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
 
     It is twice as fast as a loop, and decoding dominates RPC time.
     """
-    hints, names = typing.get_type_hints(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
+    hints, names = hints_of(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
     lines = ["if type(value) is not dict: return no_map(kind, value)", "get = value.get"]
     if strict:
         names |= {"covers": shape(kind)[0].issuperset, "MayLoseFields": MayLoseFields}

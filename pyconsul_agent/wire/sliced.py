@@ -22,6 +22,7 @@ LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 64 * 1024
 _MAPS = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
 _ARRAYS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
+_ARRAY_32 = b"\xdd"
 
 
 def encode_in_steps(value: object) -> Steps[bytes]:
@@ -95,7 +96,10 @@ class _Reader:
             or at >= len(self._data)
             or self._data[at] not in (_ARRAYS if container is tuple else _MAPS)
         ):
-            return build(form, unpacker.unpack())
+            unpacker.skip()
+            return decode(form, self._data[at : unpacker.tell()])
+        if container is tuple and _shape(inner)[0] is None:
+            return (yield from self._read_rows(form))
         if container is tuple:
             rows = []
             for _ in range(unpacker.read_array_header()):
@@ -112,6 +116,23 @@ class _Reader:
             else:
                 unpacker.skip()
         return found if container is dict else container(**found)
+
+    def _read_rows(self, form: Any) -> Steps[tuple[Any, ...]]:
+        """Read an array whose rows need no slicing themselves. Each slice is decoded as an array of its own."""
+        unpacker = self.unpacker
+        rows: list[Any] = []
+        count, start = unpacker.read_array_header(), unpacker.tell()
+        for number in range(1, count + 1):
+            unpacker.skip()
+            end = unpacker.tell()
+            is_due = end - self._paused_at > SLICE_BYTES
+            if is_due or number == count:
+                rows += decode(form, _ARRAY_32 + (number - len(rows)).to_bytes(4, "big") + self._data[start:end])
+                start = end
+            if is_due:
+                self._paused_at = end
+                yield
+        return tuple(rows)
 
 
 @cache

@@ -1,0 +1,150 @@
+"""Decodes ordinary msgpack messages with msgspec, which builds the structs in C.
+
+`wire.msgpack` defines what a message means, and decodes whatever a decoder from this module declines: unknown fields,
+nil in place of a zero value, invalid UTF-8, the bin and ext types, deep nesting, and all malformed data.
+
+msgspec needs help with two types:
+
+* Consul sends `bytes` as a string, which msgspec does not accept. A struct that contains bytes is decoded into a twin
+  that has text in their place, and is then copied.
+* msgspec accepts more in an `Any` than `wire.msgpack` does, so these values are checked afterward.
+"""
+
+from __future__ import annotations
+
+import types
+import typing
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Any
+
+import msgspec
+
+from pyconsul_agent.record import Record, fields
+from pyconsul_agent.structs.base import OWN_FORMS, Duration, Float32, GoStruct, Open
+from pyconsul_agent.wire.field_shapes import hints_of
+from pyconsul_agent.wire.go.compiled import compile_function
+from pyconsul_agent.wire.msgpack_scanner import DEPTH_MAX
+
+DECLINED = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
+"""The errors with which a decoder declines a message. They do not mean that the message is invalid."""
+
+_SCALARS = frozenset({str, int, float, bool, type(None), Duration, Float32})
+
+
+class _Unsupported(Exception):
+    """Raised for a type that only `wire.msgpack` can decode."""
+
+
+class _Plan(Record):
+    """The type that msgspec decodes, and the function, if any, that checks its result and returns the final value."""
+
+    decoded: Any
+    finish: Callable[[Any], Any] | None = None
+
+
+@cache
+def typed_decoder(form: Any) -> Callable[[bytes], Any] | None:
+    """Return a decoder for `form`, or None if the type is not supported. The decoder raises one of `DECLINED`."""
+    try:
+        plan = _plan(form)
+    except _Unsupported:
+        return None
+    decode, finish = msgspec.msgpack.Decoder(plan.decoded).decode, plan.finish
+    return decode if finish is None else lambda data: finish(decode(data))
+
+
+@cache
+def _plan(hint: Any) -> _Plan:
+    if hint in _SCALARS:
+        return _Plan(hint)
+    if hint is bytes:
+        return _Plan(str, str.encode)
+    if hint is Any:
+        return _Plan(Any, _checked)
+    if _is_plain_struct(hint):
+        return _struct_plan(hint)
+    return _container_plan(hint)
+
+
+def _container_plan(hint: Any) -> _Plan:
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    is_map = origin in (Mapping, dict) and arguments[0] is str
+    if not (is_map or origin is list or arguments[1:] == (...,) or _is_optional(hint)):
+        raise _Unsupported
+    item = _plan(arguments[1] if is_map else arguments[0])
+    finish = item.finish
+    if finish is None:
+        return _Plan(hint)
+    if is_map:
+        return _Plan(origin[str, item.decoded], lambda value: {key: finish(each) for key, each in value.items()})
+    if _is_optional(hint):
+        return _Plan(item.decoded | None, lambda value: None if value is None else finish(value))
+    return _Plan(origin[item.decoded, *arguments[1:]], lambda value: origin(map(finish, value)))
+
+
+def _struct_plan(kind: Any) -> _Plan:
+    hints, zero = hints_of(kind), kind()
+    plans, needs_twin = {}, False
+    for name in (each.name for each in fields(kind)):
+        hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
+        is_recursive = _contains(hint, kind, set())
+        plans[name] = _Plan(hint, _decline) if is_recursive else _plan(hint)
+        # Nil means the field's default, but msgspec would store None in any field that allows it.
+        loses_default = (hint is Any or _is_optional(hints[name])) and getattr(zero, name) is not None
+        needs_twin |= loses_default or plans[name].decoded != hint
+    if needs_twin:
+        return _twin_plan(kind, plans)
+    checks = {f"check_{name}": plan.finish for name, plan in plans.items() if plan.finish}
+    lines = [f"if value.{name} is not None: check_{name}(value.{name})" for name, plan in plans.items() if plan.finish]
+    return _Plan(
+        kind, compile_function(f"{kind.__name__}, checked", [*lines, "return value"], checks) if lines else None
+    )
+
+
+def _twin_plan(kind: Any, plans: Mapping[str, _Plan]) -> _Plan:
+    """Define a struct that has the decoded types of these fields, and generate the function that copies it."""
+    twin = msgspec.defstruct(
+        kind.__name__,
+        [(name, plan.decoded | None, None) for name, plan in plans.items()],
+        rename={each.name: each.metadata["wire"] for each in fields(kind)},
+        forbid_unknown_fields=True,
+    )
+    names = {"kind": kind, "zero": kind()} | {f"finish_{name}": plan.finish for name, plan in plans.items()}
+    lines = []
+    for name, plan in plans.items():
+        finished = f"finish_{name}(value.{name})" if plan.finish else f"value.{name}"
+        lines.append(f"    {name}=zero.{name} if value.{name} is None else {finished},")
+    return _Plan(twin, compile_function(f"{kind.__name__} from its twin", ["return kind(", *lines, ")"], names))
+
+
+def _is_optional(hint: Any) -> bool:
+    return typing.get_origin(hint) in (types.UnionType, typing.Union) and typing.get_args(hint)[1:] == (type(None),)
+
+
+def _is_plain_struct(hint: Any) -> bool:
+    return isinstance(hint, type) and issubclass(hint, GoStruct) and not (issubclass(hint, Open) or hint in OWN_FORMS)
+
+
+def _contains(hint: Any, kind: type, seen: set[Any]) -> bool:
+    """Return whether a value of the type `hint` can be or contain a `kind`."""
+    if hint in _SCALARS or hint in seen:
+        return False
+    seen.add(hint)
+    parts = hints_of(hint).values() if _is_plain_struct(hint) else typing.get_args(hint)
+    return hint is kind or any(_contains(part, kind, seen) for part in parts)
+
+
+def _decline(value: Any) -> Any:
+    raise ValueError("the value needs the lenient decoder")
+
+
+def _checked(value: Any, depth: int = 0) -> Any:
+    """Return a free-form value if it consists of scalars, lists and maps, and decline it otherwise."""
+    if type(value) in _SCALARS:
+        return value
+    if type(value) not in (list, dict) or depth > DEPTH_MAX:
+        _decline(value)
+    for part in value if type(value) is list else (*value, *value.values()):
+        _checked(part, depth + 1)
+    return value

@@ -1,0 +1,148 @@
+"""msgspec and the lenient decoder give the same result for every message."""
+
+import random
+import tracemalloc
+import typing
+from collections.abc import Mapping
+
+import msgpack as library
+import pytest
+
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.structs import methods, requests
+from pyconsul_agent.structs.base import Duration, Float32, GoStruct, wire
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceConnect, ServiceDefinition
+from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.wire import msgpack, sliced
+from pyconsul_agent.wire.field_shapes import hints_of
+from pyconsul_agent.wire.typed_decoding import typed_decoder
+
+DISCOVERY = [
+    requests.IndexedCheckServiceNodes,
+    requests.IndexedDirEntries,
+    requests.IndexedHealthChecks,
+    requests.IndexedNodeDump,
+    requests.IndexedNodeServices,
+    requests.IndexedNodesWithGateways,
+    requests.IndexedServiceNodes,
+    requests.IndexedServices,
+    requests.KeyRequest,
+    requests.ServiceSpecificRequest,
+]
+INTEGERS = [0, 1, -1, 200, 2**32, -(2**63), 2**64 - 1]
+SCALARS = {
+    str: ["", "web", "é" * 20, "x" * 300],
+    bytes: [b"", b"key", "é".encode() * 20],
+    int: INTEGERS,
+    Duration: INTEGERS,
+    bool: [False, True],
+    float: [0.0, 0.1],
+    Float32: [0.0, 0.5],
+    typing.Any: [None, "http", 1, 1.0, True, [1, {"a": ["b"]}]],
+}
+UNUSUAL = [None, True, 1.0, "", "\udcff", "\udced\udca0\udc80", b"bin", [], [None], {}, {1: 2}, {(1,): 2}, {b"k": 1}]
+UNUSUAL += [*INTEGERS, library.ExtType(5, b"x"), library.Timestamp(1), library.Timestamp(2**62)]
+
+
+def sample(hint, draw):
+    """Return a random, ordinary value of this type."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if hint in SCALARS:
+        return draw.choice(SCALARS[hint])
+    if is_record(hint):
+        chosen = [each.name for each in fields(hint) if draw.random() < 0.7]
+        return hint(**{name: sample(hints_of(hint)[name], draw) for name in chosen})
+    if origin in (tuple, list):
+        return origin(sample(arguments[0], draw) for _ in range(draw.randrange(3)))
+    if origin in (Mapping, dict):
+        return {sample(str, draw): sample(arguments[1], draw) for _ in range(draw.randrange(3))}
+    return None if arguments[0] is ServiceDefinition or draw.random() < 0.1 else sample(arguments[0], draw)
+
+
+def places(value):
+    """Yield (container, key) for each nested value, and for a new key in each map."""
+    if type(value) is dict:
+        yield value, "Unknown"
+    for key in value if type(value) is dict else range(len(value)) if type(value) is list else ():
+        yield value, key
+        yield from places(value[key])
+
+
+def variants(data, draw):
+    """Yield a message, copies with damaged bytes, and copies with one unusual value."""
+    at = draw.randrange(len(data))
+    yield from (data, data[:at], data + b"\0", data[:at] + draw.randbytes(1) + data[at + 1 :])
+    for _ in range(6):
+        holder = [library.unpackb(data)]
+        container, key = draw.choice(list(places(holder)))
+        container[key] = draw.choice(UNUSUAL)
+        yield library.packb(holder[0], unicode_errors="surrogateescape")
+
+
+def outcome(decode):
+    """Return the value with its `repr`, which tells 1 from 1.0 and True, or the error."""
+    try:
+        value = decode()
+    except DecodeError as error:
+        return str(error)
+    except RecursionError:
+        return "too deep"
+    return value, repr(value)
+
+
+def assert_decoders_agree(form, data):
+    lenient = outcome(lambda: msgpack.build(form, msgpack.unpack(data)))
+    assert outcome(lambda: msgpack.decode(form, data)) == lenient, (form, data.hex())
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_decoders_agree_on_requests_and_replies(seed):
+    draw = random.Random(seed)
+    forms = dict.fromkeys(form for method in methods.METHODS.values() for form in (method.request, method.reply))
+    for form in filter(typed_decoder, forms):
+        for data in variants(msgpack.encode(sample(form, draw)), draw):
+            assert_decoders_agree(form, data)
+
+
+def test_decoders_agree_on_free_form_values():
+    for value in UNUSUAL:
+        proxy = {"Upstreams": [{"Config": {"key": [value]}}]}
+        data = library.packb({"Nodes": [{"Service": {"Proxy": proxy}}]}, unicode_errors="surrogateescape")
+        assert_decoders_agree(requests.IndexedCheckServiceNodes, data)
+
+
+@pytest.mark.parametrize("depth", [1, 40, 700, 100_000])
+def test_decoders_agree_on_deep_nesting(depth):
+    for field in (b"\xa6Config", b"\xa7Unknown"):
+        assert_decoders_agree(ConnectProxyConfig, b"\x81" + field + b"\x81\xa1k" + b"\x91" * depth + b"\x01")
+    assert_decoders_agree(ServiceConnect, b"\x81\xaeSidecarService\x81\xa7Connect" * depth + b"\xc0")
+
+
+def test_nil_decodes_to_the_default_of_an_optional_field():
+    class Limits(GoStruct):
+        rate: int | None = wire("Rate", default=5)
+
+    assert msgpack.decode(Limits, msgpack.pack({"Rate": None})).rate == 5
+
+
+def test_declared_length_allocates_no_memory():
+    typed_decoder(requests.IndexedKeyList)
+    tracemalloc.start()
+    try:
+        with pytest.raises(DecodeError):
+            msgpack.decode(requests.IndexedKeyList, b"\x81\xa4Keys\xdd\x00\xff\xff\xff")
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("form", DISCOVERY)
+def test_discovery_messages_do_not_need_the_lenient_decoder(form, monkeypatch):
+    messages = [msgpack.encode(sample(form, random.Random(seed))) for seed in range(20)]
+    expected = [msgpack.build(form, msgpack.unpack(data)) for data in messages]
+    monkeypatch.delattr(msgpack, "unpack")
+    monkeypatch.setattr(sliced, "LARGE_BYTES", 0)
+    monkeypatch.setattr(sliced, "SLICE_BYTES", 1000)
+    assert [msgpack.decode(form, data) for data in messages] == expected
+    assert [whole(sliced.decode_in_steps(form, data)) for data in messages] == expected
