@@ -3,8 +3,36 @@
 from __future__ import annotations
 
 import linecache
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from itertools import takewhile
+from typing import Any, get_type_hints
+
+
+class ByType(dict[type, Callable[[Any], Any]]):
+    """A codec's function for each type, which `choose` provides at first use. A lookup makes no Python call."""
+
+    def __init__(self, choose: Callable[[Any], Callable[[Any], Any]]) -> None:
+        self._choose = choose
+
+    def __missing__(self, kind: type) -> Callable[[Any], Any]:
+        self[kind] = self._choose(kind)
+        return self[kind]
+
+
+@cache
+def hints_of(form: Any) -> Mapping[str, Any]:
+    """Return the types of a struct's fields. Evaluating them is slow, so the codecs share the result."""
+    return get_type_hints(form)
+
+
+def dict_lines(members: Sequence[tuple[str, str, str]]) -> list[str]:
+    """Return the statements that build the dict `result` from (key, expression, condition or ""), in that order."""
+    leading = list(takewhile(lambda member: not member[2], members))  # a literal is faster than assignments
+    lines = ["result = {" + ", ".join(f"{key!r}: {item}" for key, item, _ in leading) + "}"]
+    for key, item, condition in members[len(leading) :]:
+        lines.append(f"if {condition}: result[{key!r}] = {item}" if condition else f"result[{key!r}] = {item}")
+    return lines
 
 
 def compile_function(title: str, lines: Sequence[str], names: dict[str, Any]) -> Callable[[Any], Any]:

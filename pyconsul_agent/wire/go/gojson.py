@@ -10,23 +10,22 @@ b'{"a":"\\u003cx\\u003e","b":1}'
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import json
 import math
 import re
 import struct
-import typing
+from binascii import b2a_base64
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, cast
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import fields, is_record, replace
 from pyconsul_agent.structs.base import Duration, Float32, GoTime, written_if
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, batches, rows_in
-from pyconsul_agent.wire.go.compiled import compile_function
+from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, hints_of
 from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -106,34 +105,60 @@ def _has_parts(value: object) -> bool:
 
 def render(value: Any) -> Any:
     """Convert structs and containers to plain dicts and lists, in output order."""
-    kind = type(value)
-    if kind is str:
-        return value if value.isascii() else _utf8(value)
-    if kind is int or kind is bool or value is None:
-        return value
-    made = _STRUCTS.get(kind)
-    if made is not None:
-        return made(value)
-    if kind is tuple or kind is list:
-        return [render(item) for item in value]
-    if kind is bytes:
-        return base64.b64encode(value).decode("ascii")
-    if kind is Ordered:
-        return {key: render(item) for key, item in value.items()}
-    if kind is Rendered:
-        return dict(value)
-    if kind is float:
-        return _plain_float(value)
+    return _RENDERERS[type(value)](value)
+
+
+def _renderer(kind: Any) -> Render:
+    """Return the function that `render` uses for exactly this type."""
+    simple: dict[type, Render] = {
+        str: _utf8,
+        bytes: _render_bytes,
+        float: _plain_float,
+        tuple: _render_list,
+        list: _render_list,
+        Ordered: _render_ordered,
+        Rendered: dict,
+        GoTime: format_time,
+    }
+    if kind in simple:
+        return simple[kind]
+    if kind in (bool, type(None), _Number):  # a `_Number` is part of an already rendered value
+        return lambda value: value
     if is_record(kind):
-        made = _STRUCTS[kind] = _renderer(kind)
-        return made(value)
-    if isinstance(value, Mapping):
-        return {_utf8(key): render(value[key]) for key in sorted(value, key=_sort_key)}
-    if isinstance(value, int):
-        return int(value)
-    if kind is _Number:  # part of an already rendered value
-        return value
+        return _struct_renderer(kind)
+    if issubclass(kind, Mapping):
+        return _render_map
+    if issubclass(kind, int):
+        return int
     raise TypeError(f"cannot be written as JSON: {kind.__name__}")
+
+
+_RENDERERS = ByType(_renderer)
+
+
+def _render_bytes(value: bytes) -> str:
+    return b2a_base64(value, newline=False).decode()
+
+
+def _render_list(value: Sequence[Any]) -> list[Any]:
+    for item in value:
+        if type(item) is not str or not item.isascii():
+            return [_RENDERERS[type(each)](each) for each in value]
+    return list(value)  # tags, typically
+
+
+def _render_ordered(value: Ordered) -> dict[str, Any]:
+    return {key: _RENDERERS[type(item)](item) for key, item in value.items()}
+
+
+def _render_map(value: Mapping[str, Any]) -> dict[str, Any]:
+    if not "".join(value).isascii():  # Python's order of these keys may differ from the order of their bytes
+        return {_utf8(key): render(value[key]) for key in sorted(value, key=_sort_key)}
+    result = {}
+    for key in sorted(value):
+        item = value[key]
+        result[key] = item if type(item) is str and item.isascii() else _RENDERERS[type(item)](item)
+    return result
 
 
 def _sort_key(key: str) -> bytes:
@@ -148,8 +173,9 @@ def dump(plain: Any) -> bytes:
     data = _dump_fast(plain)
     if data is None:
         data = _dump_slowly(plain).encode()
-    if b"&" in data or b"<" in data or b">" in data or b"\xe2\x80" in data:  # five times faster than a search
-        return _ESCAPED.sub(_escape, data)
+    for first_byte in b"&<>\xe2":  # many times faster than a search for the pattern
+        if first_byte in data:
+            return _ESCAPED.sub(_escape, data)
     return data
 
 
@@ -160,6 +186,9 @@ class _Number:
 
     def __init__(self, text: str) -> None:
         self.text = text
+
+    def __repr__(self) -> str:
+        return f"_Number({self.text!r})"
 
 
 def _plain_float(value: float) -> Any:
@@ -244,17 +273,10 @@ def _float(value: float) -> str:
 # --- structs --------------------------------------------------------------------------------------------------
 
 
-_STRUCTS: dict[type, Render] = {}
-"""The renderer of each struct type, generated on first use."""
-
-
-def _renderer(kind: Any) -> Render:
-    if kind is GoTime:
-        return format_time
-    hints = typing.get_type_hints(kind)
-    names: dict[str, Any] = {"render": render, "utf8": _utf8, "as_key": _render_key, "duration": format_duration}
-    names["single"] = _plain_single
-    lines = ["result = {}"]
+def _struct_renderer(kind: Any) -> Render:
+    hints, members = hints_of(kind), []
+    names: dict[str, Any] = {"by_type": _RENDERERS, "utf8": _utf8, "as_key": _render_key, "duration": format_duration}
+    names |= {"single": _plain_single, "_Number": _Number}
     for field in fields(kind):
         if field.metadata.get("json_hidden"):
             continue
@@ -267,15 +289,19 @@ def _renderer(kind: Any) -> Render:
             shown = f"single({item})"
         elif hint is str:
             shown = f"{item} if {item}.isascii() else utf8({item})"
+        elif hint is bytes:
+            shown = f"None if {item} is None else {item}.decode() if {item}.isascii() else as_key({item})"
         else:
-            shown = f"None if {item} is None else {'as_key' if hint is bytes else 'render'}({item})"
-        line = f"result[{field.metadata.get('json', field.metadata['wire'])!r}] = {shown}"
+            shown = f"None if {item} is None else by_type[type({item})]({item})"
         condition = written_if(field, hint, "json_omit")
-        if condition and is_record(hint):
-            names[f"empty_{field.name}"] = cast(Any, hint)()
-            condition += f" and {item} != empty_{field.name}"
-        lines.append(f"if {condition}: {line}" if condition else line)
-    return compile_function(f"{kind.__name__} to JSON", [*lines, "return result"], names)
+        if is_record(hint):
+            names[f"empty_{field.name}"] = hint()
+            if condition:
+                condition = f"{item} != empty_{field.name} and {condition}"
+            else:  # most blocks, such as `Proxy` and `Definition`, are empty
+                shown = f"{render(hint())!r} if {item} == empty_{field.name} else {shown}"
+        members.append((field.metadata.get("json", field.metadata["wire"]), shown, condition))
+    return compile_function(f"{kind.__name__} to JSON", [*dict_lines(members), "return result"], names)
 
 
 def _render_key(item: bytes) -> str:
