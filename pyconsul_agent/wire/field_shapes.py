@@ -8,6 +8,8 @@ from functools import cache
 from typing import Any
 
 from pyconsul_agent.record import fields, fill, is_record
+from pyconsul_agent.structs.base import OWN_FORMS, GoStruct, Open
+from pyconsul_agent.wire.go.compiled import hints_of
 
 DERIVED = frozenset({b"Hash", b"TemplateID"})
 """Fields whose values are derived from other fields."""
@@ -16,10 +18,9 @@ TENANCY = (b"Partition", b"Namespace")
 ZERO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
 
 
-@cache
-def hints_of(form: Any) -> Mapping[str, Any]:
-    """Return the types of a struct's fields. Evaluating them is slow, so all codecs share the result."""
-    return typing.get_type_hints(form)
+def is_plain_struct(hint: Any) -> bool:
+    """Return whether a type is a struct that is encoded as a map of exactly its declared fields."""
+    return isinstance(hint, type) and issubclass(hint, GoStruct) and not (issubclass(hint, Open) or hint in OWN_FORMS)
 
 
 def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any], Any]:

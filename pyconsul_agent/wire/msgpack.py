@@ -23,10 +23,12 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, written_if
-from pyconsul_agent.wire.field_shapes import hints_of, keeping_unknown, shape
-from pyconsul_agent.wire.go.compiled import compile_function
+from pyconsul_agent.structs.slices import HoldsRows
+from pyconsul_agent.wire.field_shapes import keeping_unknown, shape
+from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, hints_of
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 from pyconsul_agent.wire.typed_decoding import DECLINED, typed_decoder
+from pyconsul_agent.wire.typed_encoding import TypedEncoder, has_template
 
 T = TypeVar("T")
 Convert = Callable[[Any], Any]
@@ -36,12 +38,21 @@ TEXT_ERRORS = "surrogateescape"
 
 def encode(value: object) -> bytes:
     """Encode one message: a struct, a list or tuple of structs, a mapping, or a scalar."""
+    if isinstance(value, HoldsRows) and has_template(type(value)):
+        return encode_rows(value)
     try:
         # Use a new packer: a shared one could be re-entered by other threads or by its own callbacks.
-        packer = msgpack.Packer(default=opened, strict_types=True, use_bin_type=False, unicode_errors=TEXT_ERRORS)
-        return cast(bytes, packer.pack(value))
+        packer = msgpack.Packer(default=opened, strict_types=True, use_bin_type=False)
+        data: bytes = packer.pack(value)
+    except UnicodeEncodeError:  # an error handler would make the packer copy every string, so only `pack` has one
+        return pack(plain(value))
     except TypeError:  # as in `pack`
         return _pack_slowly(plain(value))
+    return data
+
+
+encode_rows = TypedEncoder(encode).encode
+"""Encodes like `encode`. It is faster for the rows of replies, but takes longer to set up for each type."""
 
 
 def pack(value: object) -> bytes:
@@ -143,11 +154,9 @@ _SCALARS = frozenset({str, bytes, int, float, bool, type(None), Single})
 
 def opened(value: Any) -> Any:
     """Convert a value to a scalar, list or dict, one level deep. The packer calls this again for nested values."""
-    kind: Any = type(value)
-    return _opener(kind)(value)
+    return _OPENERS[type(value)](value)
 
 
-@cache
 def _opener(kind: type) -> Convert:
     """Return the function that `opened` uses for exactly this type."""
     if kind is tuple:
@@ -164,6 +173,9 @@ def _opener(kind: type) -> Convert:
     raise TypeError(f"cannot be sent as msgpack: {kind.__name__}")
 
 
+_OPENERS = ByType(_opener)
+
+
 @cache
 def _own_form(kind: type) -> tuple[Convert, Convert]:
     """Return the encoder and decoder of a struct with a custom format. Loaded lazily, since few processes need one."""
@@ -174,16 +186,11 @@ def _own_form(kind: type) -> tuple[Convert, Convert]:
 def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
     """Return a function that converts a struct to a map of its field values, sorted by wire name."""
     hints = hints_of(kind)
-    lines = ["result = {}"]
+    members = []
     for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
-        key, item, hint = repr(field.metadata["wire"]), f"value.{field.name}", hints[field.name]
-        line = f"result[{key}] = Single({item})" if hint is Float32 else f"result[{key}] = {item}"
-        if condition := written_if(field, hint, "omit_zero"):
-            lines.append(f"if {condition}: {line}")
-        elif len(lines) == 1 and hint is not Float32:  # a literal is quicker
-            lines[0] = f"{lines[0][:-1]}{key}: {item}, }}"
-        else:
-            lines.append(line)
+        item = f"Single(value.{field.name})" if hints[field.name] is Float32 else f"value.{field.name}"
+        members.append((field.metadata["wire"], item, written_if(field, hints[field.name], "omit_zero")))
+    lines = dict_lines(members)
     if issubclass(kind, Open):
         lines.append("if '' in result: result = dict(sorted((result.pop('') | result).items()))")
     return compile_function(f"{kind.__name__} to msgpack", [*lines, "return result"], {"Single": Single})

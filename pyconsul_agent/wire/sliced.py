@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import fields
+from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, Steps, batches, rows_in
-from pyconsul_agent.wire.msgpack import build, decode, encode, opened
+from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, opened
 
 T = TypeVar("T")
 
@@ -38,11 +38,14 @@ def encode_in_steps(value: object) -> Steps[bytes]:
 
 def _write(value: object, out: BytesIO) -> Steps[None]:
     if rows_in(value) <= LARGE:
-        out.write(encode(value))
+        out.write(encode_rows(value))
     elif isinstance(value, list | tuple):
         out.write(msgpack.Packer().pack_array_header(len(value)))
         for batch in batches(value):
             yield
+            if rows_in(batch) <= SLICE and is_record(batch[0]):
+                out.writelines(map(encode_rows, batch))
+                continue
             for row in batch:
                 yield from _write(row, out)
     else:

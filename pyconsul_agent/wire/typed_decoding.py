@@ -21,9 +21,9 @@ from typing import Any
 import msgspec
 
 from pyconsul_agent.record import Record, fields
-from pyconsul_agent.structs.base import OWN_FORMS, Duration, Float32, GoStruct, Open
-from pyconsul_agent.wire.field_shapes import hints_of
-from pyconsul_agent.wire.go.compiled import compile_function
+from pyconsul_agent.structs.base import Duration, Float32
+from pyconsul_agent.wire.field_shapes import is_plain_struct
+from pyconsul_agent.wire.go.compiled import compile_function, hints_of
 from pyconsul_agent.wire.msgpack_scanner import DEPTH_MAX
 
 DECLINED = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
@@ -62,7 +62,7 @@ def _plan(hint: Any) -> _Plan:
         return _Plan(str, str.encode)
     if hint is Any:
         return _Plan(Any, _checked)
-    if _is_plain_struct(hint):
+    if is_plain_struct(hint):
         return _struct_plan(hint)
     return _container_plan(hint)
 
@@ -122,16 +122,12 @@ def _is_optional(hint: Any) -> bool:
     return typing.get_origin(hint) in (types.UnionType, typing.Union) and typing.get_args(hint)[1:] == (type(None),)
 
 
-def _is_plain_struct(hint: Any) -> bool:
-    return isinstance(hint, type) and issubclass(hint, GoStruct) and not (issubclass(hint, Open) or hint in OWN_FORMS)
-
-
 def _contains(hint: Any, kind: type, seen: set[Any]) -> bool:
     """Return whether a value of the type `hint` can be or contain a `kind`."""
     if hint in _SCALARS or hint in seen:
         return False
     seen.add(hint)
-    parts = hints_of(hint).values() if _is_plain_struct(hint) else typing.get_args(hint)
+    parts = hints_of(hint).values() if is_plain_struct(hint) else typing.get_args(hint)
     return hint is kind or any(_contains(part, kind, seen) for part in parts)
 
 

@@ -1,4 +1,4 @@
-"""msgspec and the lenient decoder give the same result for every message."""
+"""msgspec and the general codec give the same result for every message."""
 
 import random
 import tracemalloc
@@ -11,11 +11,11 @@ import pytest
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods, requests
-from pyconsul_agent.structs.base import Duration, Float32, GoStruct, wire
-from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceConnect, ServiceDefinition
+from pyconsul_agent.structs.base import Duration, Float32, GoStruct, GoTime, wire
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, ServiceConnect, ServiceDefinition
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.wire import msgpack, sliced
-from pyconsul_agent.wire.field_shapes import hints_of
+from pyconsul_agent.wire.go.compiled import hints_of
 from pyconsul_agent.wire.typed_decoding import typed_decoder
 
 DISCOVERY = [
@@ -30,12 +30,14 @@ DISCOVERY = [
     requests.KeyRequest,
     requests.ServiceSpecificRequest,
 ]
+FORMS = list(dict.fromkeys(form for method in methods.METHODS.values() for form in (method.request, method.reply)))
 INTEGERS = [0, 1, -1, 200, 2**32, -(2**63), 2**64 - 1]
 SCALARS = {
     str: ["", "web", "é" * 20, "x" * 300],
     bytes: [b"", b"key", "é".encode() * 20],
     int: INTEGERS,
     Duration: INTEGERS,
+    GoTime: [GoTime(), GoTime(1614834367, 89, 60)],
     bool: [False, True],
     float: [0.0, 0.1],
     Float32: [0.0, 0.5],
@@ -51,7 +53,7 @@ def sample(hint, draw):
     if hint in SCALARS:
         return draw.choice(SCALARS[hint])
     if is_record(hint):
-        chosen = [each.name for each in fields(hint) if draw.random() < 0.7]
+        chosen = [each.name for each in fields(hint) if each.metadata["wire"] and draw.random() < 0.7]
         return hint(**{name: sample(hints_of(hint)[name], draw) for name in chosen})
     if origin in (tuple, list):
         return origin(sample(arguments[0], draw) for _ in range(draw.randrange(3)))
@@ -99,10 +101,27 @@ def assert_decoders_agree(form, data):
 @pytest.mark.parametrize("seed", range(8))
 def test_decoders_agree_on_requests_and_replies(seed):
     draw = random.Random(seed)
-    forms = dict.fromkeys(form for method in methods.METHODS.values() for form in (method.request, method.reply))
-    for form in filter(typed_decoder, forms):
+    for form in filter(typed_decoder, FORMS):
         for data in variants(msgpack.encode(sample(form, draw)), draw):
             assert_decoders_agree(form, data)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_encoders_agree_on_requests_and_replies(seed):
+    draw = random.Random(seed)
+    for form in FORMS:
+        value = sample(form, draw)
+        assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.plain(value)), form
+
+
+def test_encoders_agree_at_the_limits_of_each_format():
+    sizes = [0, 15, 16, 31, 32, 255, 256, 65535, 65536]
+    strings = [unit * size for unit in ("x", "é", "\udcff", b"\xff") for size in sizes]
+    numbers = [sign * 2**bits + step for sign in (1, -1) for bits in (5, 7, 8, 15, 16, 31, 32) for step in (-1, 0)]
+    values = [(Node(node=each, meta={"key": each}), {each: 1}, ("tag", each)) for each in strings]
+    values += [(["a"] * size, {str(key): "" for key in range(size)}) for size in sizes]
+    for value in (*values, numbers):
+        assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.plain(value))
 
 
 def test_decoders_agree_on_free_form_values():

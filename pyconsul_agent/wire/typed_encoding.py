@@ -1,0 +1,119 @@
+"""Encodes replies with msgspec, with the same bytes as the general encoder in `wire.msgpack`.
+
+msgspec writes today's msgpack, which differs from Consul's dialect only for bytes and for text of 32 bytes or more. So
+a value is first *prepared*: structs become dicts, and such strings become `msgspec.Raw`, which is written as it is.
+
+Most fields of a catalog row have their default. A struct is therefore prepared by copying a template of the encoded
+defaults, and replacing the fields that differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any
+
+import msgpack
+import msgspec
+from msgspec import Raw
+
+from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.structs.base import Float32, written_if
+from pyconsul_agent.wire.field_shapes import is_plain_struct
+from pyconsul_agent.wire.go.compiled import ByType, compile_function, hints_of
+
+SHORT = 32
+"""Text of fewer bytes than this has the same encoding in both dialects."""
+
+_write = msgspec.msgpack.encode
+
+
+class TypedEncoder:
+    """Encodes structs, containers and strings. All other values are passed to `general`."""
+
+    def __init__(self, general: Callable[[Any], bytes]) -> None:
+        self._general = general
+        self._by_type = ByType(self._preparer)
+
+    def encode(self, value: object) -> bytes:
+        """Encode one message."""
+        return _write(self._by_type[type(value)](value))
+
+    def _preparer(self, kind: type) -> Callable[[Any], Any]:
+        simple: dict[type, Callable[[Any], Any]] = {
+            str: _text,
+            bytes: _raw,
+            tuple: self._sequence,
+            list: self._sequence,
+            dict: self._mapping,
+        }
+        if kind in simple:
+            return simple[kind]
+        if kind in (int, bool, float, type(None)):
+            return lambda value: value
+        if has_template(kind):
+            return self._struct_preparer(kind)
+        return lambda value: Raw(self._general(value))
+
+    def _sequence(self, value: Sequence[Any]) -> Any:
+        for item in value:
+            if not (type(item) is str and len(item) < SHORT and item.isascii()):
+                return [self._by_type[type(each)](each) for each in value]
+        return value
+
+    def _mapping(self, value: dict[Any, Any]) -> Any:
+        result = {}
+        for key, item in value.items():
+            if not (type(key) is str and len(key) < SHORT and key.isascii()):
+                return self._encoded_mapping(value)
+            is_short = type(item) is str and len(item) < SHORT and item.isascii()
+            result[key] = item if is_short else self._by_type[type(item)](item)
+        return result
+
+    def _encoded_mapping(self, value: dict[Any, Any]) -> Raw:
+        """Encode a map with a long key right away, because a `Raw` cannot be the key of a dict."""
+        parts = [self.encode(part) for pair in value.items() for part in pair]
+        return Raw(msgpack.Packer().pack_map_header(len(value)) + b"".join(parts))
+
+    def _struct_preparer(self, kind: type) -> Callable[[Any], Any]:
+        template: dict[str, Raw] = {}
+        names: dict[str, Any] = {"template": template, "by_type": self._by_type}
+        zero, lines = kind(), ["result = template.copy()"]
+        for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
+            key, item, hint = field.metadata["wire"], f"value.{field.name}", hints_of(kind)[field.name]
+            default = names[f"zero_{field.name}"] = getattr(zero, field.name)
+            template[key] = Raw(self._general(default))
+            prepared = f"by_type[type({item})]({item})"
+            if hint is str:
+                prepared = (
+                    f"{item} if type({item}) is str and len({item}) < {SHORT} and {item}.isascii() else {prepared}"
+                )
+            elif hint in (int, bool):
+                prepared = f"{item} if type({item}) is {hint.__name__} else {prepared}"
+            if condition := written_if(field, hint, "omit_zero"):
+                lines += [f"if {condition}: result[{key!r}] = {prepared}", f"else: del result[{key!r}]"]
+            else:
+                differs = "!=" if is_record(default) else "is not"
+                lines.append(f"if {item} {differs} zero_{field.name}: result[{key!r}] = {prepared}")
+        return compile_function(f"{kind.__name__} for msgspec", [*lines, "return result"], names)
+
+
+@cache
+def has_template(kind: Any) -> bool:
+    """Return whether `TypedEncoder` handles this struct itself."""
+    if not is_plain_struct(kind) or Float32 in hints_of(kind).values():
+        return False
+    return all(len(each.metadata["wire"]) < SHORT for each in fields(kind))
+
+
+def _text(value: str) -> str | Raw:
+    return value if len(value) < SHORT and value.isascii() else _raw(value.encode("utf-8", "surrogateescape"))
+
+
+def _raw(value: bytes) -> Raw:
+    size = len(value)
+    if size < SHORT:
+        return Raw((0xA0 + size).to_bytes() + value)
+    if size <= 0xFFFF:
+        return Raw((0xDA_0000 + size).to_bytes(3) + value)
+    return Raw((0xDB_0000_0000 + size).to_bytes(5) + value)
