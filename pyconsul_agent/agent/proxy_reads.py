@@ -27,7 +27,7 @@ from pyconsul_agent.errors import (
     UnknownToken,
     Unsent,
 )
-from pyconsul_agent.record import MutableRecord, replace
+from pyconsul_agent.record import MutableRecord, Record, replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
@@ -70,6 +70,14 @@ class Answer(MutableRecord, Generic[T]):
         return self.value is None and (self.failures < FAILURES_MAX or self.is_in_outage)
 
 
+class _Part(Record):
+    """The result of part of a round, with its arguments and the requests that it made."""
+
+    arguments: tuple[Any, ...]
+    asked: dict[Hashable, bool]
+    result: Any
+
+
 class ProxyReads:
     """Manages the reads that one proxy's configuration depends on. Calls `changed` when a result changes.
 
@@ -89,6 +97,10 @@ class ProxyReads:
         self._tasks = TaskOwner(log)
         self._asked: dict[Hashable, bool] = {}
         """The requests made in this round, mapped to whether the snapshot must wait for the result."""
+        self._updated: set[Hashable] = set()
+        """The requests whose answer has changed since the last round."""
+        self._parts: dict[Hashable, _Part] = {}
+        self._last_parts: dict[Hashable, _Part] = {}
 
     async def close(self) -> None:
         """Stop all watches."""
@@ -100,12 +112,33 @@ class ProxyReads:
     def round(self) -> Iterator[None]:
         """Wrap one round of reads. On exit, stop the watches that the round did not request."""
         self._asked = {}
+        self._updated.update([key for key, (_, task) in self._watches.items() if task.done()])  # `follow` raises these
+        self._last_parts = {name: part for name, part in self._parts.items() if self._updated.isdisjoint(part.asked)}
+        self._parts, self._updated = {}, set()
         yield
         for key in [key for key in self._watches if key not in self._asked]:
             self._watches.pop(key)[1].cancel()
         if len(self._asked) > SMALL_ROUND_READS and self._rest is None:
             rest_s = min(len(self._asked) * REST_PER_READ_S, REST_MAX_S)
             self._rest = asyncio.get_running_loop().call_later(rest_s, self._end_rest)
+
+    def reused(self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
+        """Return `compute(*arguments)`, or its result from the last round if its arguments and answers are the same.
+
+        `compute` must depend only on its arguments and on what it reads through this object.
+        """
+        part = self._last_parts.get(name)
+        if part is None or part.arguments != arguments:
+            outer, self._asked = self._asked, {}
+            try:
+                part = _Part(arguments, self._asked, compute(*arguments))
+            finally:
+                self._asked = outer
+        self._parts[name] = part
+        for key, is_needed in part.asked.items():
+            self._asked[key] = is_needed or self._asked.get(key, False)
+        result: T = part.result
+        return result
 
     def _changed(self) -> None:
         if self._rest is None:
@@ -171,7 +204,7 @@ class ProxyReads:
         self._asked[key] = is_needed or self._asked.get(key, False)
         if key not in self._watches:
             answer: Answer[T] = Answer(what=what)
-            reading = self._run(answer, what, after, is_local=is_local)
+            reading = self._run(key, answer, after, is_local=is_local)
             task = self._tasks.start_task(reading, f"proxy {self._proxy_id}: {what}")
             self._watches[key] = answer, task
         answer, task = self._watches[key]
@@ -180,7 +213,7 @@ class ProxyReads:
         return answer
 
     async def _run(
-        self, answer: Answer[T], what: str, after: Callable[[T | None], Awaitable[T]], *, is_local: bool
+        self, key: Hashable, answer: Answer[T], after: Callable[[T | None], Awaitable[T]], *, is_local: bool
     ) -> None:
         logged = ""
         while True:
@@ -191,7 +224,8 @@ class ProxyReads:
                 if isinstance(error, UnknownToken):
                     self._changed()  # the stream will end and log the error once
                 elif cause != logged and not isinstance(error, NoServers):
-                    self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=what, error=cause)
+                    self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=answer.what, error=cause)
+                self._updated.add(key)
                 answer.failures += 1
                 answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
@@ -201,6 +235,7 @@ class ProxyReads:
                 logged = cause
             else:
                 if value is not answer.value or answer.failures:
+                    self._updated.add(key)
                     self._changed()
                 answer.value, answer.failures, answer.is_denied = value, 0, False
                 logged = ""

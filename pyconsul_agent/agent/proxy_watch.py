@@ -293,11 +293,23 @@ class ProxyWatch:
     def _upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
         found = []
         for upstream in upstreams:
-            try:
-                found.append(self._upstream(upstream, base.roots.trust_domain))
-            except ValueError as error:
-                self._problems.append(f"upstream {upstream_id(upstream)}: {error}")
+            name = "upstream", upstream_id(upstream), upstream.local_bind_port
+            resolved, problems = self._reads.reused(name, self._upstream_and_problems, base, upstream)
+            found.append(resolved)
+            self._problems += problems
         return list(filter(None, found))
+
+    def _upstream_and_problems(
+        self, base: ProxySnapshot, upstream: Upstream
+    ) -> tuple[ResolvedUpstream | None, list[str]]:
+        """Resolve an upstream. Its problems are returned, so that they are reported again when the result is reused."""
+        others, self._problems = self._problems, []
+        try:
+            return self._upstream(upstream, base.roots.trust_domain), self._problems
+        except ValueError as error:
+            return None, [*self._problems, f"upstream {upstream_id(upstream)}: {error}"]
+        finally:
+            self._problems = others
 
     def _upstream(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
         if upstream.destination_type == PREPARED_QUERY:

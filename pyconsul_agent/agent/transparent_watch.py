@@ -68,6 +68,9 @@ class TransparentWatch:
         return sorted((each.peer, each.service_name.name) for each in reply.services or ()) if reply else []
 
     def _instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
+        return self._reads.reused(("instances", peer, service), self._read_instances, peer, service)
+
+    def _read_instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
         asked = replace(self._request(service), connect=True, peer_name=peer)
         reply = self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked).value
         return tuple(reply.nodes or ()) if reply else ()

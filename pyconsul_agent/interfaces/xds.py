@@ -12,6 +12,7 @@ from typing import Any
 from pyconsul_agent.acl.resolved import ResolvedToken, RightEnded, TokenResolver
 from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.proxy_health import Resources, with_new_health
 from pyconsul_agent.agent.proxy_watch import ProxySources, ProxyWatch
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
@@ -26,6 +27,7 @@ from pyconsul_agent.wire.grpc import STATUS_TEXT_MAX, GRPCError, Status, encode_
 from pyconsul_agent.wire.xds import REQUEST, DeltaRequest
 from pyconsul_agent.xds.delta import Delta
 from pyconsul_agent.xds.resources import ProxyResources
+from pyconsul_agent.xds.snapshot import ProxySnapshot
 
 FIRST_REQUEST_S = 30.0
 REVIEW_S = 30.0
@@ -169,7 +171,7 @@ class _Stream:
         self._problems: list[str] = []
         self._hold: asyncio.TimerHandle | None = None
         self._is_hold_over = False
-        self._has_offered = False
+        self._offered: tuple[Resources, ProxySnapshot] | None = None
         self._reviews = 0
         self._absent_since: dict[str, float] = {}
         self._checked_id = ""
@@ -227,7 +229,7 @@ class _Stream:
             self._reviews += 1
             self._delta.retry()
         if has_changed or is_review:
-            self._rebuild(service)
+            self._rebuild(service, is_review=is_review)
         for response in self._delta.take():
             await send(encode_message(response.encode()))
 
@@ -241,7 +243,7 @@ class _Stream:
             self._discovery.rejections.say((proxy, name, reason), proxy=proxy, resource=name, error=reason)
         self._delta.receive(request)
 
-    def _rebuild(self, service: NodeService) -> None:
+    def _rebuild(self, service: NodeService, *, is_review: bool) -> None:
         central = self._discovery.central
         if self._waits_since is None:
             self._waits_since = self._loop.time()
@@ -253,7 +255,7 @@ class _Stream:
             return
         if snapshot.is_complete:
             self._reset_hold()
-        elif service.kind != CONNECT_PROXY and not self._has_offered:
+        elif service.kind != CONNECT_PROXY and self._offered is None:
             # A gateway's services share listeners and routes, so a partial update would remove some from a running
             # Envoy.
             return
@@ -261,10 +263,15 @@ class _Stream:
             self._hold = self._hold or self._loop.call_later(UPSTREAMS_WAIT_S, self._end_hold)
             return
         self._waits_since = None
-        built = ProxyResources(snapshot, self._reviews)
-        self._report(built)
-        self._delta.offer(built.resources, is_complete=snapshot.is_complete)
-        self._has_offered = True
+        resources = None
+        if self._offered is not None and service.kind == CONNECT_PROXY and not is_review:
+            resources = with_new_health(*self._offered, snapshot)
+        if resources is None:
+            built = ProxyResources(snapshot, self._reviews)
+            self._report(built)
+            resources = built.resources
+        self._delta.offer(resources, is_complete=snapshot.is_complete)
+        self._offered = resources, snapshot
 
     def _report(self, built: ProxyResources) -> None:
         """Log each problem once. A service deployed together with its gateway gets a grace period to appear."""

@@ -11,8 +11,10 @@ from pyconsul_agent.agent.proxy_watch import ProxyWatch
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.serf import consul
 from pyconsul_agent.wire import xds
+from pyconsul_agent.xds import clusters
 from tests.sim.xds_support import ON, PUBLIC, REGISTER, SIDECAR, web
 from tests.support.acl_cluster import ROOT, rule, simulate
+from tests.support.call_counts import counted_calls
 
 CONFIG, OUTBOUND = "PUT /v1/config", "outbound_listener:127.0.0.1:15001"
 SETTLE_S = 5
@@ -317,5 +319,56 @@ def test_a_proxy_with_many_upstreams_is_not_rebuilt_for_each_change(monkeypatch)
             await asyncio.sleep(SETTLE_S)
             assert len(rounds) < 15
             assert str(proxy.held[xds.ENDPOINTS]).count("'port_value': 2345") == 40
+
+    simulate(scenario)
+
+
+async def set_health(api, number, status):
+    """Register the proxy of a numbered service with a check."""
+    proxy = {"DestinationServiceName": f"s{number}"}
+    service = {"Kind": "connect-proxy", "Service": f"p{number}", "Port": 1000 + number, "Proxy": proxy}
+    check = {"Name": f"c{number}", "ServiceID": f"p{number}", "Status": status}
+    await api.ok("PUT /v1/catalog/register", {"Node": "far", "Address": "10.1.0.1", "Service": service, "Check": check})
+
+
+@pytest.mark.parametrize("has_client", [False, True])
+def test_health_change_costs_work_only_for_its_own_upstream(has_client):
+    async def scenario(site):
+        async def work_for_failure(number):
+            """Return the number of snapshots, resolved upstreams and built upstreams."""
+            with counted_calls() as calls:
+                await set_health(server, number, "critical")
+                await asyncio.sleep(1)
+            counted = ProxyWatch.snapshot, ProxyWatch._upstream, clusters.of_resolver
+            return [sum(count for (_, code), count in calls.items() if code is each.__code__) for each in counted]
+
+        server = await site.server(**ON, default_intention_policy="allow")
+        api = await site.client(server, **ON) if has_client else server
+        await api.ok(REGISTER, web(Mode="transparent"))
+        await intend(api, "s0", "deny")
+        for number in range(20):
+            await set_health(server, number, "passing")
+        async with connected(site, api) as proxy:
+            assert await work_for_failure(0) == [0, 0, 0]
+            assert await work_for_failure(1) == [1, 1, 2], "the upstream is built with its old and its new health"
+            assert str(proxy.held[xds.ENDPOINTS]).count("UNHEALTHY") == 1
+
+    simulate(scenario)
+
+
+def test_resources_after_health_changes_equal_those_of_a_new_stream():
+    async def scenario(site):
+        api = await site.server(**ON, default_intention_policy="allow")
+        await api.ok(REGISTER, web(Mode="transparent", Upstreams=[{"DestinationName": "s0", "LocalBindPort": 9000}]))
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "s1", "Failover": {"*": {"Service": "s0"}}})
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "s2", "Redirect": {"Service": "s0"}})
+        for number in range(15):
+            await set_health(api, number, "passing")
+        async with connected(site, api) as proxy:
+            for status in ("critical", "warning"):
+                for number in range(3):
+                    await set_health(api, number, status)
+                    async with connected(site, api) as fresh:
+                        assert proxy.held == fresh.held
 
     simulate(scenario)

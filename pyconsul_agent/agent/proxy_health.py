@@ -1,0 +1,78 @@
+"""Applies a change in the health of upstreams to a sidecar's resources, without building them all again.
+
+A transparent sidecar has an upstream for every service that it may call, which by default is every service. Checks
+affect only the resources of their own upstream, so it is enough to build a snapshot that has just that upstream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.wire.xds import ENDPOINTS, Resource
+from pyconsul_agent.xds.resources import ProxyResources
+from pyconsul_agent.xds.snapshot import InferredUpstream, ProxySnapshot, ResolvedUpstream
+
+Resources = dict[str, dict[str, Resource]]
+
+FIXED_COST = 5
+"""The work of building a sidecar without upstreams, as a multiple of the work for one upstream."""
+
+
+def with_new_health(resources: Resources, old: ProxySnapshot, new: ProxySnapshot) -> Resources | None:
+    """Return the resources of the sidecar `new`, given those of `old`.
+
+    Return None if anything but checks has changed, if more than endpoints is affected, or if a full build is faster.
+    """
+    if len(old.upstreams) != len(new.upstreams) or len(_inferred(old)) != len(_inferred(new)):
+        return None
+    full_cost = _cost(new)
+    old, new = _difference(old, new), _difference(new, old)
+    if _cost(old) + _cost(new) >= full_cost or _without_checks(old) != _without_checks(new):
+        return None
+    before, after = ProxyResources(old), ProxyResources(new)
+    old_endpoints, new_endpoints = before.resources.pop(ENDPOINTS), after.resources.pop(ENDPOINTS)
+    if (before.resources, before.problems) != (after.resources, after.problems):
+        return None
+    if not old_endpoints.items() <= resources[ENDPOINTS].items():  # another upstream has a cluster of the same name
+        return None
+    return resources | {ENDPOINTS: resources[ENDPOINTS] | new_endpoints}
+
+
+def _cost(snapshot: ProxySnapshot) -> int:
+    return FIXED_COST + len(snapshot.upstreams) + len(_inferred(snapshot))
+
+
+def _inferred(snapshot: ProxySnapshot) -> Sequence[InferredUpstream]:
+    return snapshot.transparent.upstreams if snapshot.transparent else ()
+
+
+def _with_upstreams(
+    snapshot: ProxySnapshot, explicit: list[ResolvedUpstream], inferred: list[InferredUpstream]
+) -> ProxySnapshot:
+    transparent = replace(snapshot.transparent, upstreams=inferred) if snapshot.transparent else None
+    return replace(snapshot, upstreams=explicit, transparent=transparent)
+
+
+def _difference(snapshot: ProxySnapshot, other: ProxySnapshot) -> ProxySnapshot:
+    """Return a snapshot without the upstreams that are the same in `other`."""
+    return _with_upstreams(
+        snapshot,
+        [ours for ours, theirs in zip(snapshot.upstreams, other.upstreams, strict=True) if ours != theirs],
+        [ours for ours, theirs in zip(_inferred(snapshot), _inferred(other), strict=True) if ours != theirs],
+    )
+
+
+def _without_checks(snapshot: ProxySnapshot) -> ProxySnapshot:
+    def rows(instances: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
+        return [replace(each, checks=None) for each in instances]
+
+    def upstream(resolved: ResolvedUpstream) -> ResolvedUpstream:
+        return replace(resolved, instances={target: rows(each) for target, each in resolved.instances.items()})
+
+    return _with_upstreams(
+        snapshot,
+        [upstream(each) for each in snapshot.upstreams],
+        [InferredUpstream(upstream(each.resolved), rows(each.instances)) for each in _inferred(snapshot)],
+    )
