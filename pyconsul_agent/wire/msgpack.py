@@ -38,7 +38,8 @@ TEXT_ERRORS = "surrogateescape"
 
 def encode(value: object) -> bytes:
     """Encode one message: a struct, a list or tuple of structs, a mapping, or a scalar."""
-    if isinstance(value, HoldsRows) and has_template(type(value)):
+    value_type: Any = type(value)
+    if isinstance(value, HoldsRows) and has_template(value_type):
         return encode_rows(value)
     try:
         # Use a new packer: a shared one could be re-entered by other threads or by its own callbacks.
