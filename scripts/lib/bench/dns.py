@@ -74,9 +74,8 @@ CASES = {
 }
 
 SENT = re.compile(r"Queries sent:\s+(\d+)")
-GOOD = re.compile(r"Response codes:.*NOERROR (\d+)")
 DURATION = re.compile(r"Run time \(s\):\s+([\d.]+)")
-LATENCY = re.compile(r"^> NOERROR \S+ \S+ ([\d.]+)", re.MULTILINE)
+LATENCY = re.compile(r"^> (?:NOERROR|NXDOMAIN) \S+ \S+ ([\d.]+)", re.MULTILINE)
 
 
 def fill(agent: Server, cold: int = 0) -> None:
@@ -172,10 +171,12 @@ def nsd(address: str, folder: Path, cold: int) -> Iterator[Nsd | None]:
         server.stop()
 
 
-def dnsperf(agents: Sequence[AgentProcess], questions: Sequence[str], sockets: int, *options: str) -> Load:
-    """Run dnsperf against the first of `agents`. Latencies are only available with the `-v` option."""
+def dnsperf(
+    agents: Sequence[AgentProcess], questions: Sequence[str], sockets: int, *options: str, rcode: str = "NOERROR"
+) -> Load:
+    """Run dnsperf against the first of `agents`, expecting `rcode`. Latencies need the `-v` option."""
     with tempfile.NamedTemporaryFile("w", suffix=".queries") as file, tempfile.TemporaryFile("w+") as output:
-        print(*questions, sep="\n", file=file, flush=True)
+        print("\n".join(questions), file=file, flush=True)
         meter = Meter(agents)
         subprocess.run(
             ["dnsperf", "-s", agents[0].address, "-p", str(DNS_PORT), "-d", file.name, "-c", str(sockets),
@@ -185,7 +186,11 @@ def dnsperf(agents: Sequence[AgentProcess], questions: Sequence[str], sockets: i
         used = meter.read()
         output.seek(0)
         text = output.read()
-    sent, good, duration = SENT.search(text), GOOD.search(text), DURATION.search(text)
+    sent, good, duration = (
+        SENT.search(text),
+        re.search(rf"Response codes:.*\b{rcode} (\d+)", text),
+        DURATION.search(text),
+    )
     if not (sent and good and duration):
         sys.exit(f"bench: {agents[0].address} does not answer {questions[0]}:\n{text[-1000:]}")
     times = sorted(map(float, LATENCY.findall(text))) or [0.0]

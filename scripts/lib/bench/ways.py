@@ -68,8 +68,8 @@ class Datacenter:
         assert self.client is not None
         if way != CACHE:
             follows_leader = self.follows_leader
-            self._steer(way)
-            if follows_leader and not self._reaches_leader():
+            is_steered = self._steer(way)
+            if (follows_leader or (way == CLIENT and not is_steered)) and not self._reaches_leader():
                 raise TimeoutError("the client agent did not find the leader")
         return self.client
 

@@ -12,6 +12,7 @@ the pyconsul cluster is created with `-init`, and is also compared with a manual
 
 from __future__ import annotations
 
+import argparse
 import json
 import resource
 import selectors
@@ -19,8 +20,8 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -74,6 +75,20 @@ def write_settings(folder: Path, role: str) -> None:
     (folder / f"{role}.json").write_text(json.dumps(config))
 
 
+@contextmanager
+def secured(chosen: argparse.Namespace) -> Iterator[tuple[list[Make], Path, Fleet]]:
+    """Provide the implementations, a directory with the certificates and settings of a secure cluster, and a fleet."""
+    need_wrk()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with makes(chosen) as found, tempfile.TemporaryDirectory() as folder, fleet(chosen, multiplier=5) as agents:
+        for words in ("tls ca create", "tls cert create -server", "tls cert create -client", "cluster prepare -out ."):
+            command, environ = [*found[0].command, *words.split()], {"PYTHONPATH": str(found[0].folder)}
+            subprocess.run(command, cwd=folder, env=environ, stdout=subprocess.DEVNULL, check=True)
+        for role in ("server", "client", "enrolled"):
+            write_settings(Path(folder), role)
+        yield found, Path(folder), agents
+
+
 def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
     """Start manually configured servers and a client, using the certificates in `folder`."""
     servers = agents.cluster(make, 3, [f"-config-file={folder}/server.json"])
@@ -101,6 +116,8 @@ class Site:
         self.client = client
         self.agents, self.datacenter = [client, *servers], Datacenter(servers, client)
         until(lambda: client.name.encode() in client.tried("GET", "/v1/catalog/nodes")[1], START_TIMEOUT_S, "no client")
+        for agent in self.agents:  # Consul 1.8 starts in its legacy ACL mode
+            until(lambda at=agent: at.tried("GET", "/v1/acl/policies")[0] == 200, START_TIMEOUT_S, "ACLs are not ready")
         ask(client, "PUT /v1/acl/policy", {"Name": "app", "Rules": RULES})
         self.token = ask(client, "PUT /v1/acl/token", {"Policies": [{"Name": "app"}]})["SecretID"]
         client.transact([{"KV": {"Verb": "set", "Key": f"app/k/{n}", "Value": "eHh4" * 22}} for n in range(KEYS)])
@@ -108,6 +125,11 @@ class Site:
             self.register(number, 80)
         ask(client, "PUT /v1/agent/service/register", {"Name": "job", "Check": {"CheckID": "beat", "TTL": "1h"}})
         self.session = ask(client, "PUT /v1/session/create", {"TTL": "1h", "LockDelay": "0s"})["ID"]
+
+    def sort_agents(self) -> None:
+        """Put the current leader second in `agents`, after the client."""
+        leader = self.datacenter.leader()
+        self.agents = [self.client, *sorted(self.datacenter.servers, key=lambda server: server is not leader)]
 
     def register(self, number: int, port: int) -> None:
         """Register an instance of `web` on its own node."""
@@ -211,23 +233,15 @@ def main(arguments: list[str]) -> int:
     chosen = options.parse_args(arguments)
     if unknown := [case for case in chosen.cases if case not in CASES]:
         options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
-    need_wrk()
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with makes(chosen) as found, tempfile.TemporaryDirectory() as folder, fleet(chosen, multiplier=5) as agents:
-        for words in ("tls ca create", "tls cert create -server", "tls cert create -client", "cluster prepare -out ."):
-            command, environ = [*found[0].command, *words.split()], {"PYTHONPATH": str(found[0].folder)}
-            subprocess.run(command, cwd=folder, env=environ, stdout=subprocess.DEVNULL, check=True)
-        for role in ("server", "client", "enrolled"):
-            write_settings(Path(folder), role)
+    with secured(chosen) as (found, folder, agents):
         ways = {found[0].label: enrolled} if chosen.enrolled else {}
         found += [replace(found[0], label="by-hand")] if chosen.enrolled else []
-        sites = side_by_side(found, lambda make: Site(*ways.get(make.label, by_hand)(agents, Path(folder), make)))
+        sites = side_by_side(found, lambda make: Site(*ways.get(make.label, by_hand)(agents, folder, make)))
 
         def measure(name: str, label: str, seconds: float) -> Load:
             site = sites[label]
             site.datacenter.entry(CLIENT if chosen.via == "leader" else RELAYED)
-            leader = site.datacenter.leader()
-            site.agents = [site.client, *sorted(site.datacenter.servers, key=lambda server: server is not leader)]
+            site.sort_agents()
             return CASES[name](site, seconds)
 
         names = chosen.cases or CASES
