@@ -119,6 +119,8 @@ def _several(*filters: Filter) -> Filter:
 
 
 def _services(reply: IndexedServices, authorizer: Authorizer) -> tuple[IndexedServices, bool]:
+    if authorizer.service_read_all():
+        return reply, False
     services = reply.services or {}
     found = {name: tags for name, tags in services.items() if authorizer.service_read(name)}
     return (reply, False) if len(found) == len(services) else (replace(reply, services=found), True)
@@ -130,7 +132,7 @@ def _node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[
     compat: Consul 1.10.11 authorizes these services by ID, which reveals a denied service if its ID is allowed.
     """
     found = reply.node_services
-    if found is None:
+    if found is None or _reads_all(authorizer, ("nodes", "services")):
         return reply, False
     if found.node is not None and not authorizer.node_read(found.node.node):
         return replace(reply, node_services=None), True

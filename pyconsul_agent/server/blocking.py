@@ -14,6 +14,7 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.pacing import WakeQueue, paced
 from pyconsul_agent.record import MutableRecord, Record, fill
 from pyconsul_agent.server.consistency import Consistency
+from pyconsul_agent.server.query_cache import QueryCache
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -106,7 +107,9 @@ class Blocking:
         waits: Waits = USUAL_WAITS,
         basis: Callable[[str], RightsBasis] = no_basis,
         applied: Callable[[], int] = lambda: 0,
+        caches_replies: bool = True,
     ) -> None:
+        self.cache = QueryCache(store, is_enabled=caches_replies)
         self._applied = applied
         self._restored_until = 0.0
         store.on_replaced = self._restored

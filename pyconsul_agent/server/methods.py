@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.capabilities import (
     VersionGate,
 )
+from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl, Family
@@ -93,7 +94,13 @@ def offered(
     near, gate = DistanceSorter(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
     waits = Waits(config.query_default_s, config.query_max_s)
     blocking = Blocking(
-        store, consistency, env.random, waits=waits, basis=access.basis, applied=lambda: raft.applied_index
+        store,
+        consistency,
+        env.random,
+        waits=waits,
+        basis=access.basis,
+        applied=lambda: raft.applied_index,
+        caches_replies=has_shortcuts(env.environ),
     )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))

@@ -135,6 +135,7 @@ class ServerNode(ServerDelegate):
         self._leader: LeaderLoop = make_leader_loop(
             core, autopilot, timers, methods, access, self._leader_wait.news, self.peering.lead, self._enrolling
         )
+        self._query_cache = methods.blocking.cache
         dispatcher: Dispatcher = Dispatcher(
             metered([*map(quota.guarded, methods.endpoints)], core.meters.rpc, env.clock),
             consistency,
@@ -379,6 +380,7 @@ class ServerNode(ServerDelegate):
         if self._wan is not None:
             await self._wan.stop()
         await self._core.pool.close()
+        self._query_cache.clear()
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, in Consul's order. The caller must shut the server down afterwards."""

@@ -37,14 +37,13 @@ def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int
     """Return the index of a subtree, including deletions, and its rows in key order."""
     watch.prefix(KVS, prefix)
     rows = yield from store.tables.kvs.scan_in_steps(prefix)
-    whole = store.index(KVS, TOMBSTONES)
     if not prefix:
-        return whole, rows
+        return store.index(KVS, TOMBSTONES), rows
     stones = yield from store.tables.tombstones.scan_in_steps(prefix)
     index = max([row.modify_index for row in rows] + [stone.index for stone in stones], default=0)
     if stones and not rows:
         index = max(index, store.index(TREE_DELETED))
-    return index or whole, rows
+    return index or store.index(KVS, TOMBSTONES), rows
 
 
 def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) -> Steps[tuple[int, list[str]]]:

@@ -46,7 +46,7 @@ def prefix_end(prefix: bytes) -> bytes | None:
 class Table(Generic[RowT]):
     """A table of rows of one type. `indexes` maps each index name to a function that returns a row's index keys."""
 
-    __slots__ = ("__weakref__", "_frozen", "_functions", "_indexes", "_order", "name", "rows")
+    __slots__ = ("__weakref__", "_frozen", "_functions", "_indexes", "_order", "name", "rows", "version")
 
     def __init__(self, name: str, indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None) -> None:
         self.name = name
@@ -55,6 +55,8 @@ class Table(Generic[RowT]):
 
         Values are never None. Other code may read the dict, but only this class modifies or replaces it.
         """
+        self.version = 0
+        """A counter that increases with every write, including one that is rolled back."""
         self._order = SortedList()
         """The keys of `rows`, in sorted order."""
         self._functions = dict(indexes or {})
@@ -168,6 +170,7 @@ class Table(Generic[RowT]):
         """Insert or replace a row, and return the previous one."""
         if self._frozen is not None:
             self._detach()
+        self.version += 1
         old = self.rows.get(key)
         if old is None:
             self._order.add(key)
@@ -184,6 +187,7 @@ class Table(Generic[RowT]):
     def put_all(self, keys: list[bytes], rows: list[RowT]) -> None:
         """Reinsert in bulk the keys and rows that `remove_prefix` returned."""
         self._detach()
+        self.version += 1
         self.rows.update(zip(keys, rows, strict=True))
         self._order.update(keys)
         for index, function in self._functions.items():
@@ -197,6 +201,7 @@ class Table(Generic[RowT]):
             self._detach()
         old = self.rows.pop(key, None)
         if old is not None:
+            self.version += 1
             self._order.remove(key)
             for index, function in self._functions.items():
                 _unindex(self._indexes[index], key, function(old))
@@ -205,6 +210,7 @@ class Table(Generic[RowT]):
     def remove_prefix(self, prefix: bytes) -> tuple[list[bytes], list[RowT]]:
         """Delete all rows with `prefix`, ten times as fast as one by one. Return their keys and rows, in order."""
         self._detach()
+        self.version += 1
         keys = self.keys(prefix)
         rows = list(map(self.rows.pop, keys))
         start = self._order.bisect_left(prefix)

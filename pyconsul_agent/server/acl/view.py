@@ -7,7 +7,7 @@ read any row of a table, the table is not scanned at all.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, Generic, TypeVar, cast
 
 from pyconsul_agent.acl import visible
@@ -28,6 +28,9 @@ from pyconsul_agent.structs.slices import LARGE, Steps, in_slices, whole
 
 RowT = TypeVar("RowT")
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
+
+AUTHORIZERS_MAX = 1024
+_NO_ROWS = Tables()
 
 
 class VisibleRows(Generic[RowT]):
@@ -81,6 +84,11 @@ class VisibleRows(Generic[RowT]):
 
 
 class _Keys(VisibleRows[Any]):
+    def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[Any]]:
+        if self._view.rights.keys.lowest_below(prefix) >= READ:
+            return self._table.scan_in_steps(prefix)
+        return super().scan_in_steps(prefix)
+
     def _is_blind_below(self, prefix: bytes) -> bool:
         return self._view.rights.keys.highest_below(prefix) < READ
 
@@ -245,6 +253,13 @@ class _Viewed:
 def view_of(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
     """Return the current store as seen with these permissions."""
     return store if rights is MANAGE else cast(Store, _Viewed(store, form(store.tables, rights)))
+
+
+@lru_cache(maxsize=AUTHORIZERS_MAX)
+def filtered_tables(rights: Authorizer, form: type[View]) -> frozenset[str]:
+    """Return the attribute names of the tables from which a view with these permissions may omit rows."""
+    view = form(_NO_ROWS, rights)
+    return frozenset(name for name, table in vars(_NO_ROWS).items() if getattr(view, name) is not table)
 
 
 def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]) -> Callable[..., Steps[Any]]:

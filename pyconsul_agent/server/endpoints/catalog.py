@@ -12,7 +12,7 @@ from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_registration
-from pyconsul_agent.server.acl.view import NameView, View, on_frozen_view
+from pyconsul_agent.server.acl.view import NameView, View
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
@@ -239,7 +239,7 @@ class Catalog(StoreFamily):
         """List the known datacenters, nearest first."""
         return self._datacenters()
 
-    @queries(methods.CATALOG_LIST_NODES, View)
+    @queries(methods.CATALOG_LIST_NODES, View, cached=True)
     def list_nodes(
         self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedNodes]:
@@ -262,7 +262,7 @@ class Catalog(StoreFamily):
 
         form = View if request.node_meta_filters else NameView
         return self._blocking.run(
-            request, on_frozen_view(self._store, who.authorizer, query, form, peer=request.peer_name)
+            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, who.authorizer, query, form)
         )
 
     def _filtered_services(self, request: DCSpecificRequest, rights: Authorizer) -> Read[IndexedServices]:
@@ -274,7 +274,9 @@ class Catalog(StoreFamily):
             services = yield from catalog.tags_by_name(kept or (), lambda row: (row.service_name, row.service_tags))
             return IndexedServices(index=index, services=services)
 
-        return self._blocking.run(request, on_frozen_view(self._store, rights, query, peer=request.peer_name))
+        return self._blocking.run(
+            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, rights, query)
+        )
 
     @queries(methods.CATALOG_SERVICE_LIST, NameView)
     def service_list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedServiceList]:
@@ -282,7 +284,7 @@ class Catalog(StoreFamily):
         index, names = yield from catalog.service_names(store, watch)
         return IndexedServiceList(index=index, services=tuple(names) or None)
 
-    @queries(methods.CATALOG_SERVICE_NODES, View)
+    @queries(methods.CATALOG_SERVICE_NODES, View, cached=True)
     def service_nodes(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedServiceNodes]:
@@ -299,7 +301,7 @@ class Catalog(StoreFamily):
             index=index, service_nodes=(yield from filtered(request.filter, ServiceNode, joined))
         )
 
-    @queries(methods.CATALOG_NODE_SERVICES, View)
+    @queries(methods.CATALOG_NODE_SERVICES, View, cached=True)
     def node_services(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeServices]:
         """Return a node and its services, keyed by ID."""
         if not request.node:
@@ -313,7 +315,7 @@ class Catalog(StoreFamily):
             index=index, node_services=NodeServices(node=node, services={row.id: row for row in kept})
         )
 
-    @queries(methods.CATALOG_NODE_SERVICE_LIST, View)
+    @queries(methods.CATALOG_NODE_SERVICE_LIST, View, cached=True)
     def node_service_list(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodeServiceList]:

@@ -50,12 +50,13 @@ def serves(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
 
 
 def queries(
-    method: Method[Any, Any], view: type[View] | None = None, *, row: str = ""
+    method: Method[Any, Any], view: type[View] | None = None, *, row: str = "", cached: bool = False
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare `function(self, request, store, watch)` as a query that `Blocking.run` repeats. See `serves` for `who`.
 
     With `view`, the store omits rows that the caller may not read, and the function may be a generator that works in
-    slices. `row` names the reply field that is None when the requested item does not exist.
+    slices. `row` names the reply field that is None when the requested item does not exist. With `cached`,
+    the replies of such a generator are reused: see `QueryCache.wrap` for what it may depend on.
     """
 
     def declare(function: FunctionT) -> FunctionT:
@@ -73,6 +74,8 @@ def queries(
                 query = partial(bound, request, who=who) if takes_who else partial(bound, request)
                 if view is None:
                     read: Any = partial(query, store)
+                elif cached:
+                    read = blocking.cache.wrap(method, request, who.authorizer, query, view)
                 elif method.reads_peers and request.peer_name:
                     read = on_frozen_view(store, who.authorizer, query, peer=request.peer_name)
                 else:

@@ -51,7 +51,7 @@ class Health(StoreFamily):
         rows = self._near.sort(source, rows, lambda check: check.node, who.authorizer)
         return IndexedHealthChecks(index=index, health_checks=(yield from filtered(text, HealthCheck, rows)))
 
-    @queries(methods.HEALTH_CHECKS_IN_STATE, View)
+    @queries(methods.HEALTH_CHECKS_IN_STATE, View, cached=True)
     def checks_in_state(
         self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
@@ -72,7 +72,7 @@ class Health(StoreFamily):
         at_once = replace(request, min_query_index=0)
         return self._blocking.run(at_once, on_frozen_view(self._store, who.authorizer, query))
 
-    @queries(methods.HEALTH_NODE_CHECKS, View)
+    @queries(methods.HEALTH_NODE_CHECKS, View, cached=True)
     def node_checks(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
@@ -80,7 +80,7 @@ class Health(StoreFamily):
         index, rows = health.of_node(store, watch, request.node)
         return (yield from self._checks(index, rows, QuerySource(), request.filter, who))
 
-    @queries(methods.HEALTH_SERVICE_CHECKS, View)
+    @queries(methods.HEALTH_SERVICE_CHECKS, View, cached=True)
     def service_checks(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
@@ -90,7 +90,7 @@ class Health(StoreFamily):
         index, rows = yield from health.of_service(store, watch, request.service_name, request.node_meta_filters)
         return (yield from self._checks(index, rows, request.source, request.filter, who))
 
-    @queries(methods.HEALTH_SERVICE_NODES, View)
+    @queries(methods.HEALTH_SERVICE_NODES, View, cached=True)
     def service_nodes(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedCheckServiceNodes]:

@@ -65,13 +65,13 @@ class Internal(StoreFamily):
         index, rows = health.node_info(store, watch, request.node)
         return IndexedNodeDump(index=index, dump=tuple(rows) or None)
 
-    @queries(methods.INTERNAL_NODE_DUMP, View)
+    @queries(methods.INTERNAL_NODE_DUMP, View, cached=True)
     def node_dump(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeDump]:
         """List all nodes with their services and checks."""
         index, rows = yield from health.node_dump(store, watch)
         return IndexedNodeDump(index=index, dump=(yield from filtered(request.filter, NodeInfo, rows)))
 
-    @queries(methods.INTERNAL_SERVICE_DUMP, View)
+    @queries(methods.INTERNAL_SERVICE_DUMP, View, cached=True)
     def service_dump(
         self, request: ServiceDumpRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodesWithGateways]:

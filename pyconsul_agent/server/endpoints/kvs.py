@@ -9,9 +9,9 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.proposed import ProposedRequests
-from pyconsul_agent.server.acl.view import on_frozen_view
+from pyconsul_agent.server.acl.view import View, on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import kv
@@ -47,7 +47,7 @@ def held_by_another(store: Store, entry: DirEntry) -> bool:
         return False
 
 
-class KeyValues(Family):
+class KeyValues(StoreFamily):
     """The `KVS` endpoints, which read from the local store and write through the log."""
 
     def __init__(
@@ -61,9 +61,8 @@ class KeyValues(Family):
         proposed: ProposedRequests | None = None,
     ) -> None:
         """Create the endpoints. `ready` returns whether this leader has applied its predecessors' commits."""
-        self._store = store
+        super().__init__(store, blocking)
         self._proposer = proposer
-        self._blocking = blocking
         self._now = now
         self._ready = ready
         self._proposed = proposed
@@ -108,25 +107,17 @@ class KeyValues(Family):
 
         return self._blocking.run(request, query, found=lambda reply: reply.entries is not None)
 
-    @serves(KVS_LIST)
-    def list(self, request: KeyRequest, *, who: ResolvedToken) -> Read[IndexedDirEntries]:
+    @queries(KVS_LIST, View, cached=True)
+    def list(self, request: KeyRequest, store: Store, watch: WatchSet) -> Steps[IndexedDirEntries]:
         """List all entries under a prefix."""
+        index, rows = yield from kv.list_prefix(store, watch, request.key)
+        return IndexedDirEntries(index=index, entries=tuple(rows) or None)
 
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedDirEntries]:
-            index, rows = yield from kv.list_prefix(store, watch, request.key)
-            return IndexedDirEntries(index=index, entries=tuple(rows) or None)
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
-
-    @serves(KVS_LIST_KEYS)
-    def list_keys(self, request: KeyListRequest, *, who: ResolvedToken) -> Read[IndexedKeyList]:
+    @queries(KVS_LIST_KEYS, View, cached=True)
+    def list_keys(self, request: KeyListRequest, store: Store, watch: WatchSet) -> Steps[IndexedKeyList]:
         """List the names of the readable keys under a prefix, truncated at the separator if one is given."""
-
-        def query(store: Store, watch: WatchSet) -> Steps[IndexedKeyList]:
-            index, keys = yield from kv.list_keys(store, watch, request.prefix, request.seperator)
-            return IndexedKeyList(index=index, keys=tuple(keys) or None)
-
-        return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
+        index, keys = yield from kv.list_keys(store, watch, request.prefix, request.seperator)
+        return IndexedKeyList(index=index, keys=tuple(keys) or None)
 
     @serves(KVS_PAGE)
     def page(self, request: KeyPageRequest, *, who: ResolvedToken) -> Read[KeyPage]:
