@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
 from pyconsul_agent.acl.resolved import TokenResolver
@@ -52,12 +52,8 @@ class Delegate(Caller, Snapshotter, Protocol):
     def tokens(self) -> TokenResolver:
         """The resolver that maps secrets to identities, for requests that this agent authorizes itself."""
 
-    def stamp(self, part: str) -> Hashable | None:
-        """Return a value that changes whenever a default read of `part` (kv, catalog, leader) could change.
-
-        Returns None if this agent cannot guarantee that now: on a client, and on a server that cannot prove that it is
-        the leader (promise P3). The guarantee holds only for the current iteration of the event loop.
-        """
+    def local_leader_address(self) -> str | None:
+        """Return what `Status.Leader` would return now, or None if that takes a call."""
 
     def lan_members(self) -> Sequence[Member]:
         """Return all known members of the LAN pool, including this node and those that have left or failed."""

@@ -6,11 +6,11 @@ general path (a job that calls `Caller.call`) defines every response, and handle
 reproduce exactly.
 
 1. **On a server that may serve the read** (a leader within its lease, or any server for a stale read), a key is served
-   from its row, and other reads from cached bytes while the state's stamp is unchanged. The lease, the stamp and the
-   caller's rights are checked for each request, after it arrives and in the loop iteration that builds its response.
-   A restore changes every stamp. A consistent read first needs a quorum round that started after it arrived.
+   from its row, and other reads by their endpoint. The lease and the caller's rights are checked for each request,
+   after it arrives and in the loop iteration that builds its response. A consistent read first needs a quorum round
+   that started after it arrived.
 2. **Elsewhere, every request is forwarded**, with the same bytes that the general path sends. Nothing is served from
-   memory. Only rendering is skipped, when a reply equals the previous one byte for byte.
+   memory. In both places, only rendering is skipped, when a reply equals the previous one.
 3. **Equal calls in one loop iteration share one RPC**, as on the general path (`runtime.rpc.session`).
 
 Errors are rendered by the same handlers. The general path takes over if a read may be retried, needs a new connection
@@ -24,14 +24,15 @@ compare both paths.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator, Hashable
+from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Generic, Protocol, TypeVar
 
+from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.read_shortcuts import Answered, KeptReply, is_plain
+from pyconsul_agent.wire.read_shortcuts import Answered, is_plain
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -58,8 +59,8 @@ class Reads(Protocol):
     def answer(self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
         """Return the reply from this server's state, or None if that would require waiting or forwarding."""
 
-    def stale_stamp(self, part: str) -> Hashable | None:
-        """Return a state version like `Delegate.stamp`, but for stale reads. It does not cover `LastContact`."""
+    async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+        """Decode a reply as the general path does, in slices if it is large. Raises RPCError."""
 
     def last_contact(self) -> int:
         """Return the `LastContact` for replies from this server, in nanoseconds."""
@@ -92,6 +93,21 @@ SUSPENDING = _Suspending()
 """The `Caller` for handlers that `PlainRead` runs. They must not await anything else."""
 
 
+class ReceivedReply:
+    """The `Caller` for a handler that moves to the general path after the reply to its first call has arrived."""
+
+    def __init__(self, data: bytes, reads: Reads, servers: Caller) -> None:
+        self._data: bytes | None = data
+        self._reads = reads
+        self._servers = servers
+
+    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        data, self._data = self._data, None
+        if data is None:
+            return await self._servers.call(method, request)
+        return await self._reads.decode(method, request, data)
+
+
 class PlainRead(Generic[ResultT]):
     """A handler split into two pure halves: building its RPC, and turning a reply into a result."""
 
@@ -115,22 +131,14 @@ class PlainRead(Generic[ResultT]):
             self._body = msgpack.encode(self.request)
         return self._body
 
-    def forward(self, reads: Reads, answered: Answered) -> bool:
-        """Send the RPC if this kind of read is currently forwarded, and return whether it was sent."""
-        if not reads.forwards(self.request.allow_stale):
-            return False
-        reads.forward(self.method.name, self._body or self.encoded(), self.request.allow_stale, answered)
-        return True
-
-    def decoded(self, outcome: bytes | RPCError) -> tuple[Any, KeptReply | None]:
-        """Decode an outcome for `result`. Also return a `KeptReply` that recognizes an equal reply."""
+    def decoded(self, outcome: bytes | RPCError) -> Any:
+        """Return the reply or the RPCError to pass to `result`."""
         if isinstance(outcome, RPCError):
-            return outcome, None
+            return outcome
         try:
-            reply = msgpack.decode(self.method.reply, outcome)
+            return msgpack.decode(self.method.reply, outcome)
         except DecodeError as error:
-            return RPCError(netrpc.call_failed(netrpc.decoder_failed(error.reason))), None
-        return reply, KeptReply(outcome, getattr(reply, "last_contact", 0))
+            return netrpc.undecodable_reply(error)
 
     def result(self, reply: Any) -> ResultT:
         """Resume the handler with a reply or an RPCError, and return its result.

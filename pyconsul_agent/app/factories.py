@@ -359,8 +359,7 @@ def make_pipeline(
         observe=metrics.http,
         cache_hits=metrics.http.cache_hits,
         now=env.clock.monotonic,
-        stamp=node.stamp,
-        reads=node.reads,
+        datacenter=node.reads.datacenter,
     )
 
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.events import Events
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.app.metrics import Metrics
@@ -38,7 +38,7 @@ from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import PeeringEndpoints
 from pyconsul_agent.interfaces.http.query import PreparedQueries
 from pyconsul_agent.interfaces.http.server.key_writes import WritePath
-from pyconsul_agent.interfaces.http.server.routes import Family, Route
+from pyconsul_agent.interfaces.http.server.routes import Family, Handler, Route
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
 from pyconsul_agent.interfaces.http.session import Sessions
 from pyconsul_agent.interfaces.http.snapshot import Snapshot
@@ -116,9 +116,14 @@ def routes(
 def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
     """Return the components of the HTTP fast paths: the handlers for simple reads, and the path for simple writes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
-    families = (KV(SUSPENDING, defaults), Catalog(SUSPENDING, defaults, cache), Health(SUSPENDING, defaults, cache))
-    reads = {route.pattern: dict(route.methods)["GET"] for each in families for route in each.routes() if route.state}
-    return ShortcutParts(delegate.reads, reads, WritePath(delegate.writes, lambda caller: KV(caller, defaults).put))
+
+    def handlers(caller: Caller) -> dict[str, Handler]:
+        families = (KV(caller, defaults), Catalog(caller, defaults, cache), Health(caller, defaults, cache))
+        plain = [route for family in families for route in family.routes() if route.plain_read]
+        return {route.pattern: dict(route.methods)["GET"] for route in plain}
+
+    writes = WritePath(delegate.writes, lambda caller: KV(caller, defaults).put)
+    return ShortcutParts(delegate.reads, delegate, handlers, writes)
 
 
 def _enrolled_ui(

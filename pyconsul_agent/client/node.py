@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -239,7 +239,7 @@ class ClientNode(LanMember):
             lambda server, request, archive: call_snapshot(self._dialer, self._log, server, request, archive),
         )
 
-    def stamp(self, part: str) -> Hashable | None:
+    def local_leader_address(self) -> str | None:
         return None
 
     def wan_members(self) -> Sequence[Member]:

@@ -27,6 +27,7 @@ class ClientReads:
         self._to_any = relay(server=router.first)
         self._bucket = bucket
         self._router = router
+        self.decode = pool.equal_replies.decode
 
     def forwards(self, stale: bool) -> bool:
         return self._bucket.unlimited and (stale or not self._router.lacks_leader)
@@ -39,9 +40,6 @@ class ClientReads:
         return None
 
     def answer(self, method: Method[Any, Any], request: Any) -> None:
-        return None
-
-    def stale_stamp(self, part: str) -> None:
         return None
 
     def last_contact(self) -> int:

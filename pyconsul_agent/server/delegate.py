@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.resolved import TokenResolver
@@ -69,8 +69,8 @@ class ServerDelegate(LanMember):
         super().__init__(core.config, core.lan, core.env, core.log, lambda: bool(core.raft.leader_address))
         self.tokens = tokens
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
-        self.rows = CatalogRows(core, dispatcher, service.limiter, tokens, self.reads)
-        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens, quota, self.rows.serve)
+        self.rows = CatalogRows(core, dispatcher, service.limiter, tokens)
+        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens, quota, self.reads.serve)
         self.unheld = FailFastCalls(dispatcher, service)
         self._config = core.config
         self._store = core.store
@@ -96,12 +96,9 @@ class ServerDelegate(LanMember):
         """Save or restore the state for this agent."""
         return await self._snapshots.answer(request, archive)
 
-    def stamp(self, part: str) -> Hashable | None:
-        """Return a version stamp for validating cached replies.
-
-        Returns None while reads are rate-limited, so that cached replies cannot bypass the limit.
-        """
-        return None if self._service.limiter.limits_reads else self._dispatcher.stamp(part)
+    def local_leader_address(self) -> str | None:
+        """Return the leader's address, or None while reads are rate-limited, which a cache must not bypass."""
+        return None if self._service.limiter.limits_reads else self._raft.leader_address
 
     # --- the pools --------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ Each endpoint runs behind a guard, so it sees only requests that this server sho
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
@@ -33,6 +33,7 @@ from pyconsul_agent.errors import (
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
+from pyconsul_agent.server.encoded_replies import LIST_METHODS, EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard
@@ -49,8 +50,6 @@ ReplyT = TypeVar("ReplyT")
 
 RESTORING = "a snapshot is being restored"
 """The error for requests during a restore. Consul has none, and serves the restored state before it is committed."""
-LEADER = "leader"
-"""The `part` argument that makes `stamp` return the leader's address."""
 ELECTION_S = 2.0
 """The time within which a crashed leader is expected to be replaced, given a quorum."""
 
@@ -102,7 +101,6 @@ class Dispatcher:
         is_leaving: Callable[[], bool] = lambda: False,
         is_transferring: Callable[[], bool] = lambda: False,
         settled: Callable[[], bool],
-        version: Callable[[str], int],
         caught_up: Callable[[], bool] = lambda: True,
         replies: EqualReplies | None = None,
     ) -> None:
@@ -122,9 +120,9 @@ class Dispatcher:
         self._is_leaving = is_leaving
         self._is_transferring = is_transferring
         self._settled = settled
-        self._version = version
         self._caught_up = caught_up
         self._replies = replies or EqualReplies()
+        self.encoded_replies = EncodedReplies()
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
@@ -152,6 +150,8 @@ class Dispatcher:
         outcome = await self._answer(endpoint, request, body)
         if isinstance(outcome, _Remote):
             return outcome.body
+        if method_name in LIST_METHODS:
+            return await paced(self.encoded_replies.encode(endpoint.method, request, outcome))
         return await paced(encode_in_steps(outcome)) if rows_in(outcome) > LARGE else msgpack.encode(outcome)
 
     async def _screened(self, method: Method[Any, Any], body: bytes) -> bytes | None:
@@ -179,12 +179,6 @@ class Dispatcher:
         """Return whether this is the name of a known read method."""
         endpoint = self._endpoints.get(method_name)
         return endpoint is not None and endpoint.method.is_read
-
-    def stamp(self, part: str) -> Hashable | None:
-        """Return a version stamp for part of the state, for cache validation (see `agent.delegate.Delegate.stamp`)."""
-        if part == LEADER:
-            return self._leadership.leader_address
-        return self._version(part) if self.answers_reads(False) else None
 
     def answers_reads(self, stale: bool) -> bool:
         """Return whether a default or stale read may be served from the state in this loop iteration."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.env.base import Address, Clock
@@ -97,17 +96,16 @@ def _metered(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> E
 
         async def counted(request: Any, **who: Any) -> Any:
             reply = await run(request, **who)
-            lookup_counter(meter, name, request, reply)()
+            _count_lookup(meter, name, request, reply)
             return reply
 
         return replace(endpoint, run=counted)
     return endpoint
 
 
-def lookup_counter(meter: RPCMeter, name: str, request: Any, reply: Any) -> Callable[[], None]:
-    """Return a function that counts this `LOOKUPS` call, to be called each time this reply is sent."""
+def _count_lookup(meter: RPCMeter, name: str, request: Any, reply: Any) -> None:
     area = LOOKUPS[name]
     kind = f"{area}.{'connect' if request.connect else 'service'}"
     tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
     found = bool(reply.nodes if area == "health" else reply.service_nodes)
-    return partial(meter.looked_up, kind, request.service_name, tags, old_tag=not request.service_tags, found=found)
+    meter.looked_up(kind, request.service_name, tags, old_tag=not request.service_tags, found=found)

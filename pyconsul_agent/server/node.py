@@ -149,7 +149,6 @@ class ServerNode(ServerDelegate):
             primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._leaving or core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled,
-            version=core.store.version,
             caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
             replies=core.pool.equal_replies,
             is_transferring=lambda: core.raft.is_transferring,
@@ -381,6 +380,7 @@ class ServerNode(ServerDelegate):
             await self._wan.stop()
         await self._core.pool.close()
         self._query_cache.clear()
+        self._dispatcher.encoded_replies.clear()
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, in Consul's order. The caller must shut the server down afterwards."""

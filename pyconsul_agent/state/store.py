@@ -47,13 +47,7 @@ UUIDS_CACHED = 1024
 SINGLETON = b""
 """The key of the row in a single-row table."""
 
-KV, CATALOG = "kv", "catalog"
-"""The parts of the state that have separate change counters. See `Store.version`."""
 _UUID = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
-_KV_TOUCHES = frozenset({"kvs", "tombstones"})
-_KV_INDEXES = frozenset({b"kvs", b"tombstones"})
-_CATALOG_TABLES = ("nodes", "services", "checks")
-_NOT_OF_KV = frozenset({*_CATALOG_TABLES, *(IMPORTED + name for name in _CATALOG_TABLES), "coordinates", INDEX_TABLE})
 
 
 class ServiceRow(Record):
@@ -446,31 +440,8 @@ class Store:
         """Called while each peering command is applied, and on each restore."""
         self.splits: dict[str, int] = {}
         """The first index of each divergence from Consul servers (`state.mixed_servers`) since the last restore."""
-        self._versions = {KV: 0, CATALOG: 0}
-        """The change counters that `version` returns. They only increase, and a restore increments both."""
         self._open = False
         """True from `begin` until that transaction commits or aborts. The tables hold uncommitted rows only then."""
-
-    def version(self, part: str) -> int:
-        """Return a counter that increases with every change that a read of `part` could see.
-
-        KV covers keys, values and tombstones, and CATALOG covers the rest. Changes that belong to neither count for
-        both.
-        """
-        return self._versions[part]
-
-    def _count(self, touched: set[Touch]) -> None:
-        kv = catalog = False
-        for table, key in touched:
-            if table in _KV_TOUCHES or (table == INDEX_TABLE and key in _KV_INDEXES):
-                kv = True
-            else:
-                catalog = True
-                kv = kv or table not in _NOT_OF_KV
-        if catalog:
-            self.changed_nodes.note(touched)
-        self._versions[KV] += kv
-        self._versions[CATALOG] += catalog
 
     def begin(self, index: int, now: float = 0.0) -> Txn:
         """Start the only open write transaction, at Raft index `index`. `now` is used for lock delays and expiries."""
@@ -485,7 +456,6 @@ class Store:
         if self.recorder is not None:
             self.recorder.key_committed(old, row)
         self.tables.index.put(b"kvs", row.modify_index)
-        self._versions[KV] += 1
         self.watchers.notify(Changes(row.modify_index, {("kvs", row.key), (INDEX_TABLE, b"kvs")}))
 
     def index(self, *names: str) -> int:
@@ -517,7 +487,6 @@ class Store:
         self.lock_delays.clear()
         self.splits.clear()
         self.generation += 1
-        self._versions = {part: version + 1 for part, version in self._versions.items()}
         self.watchers.wake_all()
         self.on_peerings_changed()
 
@@ -645,7 +614,7 @@ class Txn:
             self.store.lock_delays.note(key, self.now + delay_s, self.now)
         self.store._closed()
         if self._touched:
-            self.store._count(self._touched)
+            self.store.changed_nodes.note(self._touched)
             if self.store.on_commit is not None:
                 self.store.on_commit(self.index, self._undo)
             if self.store.recorder is not None:

@@ -280,6 +280,11 @@ def decoder_failed(text: str) -> str:
     return f"codec.decoder: {text}"
 
 
+def undecodable_reply(error: DecodeError) -> RPCError:
+    """Return the error of a call whose reply does not match its struct."""
+    return RPCError(call_failed(decoder_failed(error.reason)))
+
+
 def unknown_method(name: str, services: set[str] | frozenset[str]) -> str:
     """Return the error message for an unknown method `name`, given the registered services."""
     service, dot, _ = name.rpartition(".")

@@ -14,7 +14,7 @@ import msgpack
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS
+from pyconsul_agent.wire.msgpack import TEXT_ERRORS, encode, opened
 from pyconsul_agent.wire.netrpc import UNSIGNED
 
 Answered = Callable[[bytes | RPCError | None], None]
@@ -37,15 +37,23 @@ def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
     return getattr(request, "datacenter", None) == datacenter
 
 
-class KeptReply:
-    """An encoded reply with a replaceable `LastContact`, which differs in every reply from a follower."""
+def split_at_token(request: object) -> tuple[bytes, bytes]:
+    """Return the bytes of an encoded request before and after the value of its `Token`."""
+    fields = opened(request)
+    following = b"".join(encode(name) + encode(value) for name, value in fields.items() if name > "Token")
+    return encode(request)[: -len(encode(fields["Token"]) + following)], following
 
-    __slots__ = ("_after", "_before", "_last_contact", "data")
+
+class KeptReply:
+    """Recognizes an encoded reply apart from its `LastContact`, which differs in every reply from a follower."""
+
+    __slots__ = ("_after", "_before", "_last_contact")
 
     def __init__(self, data: bytes, last_contact: int) -> None:
-        self.data = data
         self._last_contact = last_contact
-        self._before = self._after = b""
+        self._before = data
+        self._after: bytes | None = None
+        """None if the position of the field is unknown. `_before` is then the whole reply."""
         # A nonzero value means that the field is present, so a single occurrence of its name cannot be user data.
         if last_contact and data.count(_LAST_CONTACT) == 1:
             number = _DURATION.match(data, data.index(_LAST_CONTACT) + len(_LAST_CONTACT))
@@ -53,22 +61,16 @@ class KeptReply:
                 self._before, self._after = data[: number.start()], data[number.end() :]
 
     def __len__(self) -> int:
-        return len(self.data) + len(self._before) + len(self._after)
+        return len(self._before) + len(self._after or b"")
 
     def last_contact_of(self, data: bytes) -> int | None:
         """Return the `LastContact` of another reply, or None if it differs from this one in anything else."""
-        if data == self.data:
-            return self._last_contact
-        if not self._before or not data.startswith(self._before) or not data.endswith(self._after):
+        if self._after is None:
+            return self._last_contact if data == self._before else None
+        if not data.startswith(self._before) or not data.endswith(self._after):
             return None
         number = _DURATION.fullmatch(data, len(self._before), len(data) - len(self._after))
         return None if number is None else int.from_bytes(number[0][1:] or number[0], "big")
-
-    def with_last_contact(self, last_contact: int) -> bytes | None:
-        """Return this reply with a different `LastContact`, or None if the field's position is unknown."""
-        if last_contact == self._last_contact:
-            return self.data
-        return b"".join((self._before, msgpack.packb(last_contact), self._after)) if self._before else None
 
 
 # --- KVS.Get ------------------------------------------------------------------------------------------------------

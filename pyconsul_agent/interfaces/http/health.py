@@ -51,12 +51,12 @@ class Health(CachingHandlers):
 
     def routes(self) -> list[Route]:
         return [
-            Route("/v1/health/node/", (("GET", self.node),), NODE_READ, blocking=True, state="catalog"),
-            Route("/v1/health/checks/", (("GET", self.checks),), SERVICE_READ, blocking=True, state="catalog"),
-            Route("/v1/health/state/", (("GET", self.state),), NODE_READ, blocking=True, state="catalog"),
-            Route("/v1/health/service/", (("GET", self.service),), SERVICE_READ, blocking=True, state="catalog"),
-            Route("/v1/health/connect/", (("GET", self.connect),), SERVICE_READ, blocking=True, state="catalog"),
-            Route("/v1/health/ingress/", (("GET", self.ingress),), SERVICE_READ, blocking=True, state="catalog"),
+            Route("/v1/health/node/", (("GET", self.node),), NODE_READ, blocking=True, plain_read=True),
+            Route("/v1/health/checks/", (("GET", self.checks),), SERVICE_READ, blocking=True, plain_read=True),
+            Route("/v1/health/state/", (("GET", self.state),), NODE_READ, blocking=True, plain_read=True),
+            Route("/v1/health/service/", (("GET", self.service),), SERVICE_READ, blocking=True, plain_read=True),
+            Route("/v1/health/connect/", (("GET", self.connect),), SERVICE_READ, blocking=True, plain_read=True),
+            Route("/v1/health/ingress/", (("GET", self.ingress),), SERVICE_READ, blocking=True, plain_read=True),
             Route("/v1/health/external", (("GET", self.external),), NODE_READ),
         ]
 

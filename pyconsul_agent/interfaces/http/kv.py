@@ -79,7 +79,7 @@ class KV:
                 methods,
                 by_servers("key:read, key:write"),
                 blocking=True,
-                state="kv",
+                plain_read=True,
                 body_bytes_max=self._value_bytes_max,
                 keeps_slashes=False,
                 decodes_body=False,

@@ -25,6 +25,8 @@ class DiagnosingCaller(Caller, Protocol):
 
     def diagnosis(self) -> Diagnosis: ...
 
+    def local_leader_address(self) -> str | None: ...
+
 
 class Status:
     """Reports the leader, the peers and the diagnosis. Only the diagnosis needs a token."""
@@ -36,10 +38,13 @@ class Status:
 
     def routes(self) -> list[Route]:
         return [
-            Route("/v1/status/leader", (("GET", self.leader),), ANYONE, state="leader"),
+            Route("/v1/status/leader", (("GET", self.leader),), ANYONE, shows=self._leader_address),
             Route("/v1/status/peers", (("GET", self.peers),), ANYONE),
             Route("/v1/status/diagnosis", (("GET", self.diagnosis),), on_node("agent:read", self._defaults.node_name)),
         ]
+
+    def _leader_address(self) -> str | None:
+        return self._caller.local_leader_address()
 
     async def leader(self, request: Request) -> Response:
         """Return the Raft leader's `ip:port`, empty if there is none."""

@@ -51,6 +51,7 @@ EXTERNAL_SOURCE = "external-source"
 LEADERLESS_S = 0.5
 """The timeout for a stale read on a server without a leader. A server that never joined a cluster cannot serve one."""
 
+T = TypeVar("T")
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -103,9 +104,15 @@ class InternalUI(ServerHandlers):
         """List all services, with counts of their instances and checks."""
         fields = self._fields(request)
         reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
-        found = await paced(summaries(reply.nodes or (), presented=self._defaults.presented))
-        await paced(_note_gateways(found, reply.gateways or ()))
+        found = await _summarize(request, self._service_summaries, reply.nodes or (), reply.gateways or ())
         return self._answer(found, request, reply)
+
+    def _service_summaries(
+        self, instances: Sequence[CheckServiceNode], links: Sequence[GatewayService]
+    ) -> Steps[list[Ordered]]:
+        found = yield from summaries(instances, presented=self._defaults.presented)
+        yield from _note_gateways(found, links)
+        return found
 
     async def health_summary(self, request: Request) -> Response:
         """List all services with their failing instances, failing node checks, and whether ACLs hide any."""
@@ -127,7 +134,7 @@ class InternalUI(ServerHandlers):
             asked = ChecksInStateRequest(**fields, state=state)
             found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
             node_checks += await paced(mapped(found.health_checks or (), check_json))
-        shown = await paced(service_health(reply.nodes or ()))
+        shown = Ordered(await _summarize(request, service_health, reply.nodes or ()))
         shown.update(NodeChecks=node_checks, **rights)
         return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
@@ -237,6 +244,13 @@ class InternalUI(ServerHandlers):
 
     def _answer(self, value: object, request: Request, reply: QueryMeta) -> Response:
         return self._json(value, request, meta_headers(reply))
+
+
+async def _summarize(request: Request, summarize: Callable[..., Steps[T]], *lists: Sequence[object]) -> T:
+    """Return `summarize(*lists)`, from the cache if the lists are unchanged. The result must not be modified."""
+    if request.lists is None:
+        return await paced(summarize(*lists))
+    return await paced(request.lists.summary(request.list_key, summarize, *lists))
 
 
 def node_json(row: NodeInfo) -> NodeInfo:

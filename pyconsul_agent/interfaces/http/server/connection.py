@@ -30,7 +30,6 @@ from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, 
 from pyconsul_agent.interfaces.http.server.compression import Compressor
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, LastAnswer, Outcome
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, bad, taken_whole
-from pyconsul_agent.interfaces.http.server.key_reads import names_one_key
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
@@ -102,6 +101,7 @@ class Connection(TimedProtocol):
         "_drained",
         "_dropped",
         "_ending",
+        "_is_traced",
         "_job",
         "_log_finished",
         "_paused",
@@ -129,6 +129,8 @@ class Connection(TimedProtocol):
         """Whether a request is being handled, either by the job or by a fast path."""
         self._log_finished: Finished | None = None
         """The callback that logs the request being handled by a fast path."""
+        self._is_traced = False
+        """Whether the client has sent tracing headers. They are then removed before the caches are searched."""
         self._refused = False
         self._dropped = 0
         self._closing = False
@@ -195,6 +197,8 @@ class Connection(TimedProtocol):
             return
         reader, first = self._reader, not self._busy and not self._waiting
         alone = first and (reader is None or reader.between)
+        if alone and self._is_traced:
+            data = without_tracing(data, self._server.head_bytes_max) or data
         if not (alone and self._without_parser(data)):
             self._parse(data, first=first, alone=alone)
         if self._waiting:
@@ -211,8 +215,8 @@ class Connection(TimedProtocol):
             answer: bytes | Outcome = DECLINED
             if head is not None and head.answer is not None:
                 answer = self._cached_answer(head) or DECLINED
-            if answer is DECLINED and server.shortcuts is not None and server.recorder is None:
-                answer = server.shortcuts.try_handle(data, head, self._done)
+            if head is None and server.shortcuts is not None and server.recorder is None:
+                answer = server.shortcuts.try_handle(data, self._done)
             if answer is not DECLINED and server.request_log is not None:
                 self._log_finished = server.request_log.started_unparsed(data, self._client)
             if isinstance(answer, bytes):
@@ -234,8 +238,9 @@ class Connection(TimedProtocol):
         if head is not None:
             self._waiting.append(head)
             return True
-        untraced = without_tracing(data, server.head_bytes_max)
+        untraced = None if self._is_traced else without_tracing(data, server.head_bytes_max)
         if untraced is not None:
+            self._is_traced = True
             self.data_received(untraced)
         return untraced is not None
 
@@ -276,14 +281,13 @@ class Connection(TimedProtocol):
         target, server = head.target, self._server
         if head.method != "GET" or not head.keep_alive or not isinstance(target, Target) or "expect" in head.headers:
             return
-        if not server.cache.came_before(data):
+        if target.route is None or target.query is None:
             return
-        request = head.request(target, self._client)
-        if server.pipeline.is_cacheable(target, request):
-            head.cacheable, head.of_one_key, head.stale = True, names_one_key(data), "stale" in request.query
-            server.cache.keep(data, head)
-        elif server.pipeline.is_cacheable(target, request, AGENT_CACHE_PARAMETERS):
-            head.uses_agent_cache = True
+        uses_agent_cache = "cached" in target.query
+        if not (uses_agent_cache or target.route.shows) or not server.cache.came_before(data):
+            return
+        if server.pipeline.is_cacheable(target, head.request(target, self._client), AGENT_CACHE_PARAMETERS):
+            head.cacheable, head.uses_agent_cache = not uses_agent_cache, uses_agent_cache
             server.cache.keep(data, head)
 
     def _cached_answer(self, head: Head) -> bytes | None:

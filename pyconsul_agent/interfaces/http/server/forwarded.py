@@ -1,27 +1,45 @@
-"""A fast path that forwards simple HTTP reads to a server (`agent.read_shortcuts`) and renders the responses."""
+"""The fast path for plain HTTP reads (`agent.read_shortcuts`), which renders a response only when its reply differs.
+
+Every request is sent to a server with its own token, and gets the response for the reply that it received. Requests
+that differ only in their token can therefore share an entry, and nothing needs to be invalidated.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Hashable, Mapping
 from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
-from pyconsul_agent.agent.read_shortcuts import NotPlain, PlainRead, Reads
+from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads, ReceivedReply
+from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Response
+from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, secret_of
 from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import rendered
-from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.wire.read_shortcuts import KeptReply
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.structs.slices import LARGE, ROW_BYTES, rows_in
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.read_shortcuts import KeptReply, split_at_token
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 Done = Callable[[bytes | Head], None]
 """Receives the response, or the request if it must take the general path after all."""
+Handlers = Callable[[Caller], Mapping[str, Handler]]
+"""Creates the GET handlers of the routes with plain reads, by pattern, for a caller."""
 
 PARAMETERS = CACHED_PARAMETERS | {"consistent"}
+BYTES_MAX = 48 * MIB
+REQUEST_BYTES = 2048
+"""The approximate memory of a parsed request and its RPC."""
+
+_LINE = re.compile(rb"GET /v1/(?:kv|catalog|health)/\S*+ HTTP/1\.1\r\n")
 
 
 class Outcome(Enum):
@@ -44,35 +62,90 @@ class LastAnswer(bytes):
     __slots__ = ()
 
 
-class ForwardedReads:
-    """Forwards plain reads to a server.
+class _Client(Record):
+    """A block of request headers, divided into the token and the rest."""
 
-    `handlers` maps route patterns to GET handlers that use `agent.read_shortcuts.SUSPENDING` as their caller.
-    """
+    headers: Mapping[str, str]
+    secret: str
+    encoded_secret: bytes
+    other_headers: frozenset[tuple[str, str]]
+
+
+class _Query:
+    """A URL with its headers other than the token, and the response to its latest reply."""
+
+    __slots__ = ("accepts", "answer", "around_token", "key", "local_reply", "pattern", "read", "reply", "target")
+
+    def __init__(self, head: Head, read: PlainRead[Response]) -> None:
+        assert isinstance(head.target, Target) and head.target.route is not None
+        self.target = head.target
+        self.pattern = head.target.route.pattern
+        self.accepts = head.headers.get("accept-encoding", "")
+        self.read = read
+        self.key: Hashable | None = None
+        """None if the query is not cached."""
+        self.around_token: tuple[bytes, bytes] | None = None
+        """The encoded RPC before and after its token. None if the token of `read` applies, whatever the headers."""
+        self.answer: CachedAnswer | None = None
+        self.reply: KeptReply | None = None
+        """The reply that `answer` shows, if it came from another agent."""
+        self.local_reply: object = None
+        """The reply that `answer` shows, without `last_contact`, if it came from this server."""
+
+
+class ForwardedReads:
+    """Sends plain reads to a server, which may be this one. `servers` makes the calls of the general path."""
 
     def __init__(
         self,
         reads: Reads,
-        handlers: Mapping[str, Handler],
+        servers: Caller,
+        handlers: Handlers,
         pipeline: Pipeline,
         cache: RequestCache,
         date: Callable[[], bytes],
     ) -> None:
         self._reads = reads
-        self._handlers = handlers
+        self._servers = servers
+        self._handlers_for = handlers
+        self._handlers = handlers(SUSPENDING)
         self._pipeline = pipeline
         self._cache = cache
         self._date = date
+        self._clients = BoundedCache[bytes, _Client](HEADER_BLOCKS_MAX)
+        self._queries = ReadCache[Hashable, _Query](BYTES_MAX)
+
+    def clear(self) -> None:
+        """Release all cached responses."""
+        self._queries.clear()
+
+    def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
+        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
+        line = _LINE.match(data)
+        if line is None or len(data) > self._cache.bytes_max or b"index=" in line[0]:
+            return DECLINED
+        block = data[line.end() :]
+        client = self._clients.get(block) or self._new_client(data, block)
+        if client is None:
+            return DECLINED
+        key = line[0], client.other_headers, self._pipeline.reloads
+        query = self._queries.get(key) or self._new_query(data, client, key)
+        if query is None:
+            return DECLINED
+        read, began = query.read, self._pipeline.now()
+        around_token = query.around_token if client.secret else None
+        if not self._reads.forwards(read.request.allow_stale):
+            request = replace(read.request, token=client.secret) if around_token else read.request
+            return self._respond_locally(query, request, began)
+        call = client.encoded_secret.join(around_token) if around_token else read.encoded()
+        answered = partial(self._answered, query, client.headers, began, done)
+        self._reads.forward(read.method.name, call, read.request.allow_stale, answered)
+        return PENDING
 
     def plain_read(self, head: Head) -> PlainRead[Response] | None:
-        """Convert the request to a fast-path read, or return None.
-
-        The result is shared, so it has no client address.
-        """
+        """Convert the request to a fast-path read, or return None. The read is shared, so it has no client address."""
         pipeline, target = self._pipeline, head.target
-        if head.read is not None and head.reloads == pipeline.reloads:
-            return head.read
-        if not isinstance(target, Target) or target.route is None or head.body or head.http10 or not head.keep_alive:
+        if not isinstance(target, Target) or target.route is None or not head.keep_alive:
             return None
         request, handler = head.request(target, ""), self._handlers.get(target.route.pattern)
         if target.query is None or handler is None or not pipeline.is_cacheable(target, request, PARAMETERS):
@@ -80,59 +153,101 @@ class ForwardedReads:
         if target.route.access.looks_at_token or pipeline.refuse(target, head.method, "") is not None:
             return None
         try:
-            head.read = PlainRead(partial(handler, request), self._reads.datacenter)
+            return PlainRead(partial(handler, request), self._reads.datacenter)
         except (NotPlain, HTTPError, ConsulError):
             return None
-        head.reloads = pipeline.reloads
-        if head.answer is not None:
-            head.answer.reply = None
-        return head.read
 
-    def forward(self, head: Head, done: Done) -> Outcome:
-        """Send the request's RPC to a server if the request qualifies for the read fast path."""
-        read = self.plain_read(head)
-        if read is None:
-            return DECLINED
-        answered = partial(self.answered, head, read, self._pipeline.now(), done)
-        return PENDING if read.forward(self._reads, answered) else DECLINED
-
-    def answered(
-        self, head: Head, read: PlainRead[Response], began: float, done: Done, outcome: bytes | RPCError | None
-    ) -> None:
-        """Call `done` with the response built from the RPC's outcome, or with the request if it needs the pipeline."""
-        answer, last_contact = head.answer, None
-        if isinstance(outcome, bytes) and answer is not None and answer.reply is not None:
-            last_contact = answer.reply.last_contact_of(outcome)
-        if last_contact is None or 0 < read.request.max_stale_duration < last_contact:
-            answer, last_contact = (None, 0) if outcome is None else self._render(head, read, outcome)
-        if answer is None:
+    def respond(self, head: Head, began: float, done: Done, outcome: bytes | RPCError | None) -> None:
+        """Finish a request whose RPC another fast path has made."""
+        if (read := self.plain_read(head)) is None:
             done(head)
-            return
-        assert isinstance(head.target, Target) and head.target.route is not None
-        self._pipeline.measure(head.target.route.pattern, answer.status, began)
+        else:
+            self._answered(_Query(head, read), head.headers, began, done, outcome)
+
+    def _new_client(self, data: bytes, block: bytes) -> _Client | None:
+        parsed = self._cache.parse(data)
+        if parsed is None or not parsed[0].keep_alive:
+            return None
+        headers = parsed[0].headers
+        secret = secret_of(Query(""), headers)
+        others = frozenset(header for header in headers.items() if header[0] not in TOKEN_HEADERS)
+        return self._clients.put(block, _Client(headers, secret, msgpack.encode(secret), others))
+
+    def _new_query(self, data: bytes, client: _Client, key: Hashable) -> _Query | None:
+        if (parsed := self._cache.parse(data)) is None:
+            return None
+        head, raw_target = parsed
+        head.target = self._pipeline.locate(raw_target, "GET")
+        if is_shared := self._queries.admits(key):
+            head.headers = dict(client.other_headers)  # a later caller without a token must not inherit this one
+        if (read := self.plain_read(head)) is None:
+            return None
+        query = _Query(head, read)
+        if is_shared:
+            query.key = key
+            if query.target.query is not None and not secret_of(query.target.query, {}):
+                query.around_token = split_at_token(read.request)
+        return query
+
+    def _respond_locally(self, query: _Query, request: Any, began: float) -> bytes | Outcome:
+        reply = self._reads.answer(query.read.method, request)
+        if reply is None:
+            return DECLINED
+        last_contact = getattr(reply, "last_contact", 0)
+        content = replace(reply, last_contact=0) if last_contact else reply
+        answer = query.answer
+        if answer is None or content != query.local_reply or 0 < request.max_stale_duration < last_contact:
+            if (answer := self._render(query, reply)) is None:
+                return DECLINED
+            self._keep(query, answer, None, content)
+        self._pipeline.measure(query.pattern, answer.status, began)
+        return answer.dated(self._date(), last_contact)
+
+    def _answered(
+        self, query: _Query, headers: Mapping[str, str], began: float, done: Done, outcome: bytes | RPCError | None
+    ) -> None:
+        answer, last_contact = query.answer, None
+        if isinstance(outcome, bytes) and query.reply is not None:
+            last_contact = query.reply.last_contact_of(outcome)
+        if answer is None or last_contact is None or 0 < query.read.request.max_stale_duration < last_contact:
+            answer = None
+            if isinstance(outcome, RPCError) or (outcome is not None and len(outcome) <= LARGE_BYTES):
+                reply = query.read.decoded(outcome)
+                answer = self._render(query, reply)
+            if answer is None:
+                done(self._for_general_path(query, headers, outcome))
+                return
+            last_contact = getattr(reply, "last_contact", 0)
+            if query.key is not None and isinstance(outcome, bytes):
+                self._keep(query, answer, KeptReply(outcome, last_contact), None)
+        self._pipeline.measure(query.pattern, answer.status, began)
         done(answer.dated(self._date(), last_contact))
 
-    def _render(
-        self, head: Head, read: PlainRead[Response], outcome: bytes | RPCError
-    ) -> tuple[CachedAnswer | None, int]:
-        """Return the handler's response and the reply's `LastContact`. Cache the response if the request is cached."""
-        if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
-            return None, 0
-        kept: KeptReply | None = None
-        reply = None
+    def _render(self, query: _Query, reply: object) -> CachedAnswer | None:
+        """Return the handler's response to a reply or an error, or None if it needs slices or another RPC."""
+        if rows_in(reply) > LARGE:
+            return None
         try:
-            reply, kept = read.decoded(outcome)
-            response = read.result(reply)
+            response = query.read.result(reply)
         except NotPlain:
-            return None, 0
-        except Exception as error:
-            assert isinstance(head.target, Target)
-            response = self._pipeline.failed(head.request(head.target, ""), error)
+            return None
+        except Exception as error:  # as in `Pipeline.answer`
+            response = self._pipeline.failed(Head.of_get(query.target, {}).request(query.target, ""), error)
         if response.stream is not None:
-            return None, 0
-        accepts = head.headers.get("accept-encoding", "")
-        parts = rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="GET")
-        answer = CachedAnswer(None, *parts, reply=kept)
-        if head.cacheable and answer.status in CACHED_STATUSES and self._cache.admits(answer, head.answer):
-            head.answer = answer
-        return answer, getattr(reply, "last_contact", 0)
+            return None
+        self._pipeline.with_common_headers(response)
+        return CachedAnswer(None, *rendered(response, keep_alive=True, accepts=query.accepts, method="GET"))
+
+    def _keep(self, query: _Query, answer: CachedAnswer, reply: KeptReply | None, local_reply: object) -> None:
+        if query.key is not None and answer.status in CACHED_STATUSES:
+            query.answer, query.reply, query.local_reply = answer, reply, local_reply
+            reply_bytes = ROW_BYTES * rows_in(local_reply) if reply is None else len(reply)
+            self._queries.put(query.key, query, REQUEST_BYTES + answer.size + reply_bytes)
+
+    def _for_general_path(self, query: _Query, headers: Mapping[str, str], outcome: bytes | RPCError | None) -> Head:
+        """Return the request for the pipeline. If a reply has arrived, its handler uses that instead of a new call."""
+        target = query.target
+        if isinstance(outcome, bytes) and target.route is not None:
+            handler = self._handlers_for(ReceivedReply(outcome, self._reads, self._servers))[query.pattern]
+            target = replace(target, route=replace(target.route, methods=(("GET", handler),)))
+        return Head.of_get(target, headers)

@@ -8,14 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 
 from pyconsul_agent import patterns
-from pyconsul_agent.agent.read_shortcuts import PlainRead
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Target
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.version import REFERENCE, Presented
-from pyconsul_agent.wire.read_shortcuts import KeptReply
 
 STREAMED_BYTES_MAX = 1 << 34
 """The limit for a body that its handler streams. Snapshots go to disk, which limits them further."""
@@ -48,20 +46,19 @@ def milliseconds(last_contact: int) -> int:
 class CachedAnswer:
     """A cached response, as the bytes before and after its date.
 
-    It is valid for the state that `stamp` identifies, for a server's `reply`, or for the entry of the agent's cache
-    that `is_current` checks.
+    It is valid for the agent's own data that `stamp` identifies, or for the entry of the agent's cache that
+    `is_current` checks. `forwarded` uses neither, and compares replies instead.
     """
 
-    __slots__ = ("_contact_ms", "after", "before", "is_current", "reply", "size", "stamp", "status")
+    __slots__ = ("_contact_ms", "after", "before", "is_current", "size", "stamp", "status")
 
-    def __init__(self, stamp: Hashable | None, before: bytes, after: bytes, *, reply: KeptReply | None = None) -> None:
+    def __init__(self, stamp: Hashable | None, before: bytes, after: bytes) -> None:
         self.stamp = stamp
-        self.reply = reply
         self.is_current: Callable[[], bool] | None = None
         self.before = before
         self.after = after
         self.status = int(before[9:12] or 0)
-        self.size = len(after) + len(reply or b"")
+        self.size = len(after)
         self._contact_ms = -1
 
     def dated(self, date: bytes, last_contact: int) -> bytes:
@@ -76,7 +73,7 @@ class CachedAnswer:
 
 
 class Head:
-    """A parsed request. Once it is complete, only `answer` (its cached response), `read` and `reloads` change."""
+    """A parsed request. Once it is complete, only `answer` (its cached response) changes."""
 
     __slots__ = (
         "answer",
@@ -90,11 +87,7 @@ class Head:
         "keep_alive",
         "length",
         "method",
-        "of_one_key",
-        "read",
-        "reloads",
         "size",
-        "stale",
         "stream",
         "target",
         "url",
@@ -104,11 +97,7 @@ class Head:
     def __init__(self) -> None:
         self.url = b""
         self.answer: CachedAnswer | None = None
-        self.read: PlainRead[Response] | None = None
-        self.reloads = 0
         self.cacheable = self.uses_agent_cache = False
-        self.of_one_key = self.stale = False
-        """Set when the request is cached: whether `key_reads` may handle it, and whether it has `?stale`."""
         self.headers: Mapping[str, str] = {}
         self.head_size = 0
         self.hosts = 0
@@ -121,6 +110,13 @@ class Head:
         self.body_limit = 0
         self.stream: BodyStream | None = None
         self.target: Target | Response = _UNREAD
+
+    @classmethod
+    def of_get(cls, target: Target | Response, headers: Mapping[str, str]) -> Head:
+        """Return the head of a GET request that a fast path has recognized."""
+        head = cls()
+        head.method, head.hosts, head.headers, head.target = "GET", 1, headers, target
+        return head
 
     def request(self, target: Target, client: str) -> Request:
         """Return the request as its handler sees it."""

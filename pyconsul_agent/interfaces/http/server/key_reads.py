@@ -23,7 +23,7 @@ from pyconsul_agent.interfaces.http.server.head import Head, milliseconds
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import rendered
-from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
@@ -33,20 +33,15 @@ from pyconsul_agent.wire.read_shortcuts import decode_key_reply, key_call, split
 
 ROUTE = "/v1/kv/"
 ENTRIES_MAX = 512
-"""The limit on cached forms, and on recent requests."""
+"""The limit on recent requests."""
 BODY_BYTES_MAX = 8 * 1024
-"""The largest response body that this fast path handles. Longer responses use the general response cache."""
+"""The largest response body that this fast path handles. Longer responses are left to `forwarded`."""
 
 _SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
 _KEY = re.compile(rb"GET /v1/kv/(%b(?:/%b)*+/?)(?=(?:\?%b(?:&%b)*+)? )" % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER))
 _NUMBERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
 _SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
-
-
-def names_one_key(data: bytes) -> bool:
-    """Return whether the request line is one that this fast path can handle."""
-    return _KEY.match(data) is not None
 
 
 class _Form(Record):
@@ -101,7 +96,7 @@ class KeyReads:
         self._batch = answers
         self._reloads = pipeline.reloads
         # In both caches, DECLINED marks what this shortcut cannot handle.
-        self._forms = BoundedCache[bytes, _Form | Outcome](ENTRIES_MAX)
+        self._forms = BoundedCache[bytes, _Form | Outcome](HEADER_BLOCKS_MAX)
         self._recent: dict[bytes, _KeyRead | Outcome] = {}
         """The recently seen requests, keyed by their bytes.
 
@@ -165,14 +160,10 @@ class KeyReads:
                 done(answer)
                 return
             read.reply, read.decoded = b"", None  # release the reply, which may be large
-        head = Head()
-        head.method, head.hosts, head.headers = "GET", 1, read.form.sample.headers
+        target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
+        head = Head.of_get(target, read.form.sample.headers)
         head.keep_alive = not read.form.closes
-        head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
-        if (plain := self._others.plain_read(head)) is None:
-            done(head)
-        else:
-            self._others.answered(head, plain, began, done, outcome)
+        self._others.respond(head, began, done, outcome)
 
     # --- requests and their forms ---------------------------------------------------------------------------------
 

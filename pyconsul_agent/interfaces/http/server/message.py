@@ -11,9 +11,11 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.error_codes import CODE_HEADER, ErrorCode
 from pyconsul_agent.errors import bounded
+from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
 from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.structs.slices import LARGE, rows_in
+from pyconsul_agent.wire.encoded_list import LIST_ROWS_MIN, is_long_list
 from pyconsul_agent.wire.go import gojson
 
 JSON = "application/json"
@@ -21,6 +23,8 @@ TEXT = "text/plain; charset=utf-8"
 
 WAITING = ("index", "hash")
 """Parameters that make a read block."""
+TOKEN_HEADERS = ("x-consul-token", "authorization")
+"""The headers that `secret_of` reads."""
 
 
 class BadQuery(ValueError):
@@ -144,9 +148,16 @@ class Request(Record, eq=False):
     """The caller's resolved token. Set only for routes that this agent authorizes itself."""
     shared: SharedJSON | None = None
     """The JSON cache, set for a blocking query because others may be woken by the same change."""
+    lists: RenderedLists | None = None
+    """The cache of long lists, set for reads on the general path."""
 
     def __repr__(self) -> str:
         return f"Request({self.method} from {self.remote})"  # path, parameters, headers and body may hold secrets
+
+    @property
+    def list_key(self) -> int:
+        """The key in `lists`, which is the same for the successive requests of a watcher."""
+        return hash((self.path, *(pair for pair in self.query.pairs if pair[0] not in (*WAITING, "wait", "token"))))
 
     @property
     def rights(self) -> Authorizer:
@@ -233,16 +244,21 @@ def json_response(
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
     size, index = rows_in(shown), headers.get("X-Consul-Index")
+    pieces = None
+    if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(shown):
+        pieces = request.lists.pieces(request.list_key, shown, each)
     if request.shared is not None and index and size >= ROWS_MIN and isinstance(shown, list | tuple):
         render = request.shared.render if size <= ROWS_MAX else request.shared.render_tree
-        made = render((request.path, request.query.get("dc"), index), shown, size, pretty, each)
+        made = render((request.path, request.query.get("dc"), index), shown, size, pretty, each, pieces)
         if isinstance(made, bytes):
             return Response(status, made, JSON, headers)
         if made is not None:
             return Response(status, b"", JSON, headers, made, finite=True)
     if size > LARGE:
-        pieces = gojson.pieces(shown, pretty=pretty, each=each)
+        pieces = pieces or gojson.pieces(shown, pretty=pretty, each=each)
         return Response(status, b"", JSON, headers, _in_turns(pieces), finite=True)
+    if pieces is not None:
+        return Response(status, b"".join(pieces), JSON, headers)
     return Response(
         status, gojson.encode(shown if each is None else list(map(each, shown)), pretty=pretty), JSON, headers
     )

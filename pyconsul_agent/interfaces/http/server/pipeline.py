@@ -3,8 +3,8 @@
 * `locate` runs when a request's head is complete, before its body is read. It cleans the path as Go's mux does, and
   finds the route.
 * `answer` produces the response. The order of its steps decides which error a client sees first, and matches Consul.
-* A response may be cached under a `stamp` if its route declares the state that it shows (`Route.state`,
-  `Route.shows`) and the request has only CACHED_PARAMETERS. A response from the agent's cache (`?cached`) may be
+* A response may be cached under a `stamp` if its route declares the agent's own data that it shows
+  (`Route.shows`) and the request has only CACHED_PARAMETERS. A response from the agent's cache (`?cached`) may be
   cached under a `caller_stamp` for as long as its `is_current` holds.
 """
 
@@ -18,7 +18,6 @@ from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.large_requests import is_large_json
 from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.error_codes import CODE_HEADER, sent_code
 from pyconsul_agent.errors import (
@@ -44,6 +43,7 @@ from pyconsul_agent.interfaces.http.server.message import (
     percent_decode,
     text_response,
 )
+from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
 from pyconsul_agent.record import Record, field, fill
@@ -115,15 +115,14 @@ class Pipeline:
         *,
         fallback: Callable[[Request], Awaitable[Response | None]] | None = None,
         gate: Gate | None = None,
-        stamp: Callable[[str], Hashable | None] = lambda part: None,
-        reads: Reads | None = None,
+        datacenter: str | None = None,
         observe: Observe | None = None,
         now: Callable[[], float] = lambda: 0.0,
         cache_hits: dict[str, int] | None = None,
     ) -> None:
         """Create a pipeline. `gate` is None if ACLs are disabled.
 
-        `stamp` is `Delegate.stamp`. `cache_hits` counts cached responses by route pattern.
+        `cache_hits` counts cached responses by route pattern.
         """
         self._gate = gate
         self._observe = observe
@@ -138,11 +137,10 @@ class Pipeline:
         self._common = dict(rules.response_headers)
         self._blocked = tuple(rules.block_endpoints)
         self._v1 = self._v1_headers()
-        self._stamp = stamp
-        self.reads = reads
-        self._datacenter = None if reads is None else reads.datacenter
+        self._datacenter = datacenter
         self.reloads = 0
         self.shared = SharedJSON()
+        self.lists = RenderedLists()
 
     def set_response_headers(self, headers: Mapping[str, str]) -> None:
         """Send these headers with every response from now on. Used on reload."""
@@ -159,13 +157,9 @@ class Pipeline:
 
         It includes the caller's rights, so no caller receives a response that was made for one with more permissions.
         """
-        if target.route is None or target.query is None:
+        if target.route is None or target.route.shows is None or target.query is None:
             return None
-        route, state = target.route, None
-        if target.query.pairs and self.reads is not None and "stale" in target.query:
-            state = self.reads.stale_stamp(route.state)
-        if state is None:
-            state = self._stamp(route.state) if route.shows is None else route.shows()
+        state = target.route.shows()
         if state is None:
             return None
         if self._gate is None:
@@ -181,9 +175,9 @@ class Pipeline:
         return None if rights is None else (rights, self.reloads)
 
     def is_cacheable(self, target: Target, request: Request, allowed: frozenset[str] = CACHED_PARAMETERS) -> bool:
-        """Return whether the response depends only on the request and on the state that its route declares."""
+        """Return whether the response depends only on the request and on one reply or `Route.shows`."""
         route = target.route
-        if route is None or not (route.state or route.shows) or request.method != "GET" or request.body:
+        if route is None or not (route.plain_read or route.shows) or request.method != "GET" or request.body:
             return False
         for name, text in request.query.pairs:
             if name not in allowed and (name not in DATACENTER_PARAMETERS or text != self._datacenter):
@@ -271,6 +265,8 @@ class Pipeline:
         handler = target.route.handler(request.method)
         assert handler is not None, "refused"
         began = self.now()
+        if target.route.blocking and request.method == "GET":
+            fill(request, lists=self.lists)
         if request.query.pairs and request.query.waits:
             fill(request, shared=self.shared)
         try:

@@ -28,8 +28,10 @@ from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
 
 ENTRIES_MAX = 512
-"""The size limit of each of the three caches: whole requests, and header blocks with and without a body."""
-SEEN_MAX = 2048
+"""The limit on whole requests."""
+HEADER_BLOCKS_MAX = 2048
+"""The limit on header blocks with a body, and on those without. Each token has its own."""
+SEEN_MAX = 4096
 """The maximum number of hashes remembered for requests that have been seen only once."""
 REQUEST_BYTES_MAX = 1024
 """The size limit for a whole request, or for the head of a request with a body."""
@@ -49,9 +51,9 @@ class RequestCache:
     def __init__(self, head_bytes_max: int) -> None:
         self.bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
         self._requests: dict[bytes, Head] = {}
-        self._headers = BoundedCache[bytes, tuple[Mapping[str, str], bool]](ENTRIES_MAX)
+        self._headers = BoundedCache[bytes, tuple[Mapping[str, str], bool]](HEADER_BLOCKS_MAX)
         """The parsed headers of each block, and whether the connection is kept alive."""
-        self._headers_with_length = BoundedCache[bytes, tuple[Mapping[str, str], int | None]](ENTRIES_MAX)
+        self._headers_with_length = BoundedCache[bytes, tuple[Mapping[str, str], int | None]](HEADER_BLOCKS_MAX)
         self._seen: set[int] = set()
         self._answer_bytes = 0
         self.find = self._requests.get

@@ -34,13 +34,10 @@ class Route(Record):
     body_bytes_max: int | None = 512 * 1024
     body_setting: str = "kv_max_value_size"
     """The setting to name when a body is too long."""
-    state: str = ""
-    """The part of the state (see `Delegate.stamp`) that determines a GET's response, with the request and its rights.
-
-    The response may be cached while that part is unchanged. If empty, it is never cached.
-    """
+    plain_read: bool = False
+    """Whether a GET's response depends only on the request and on the reply to one RPC (`agent.read_shortcuts`)."""
     shows: Callable[[], Hashable] | None = None
-    """A function that returns the agent-local data that determines a GET's response. It is used instead of `state`."""
+    """A function that returns the agent-local data that determines a GET's response, or None if it is unknown."""
     keeps_slashes: bool = True
     """Whether an ID or name after the prefix may contain an encoded `//`. compat: keys are cleaned regardless."""
     decodes_body: bool = True

@@ -77,18 +77,26 @@ class SharedJSON:
         self._pacer = Pacer()
 
     def render(
-        self, question: Hashable, rows: Sequence[Any], size: int, pretty: bool, each: Callable[[Any], object] | None
+        self,
+        question: Hashable,
+        rows: Sequence[Any],
+        size: int,
+        pretty: bool,
+        each: Callable[[Any], object] | None,
+        pieces: Iterator[bytes] | None = None,
     ) -> bytes | AsyncIterator[bytes]:
         """Return the JSON of `rows`, or a stream of it.
 
-        `question` identifies the read and its index, `size` counts rows.
+        `question` identifies the read and its index, `size` counts rows. `pieces` is a faster source of the same JSON.
         """
         key, rows = (question, size, pretty, each), tuple(rows)
         views = self._views.get(key) or ()
         made = next((made for shown, made in views if shown == rows), None)
         if made is None:
             if size > LARGE:
-                made = _Pieces(gojson.pieces(rows, pretty=pretty, each=each))
+                made = _Pieces(pieces or gojson.pieces(rows, pretty=pretty, each=each))
+            elif pieces is not None:
+                made = b"".join(pieces)
             else:
                 made = gojson.encode(rows if each is None else list(map(each, rows)), pretty=pretty)
             views = ((rows, made), *views)[: min(VIEWS_MAX, ROWS_MAX // size)]
@@ -96,7 +104,13 @@ class SharedJSON:
         return made if isinstance(made, bytes) else self._stream(made)
 
     def render_tree(
-        self, question: Hashable, rows: Sequence[Any], size: int, pretty: bool, each: Callable[[Any], object] | None
+        self,
+        question: Hashable,
+        rows: Sequence[Any],
+        size: int,
+        pretty: bool,
+        each: Callable[[Any], object] | None,
+        pieces: Iterator[bytes] | None = None,
     ) -> AsyncIterator[bytes] | None:
         """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
         key, rows = (question, size, pretty, each), tuple(rows)
@@ -105,7 +119,7 @@ class SharedJSON:
             weight = weight_of(rows)
             if weight + sum(other.size for other in self._trees.values()) > TREE_ROWS_MAX:
                 return None
-            tree = self._trees[key] = _Tree(gojson.pieces(rows, pretty=pretty, each=each), rows, weight)
+            tree = self._trees[key] = _Tree(pieces or gojson.pieces(rows, pretty=pretty, each=each), rows, weight)
         return self._stream(tree) if tree.rows == rows else None
 
     def clear(self) -> None:

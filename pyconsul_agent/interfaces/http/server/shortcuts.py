@@ -7,25 +7,25 @@ anything that it cannot reproduce exactly. `PYCONSUL_SHORTCUTS=0` disables them
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
+from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
-from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, Done, ForwardedReads, Outcome
-from pyconsul_agent.interfaces.http.server.head import Head
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, Done, ForwardedReads, Handlers, Outcome
 from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
 from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePath
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
-from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record
 
 
 class ShortcutParts(Record):
-    """The dependencies that a node provides to the fast paths. `handlers` is passed to `ForwardedReads`."""
+    """The dependencies that a node provides to the fast paths."""
 
     reads: Reads
-    handlers: Mapping[str, Handler]
+    servers: Caller
+    handlers: Handlers
     writes: WritePath
 
 
@@ -40,21 +40,18 @@ class Shortcuts:
         date: Callable[[], bytes],
         answers: AnswerBatch,
     ) -> None:
-        self._forwarded = ForwardedReads(parts.reads, parts.handlers, pipeline, cache, date)
+        self._forwarded = ForwardedReads(parts.reads, parts.servers, parts.handlers, pipeline, cache, date)
         self._keys = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
         self._writes = KeyWrites(parts.writes, pipeline, cache, date)
 
-    def try_handle(self, data: bytes, head: Head | None, done: Done) -> bytes | Outcome:
-        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED.
-
-        `head` is the parsed request, if it is cached.
-        """
-        if head is None:
-            if data.startswith(b"GET"):
-                return self._keys.try_handle(data, done)
+    def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
+        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
+        if not data.startswith(b"GET"):
             return self._writes.try_handle(data, done)
-        if head.of_one_key and (answer := self._keys.try_handle(data, done)) is not DECLINED:
-            # Drop the cached response, which would only be found outdated on every request.
-            head.answer = None
+        if data.startswith(b"GET /v1/kv/") and (answer := self._keys.try_handle(data, done)) is not DECLINED:
             return answer
-        return self._forwarded.forward(head, done)
+        return self._forwarded.try_handle(data, done)
+
+    def clear(self) -> None:
+        """Release the cached responses."""
+        self._forwarded.clear()

@@ -128,6 +128,9 @@ class HTTPServer:
         await asyncio.gather(*(task for task in ending if task is not None), return_exceptions=True)
         self.compressor.clear()
         self.pipeline.shared.clear()
+        self.pipeline.lists.clear()
+        if self.shortcuts is not None:
+            self.shortcuts.clear()
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -174,8 +177,6 @@ class HTTPServer:
             return None
         hits, pattern = self.pipeline.cache_hits, target.route.pattern
         hits[pattern] = hits.get(pattern, 0) + 1
-        if head.stale and self.pipeline.reads is not None:
-            return answer.dated(self.date(), self.pipeline.reads.last_contact())
         return b"".join((answer.before, self.date(), answer.after))
 
     def date(self) -> bytes:

@@ -1,0 +1,64 @@
+"""Renders only the changed rows of a long list that is requested repeatedly, such as the list of all checks.
+
+Bytes are reused only for rows that are equal to the caller's own, so this cache knows nothing about tokens or commits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from pyconsul_agent.env.read_cache import MIB, ReadCache
+from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.wire.encoded_list import EncodedList, Rows
+from pyconsul_agent.wire.go import gojson
+
+T = TypeVar("T")
+
+BYTES_MAX = 64 * MIB
+LIST_BYTES_MAX = 12 * MIB
+SUMMARIZED_ROW_BYTES = 2048
+"""The approximate memory of an instance with its node and its checks."""
+
+
+class RenderedLists:
+    """One pipeline's rendered lists and summaries. A key only says where to look, and need not be unique."""
+
+    def __init__(self) -> None:
+        self._cache = ReadCache[Hashable, Any](BYTES_MAX)
+
+    def pieces(self, key: Hashable, rows: Sequence[Any], convert: gojson.Render | None) -> Iterator[bytes]:
+        """Return the compact JSON of a list that is not empty, in pieces. `convert` must be a pure function."""
+        key = key, convert
+        encoded = self._cache.get(key)
+        if encoded is None and not self._cache.admits(key):
+            return gojson.pieces(rows, each=convert)
+        return self._pieces(key, encoded or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows)
+
+    def _pieces(self, key: Hashable, encoded: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:
+        separator = b"["
+        for batch in encoded.batches(rows):
+            yield separator + b",".join(batch)
+            separator = b","
+        self._cache.put(key, encoded, 2 * encoded.size)  # it keeps the rows alive too
+        yield b"]"
+
+    def summary(self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:
+        """Return the result of the pure function `summarize(*lists)`, which the caller must not modify."""
+        key = key, summarize
+        known: tuple[object, T] | None = self._cache.get(key)
+        if known is not None and known[0] == lists:
+            return known[1]
+        result = yield from summarize(*lists)
+        if known is not None or self._cache.admits(key):
+            self._cache.put(key, (lists, result), SUMMARIZED_ROW_BYTES * sum(map(len, lists)))
+        return result
+
+    def clear(self) -> None:
+        """Release all entries."""
+        self._cache.clear()
+
+
+def _render_rows(convert: gojson.Render | None, rows: Rows) -> bytes:
+    return gojson.encode(rows if convert is None else list(map(convert, rows)))[1:-1]

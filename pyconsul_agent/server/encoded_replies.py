@@ -1,0 +1,110 @@
+"""Encodes the reply to a repeated query once, until its rows differ. Only its metadata is encoded for each call.
+
+Bytes are reused only for rows that are equal to the caller's own reply, so this cache knows nothing about tokens or
+commits. The comparison is cheap, because unchanged rows are the same objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any
+
+from msgpack import Packer
+
+from pyconsul_agent.env.read_cache import MIB, ReadCache
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.query_key import query_key
+from pyconsul_agent.structs.slices import LARGE, Steps, rows_in
+from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.encoded_list import EncodedList, Rows, is_long_list
+from pyconsul_agent.wire.sliced import encode_in_steps
+
+BYTES_MAX = 64 * MIB
+LIST_METHODS: dict[str, Method[Any, Any]] = {
+    method.name: method
+    for method in (
+        methods.CATALOG_LIST_NODES,
+        methods.CATALOG_LIST_SERVICES,
+        methods.CATALOG_NODE_SERVICES,
+        methods.CATALOG_NODE_SERVICE_LIST,
+        methods.CATALOG_SERVICE_NODES,
+        methods.HEALTH_CHECKS_IN_STATE,
+        methods.HEALTH_NODE_CHECKS,
+        methods.HEALTH_SERVICE_CHECKS,
+        methods.HEALTH_SERVICE_NODES,
+        methods.INTERNAL_NODE_DUMP,
+        methods.INTERNAL_SERVICE_DUMP,
+        methods.KVS_LIST,
+        methods.KVS_LIST_KEYS,
+    )
+}
+"""The queries that list catalog rows or keys."""
+
+
+class _Template:
+    """An encoded reply, with gaps in `parts` for the two fields that differ between callers."""
+
+    __slots__ = ("content", "gaps", "lists", "parts")
+
+    def __init__(self, content: object) -> None:
+        self.content = content
+        """The reply, with those two fields set to zero."""
+        self.parts: list[bytes] = []
+        self.gaps: dict[str, int] = {}
+        self.lists: dict[str, EncodedList] = {}
+
+
+class EncodedReplies:
+    """Encodes the replies of one server."""
+
+    def __init__(self) -> None:
+        self._templates = ReadCache[Hashable, _Template](BYTES_MAX)
+        self._packer = Packer(use_bin_type=False)
+
+    def encode(self, method: Method[Any, Any], request: Any, reply: Any) -> Steps[bytes]:
+        """Return the same bytes as `msgpack.encode(reply)`, in slices if the reply is large and has changed."""
+        key = query_key(method, request)
+        template = None if key is None else self._templates.get(key)
+        if template is None and (key is None or not self._templates.admits(key)):
+            return (yield from encode_in_steps(reply))
+        content = replace(reply, index=0, last_contact=0)
+        if template is None or template.content != content:
+            template = yield from self._build(content, {} if template is None else template.lists)
+            self._templates.put(key, template, sum(map(len, template.parts)))
+        template.content = content  # equal rows may be newer objects, which the next comparison will meet
+        parts, gaps, pack = template.parts, template.gaps, self._packer.pack
+        parts[gaps["Index"]], parts[gaps["LastContact"]] = pack(reply.index), pack(reply.last_contact)
+        return b"".join(parts)
+
+    def clear(self) -> None:
+        """Release all entries."""
+        self._templates.clear()
+
+    def _build(self, content: object, previous_lists: dict[str, EncodedList]) -> Steps[_Template]:
+        template, packer, fields = _Template(content), self._packer, msgpack.opened(content)
+        parts, is_large = template.parts, rows_in(content) > LARGE
+        parts.append(packer.pack_map_header(len(fields)))
+        for name, value in fields.items():
+            parts[-1] += packer.pack(name)
+            if name in ("Index", "LastContact"):
+                template.gaps[name] = len(parts)
+                parts += b"", b""
+            elif value is None or isinstance(value, int):
+                parts[-1] += packer.pack(value)
+            elif is_long_list(value):
+                parts[-1] += packer.pack_array_header(len(value))
+                encoded = template.lists[name] = previous_lists.get(name) or EncodedList(_encode_rows, BYTES_MAX // 2)
+                for batch in encoded.batches(value):
+                    parts += batch
+                    if is_large:
+                        yield
+                parts.append(b"")
+            else:
+                parts += (yield from encode_in_steps(value)), b""
+        return template
+
+
+def _encode_rows(rows: Rows) -> bytes:
+    return b"".join(map(msgpack.encode, rows))
