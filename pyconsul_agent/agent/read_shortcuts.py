@@ -108,6 +108,16 @@ class ReceivedReply:
         return await self._reads.decode(method, request, data)
 
 
+def decode_outcome(method: Method[Any, ReplyT], outcome: bytes | RPCError) -> ReplyT | RPCError:
+    """Return the reply or the error to pass to `PlainRead.result`."""
+    if isinstance(outcome, RPCError):
+        return outcome
+    try:
+        return msgpack.decode(method.reply, outcome)
+    except DecodeError as error:
+        return netrpc.undecodable_reply(error)
+
+
 class PlainRead(Generic[ResultT]):
     """A handler split into two pure halves: building its RPC, and turning a reply into a result."""
 
@@ -130,15 +140,6 @@ class PlainRead(Generic[ResultT]):
         if not self._body:
             self._body = msgpack.encode(self.request)
         return self._body
-
-    def decoded(self, outcome: bytes | RPCError) -> Any:
-        """Return the reply or the RPCError to pass to `result`."""
-        if isinstance(outcome, RPCError):
-            return outcome
-        try:
-            return msgpack.decode(self.method.reply, outcome)
-        except DecodeError as error:
-            return netrpc.undecodable_reply(error)
 
     def result(self, reply: Any) -> ResultT:
         """Resume the handler with a reply or an RPCError, and return its result.

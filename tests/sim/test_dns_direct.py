@@ -11,9 +11,8 @@ from pyconsul_agent.interfaces.dns import direct, lookup, reply_cache, resolve
 from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.session import BURST_S
-from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.telemetry.registry import Series
-from pyconsul_agent.wire import dns, msgpack
+from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import PLACES, example
 
@@ -183,25 +182,6 @@ def test_an_old_catalog_is_counted_as_stale_and_one_too_old_is_not_used(place, c
         assert dns.parse_message(await ask(node, question("n2.node.consul."))).rcode == dns.SERVFAIL
 
     example(scenario, dns_config={"max_stale": "8s"})
-
-
-@pytest.mark.parametrize("secured", [False, True])
-def test_the_first_call_for_a_node_gets_the_bytes_of_the_endpoint(secured):
-    async def scenario(site):
-        tokens = [ROOT, await site.api.token(SOME), "", "unknown"] if secured else [""]
-        await fill(site)
-        unusual = [{}, {"filter": "Port == 81"}, {"datacenter": "dc9"}, {"min_query_index": 1}]
-        for server in (site.leader.server, site.follower.server):
-            for options in ({"datacenter": "dc1", "token": token} | more for token in tokens for more in unusual):
-                server.rows._served.clear()
-                for name in (*NODES, "BIG", "abcd", "none", ""):
-                    body, replies = msgpack.encode(NodeSpecificRequest(node=name, allow_stale=True, **options)), []
-                    for way in (server.rows, server.reads):
-                        way.serve("Catalog.NodeServices", body, replies.append)
-                    assert repr(replies[0]) == repr(replies[1])
-            assert server.rows._requests
-
-    example(scenario, **(SECURED if secured else {}))
 
 
 @pytest.mark.heavy

@@ -11,9 +11,9 @@ The rules:
 
 How a reply is assembled depends on the instances:
 
-* With up to PERMUTED_MAX instances, the reply for each permutation is built on first use and cached.
 * If each instance yields one address record of the same size, the reply is a fixed head, as many records as fit, and a
   fixed tail.
+* With up to PERMUTED_MAX instances, the reply for each permutation is built on first use and cached.
 * If only the first few instances fit, the reply is built from just those.
 * Otherwise, the reply is built from all instances or, for a `large` service, from enough of them to fill it.
 
@@ -27,6 +27,7 @@ import itertools
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import partial
 from struct import Struct
 from typing import Protocol
 
@@ -34,10 +35,22 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
+from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, finish_udp
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.telemetry.net_meters import STALE_S, CacheHits, DNSMeter
-from pyconsul_agent.wire.dns import AAAA, SRV, UDP_BYTES, A, CannotPack, Message, Query, Record, pack, parse_query
+from pyconsul_agent.wire.dns import (
+    AAAA,
+    NOERROR,
+    SRV,
+    UDP_BYTES,
+    A,
+    CannotPack,
+    Message,
+    Query,
+    Record,
+    pack,
+    parse_query,
+)
 from pyconsul_agent.wire.dns_trim import UDP_ANSWERS_MAX
 
 QUESTIONS_MAX = 4096
@@ -50,11 +63,13 @@ BYTES_MAX = 32 * 1024 * 1024
 """The maximum combined size of cached replies and their keys."""
 
 PERMUTED_MAX = 4
+PREBUILT_MAX = 64
+"""Up to this many instances, their records are kept instead of their rows."""
 _SERIAL = Struct("!I")
 _ORDERS = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
 
-ENTRY_BYTES, ROW_BYTES, PIECE_BYTES = 1024, 160, 48
-"""The approximate memory overhead of an entry, of each instance in it, and of each piece of a reply."""
+ENTRY_BYTES, ROW_BYTES, PIECE_BYTES, RECORD_BYTES = 1024, 160, 48, 256
+"""The approximate memory overhead of an entry, of each instance in it, of each piece of a reply, and of a record."""
 
 
 def order(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
@@ -109,8 +124,31 @@ class Reply(Protocol):
     def __call__(self) -> bytes: ...
 
 
-def _permuted(instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]) -> Reply:
-    orders = _ORDERS[len(instances.rows)]
+Build = Callable[[Sequence[int]], bytes]
+"""Builds the reply from the instances at these indexes, like `Instances.reply`."""
+
+
+def _prebuilt(instances: Instances, query: Query, grown: Callable[[int], None]) -> Build | None:
+    """Return a builder that only packs records, or None if an instance's records depend on the other instances."""
+    asked = instances.asked
+    parts = [resolve.service_answer([row], asked, {}) for row in instances.rows]
+    answers = [record for part in parts for record in part.answers]
+    if list(dict.fromkeys(answers)) != resolve.service_answer(instances.rows, asked, {}).answers:
+        return None
+    if query.type == SRV and len(set(answers)) < len(answers):
+        return None
+    grown(RECORD_BYTES * sum(len(part.answers) + len(part.additional) for part in parts))
+
+    def build(places: Sequence[int]) -> bytes:
+        answers = dict.fromkeys([record for place in places for record in parts[place].answers])
+        additional = [record for place in places for record in parts[place].additional]
+        return finish_udp(query, NOERROR, resolve.AnswerRecords(list(answers), additional), (), asked.config)
+
+    return build
+
+
+def _permuted(build: Build, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
+    orders = _ORDERS[instances]
     kept: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
 
@@ -118,7 +156,7 @@ def _permuted(instances: Instances, query: Query, draw: random.Random, grown: Ca
         at = int(uniform() * count) if count > 1 else 0
         found = kept[at]
         if found is None:
-            found = kept[at] = instances.reply(query, orders[at])[2:]
+            found = kept[at] = build(orders[at])[2:]
             grown(len(found) + PIECE_BYTES)
         return found
 
@@ -150,8 +188,10 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
     if whole[bare:] != b"".join(pieces[:kept]) + tail:
         return None
     grown((len(pieces[0]) + PIECE_BYTES) * count)
-    pieces += [b""] * (count - len(sample))
     join = b"".join
+    if len(sample) == count:
+        return lambda: head + join([pieces[place] for place in order(draw, count, kept)]) + tail
+    pieces += [b""] * (count - len(sample))
 
     def made(place: int) -> bytes:
         pieces[place] = piece(resolve.service_answer([instances.rows[place]], asked, {}).answers[0])
@@ -163,7 +203,7 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
     return reply
 
 
-def _shortened(instances: Instances, query: Query, draw: random.Random) -> Reply | None:
+def _shortened(build: Build, instances: Instances, query: Query, draw: random.Random) -> Reply | None:
     """Return a reply builder that uses only the first few instances.
 
     Return None unless only a few SRV records fit in the reply and each instance yields exactly one.
@@ -178,23 +218,21 @@ def _shortened(instances: Instances, query: Query, draw: random.Random) -> Reply
 
     def reply() -> bytes:
         # Pass one more instance than is kept, because exceeding the limit determines how sizes are calculated.
-        return instances.reply(query, order(draw, count, limit + 1))[2:]
+        return build(order(draw, count, limit + 1))[2:]
 
     return reply
 
 
 def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]) -> Reply:
     count = len(instances.rows)
-    if count <= PERMUTED_MAX:
-        return _permuted(instances, query, draw, grown)
+    if query.name is not None and query.type in (A, AAAA) and (sampled := _sampled(instances, query, draw, grown)):
+        return sampled
     if enough := instances.enough:
-        found = _sampled(instances, query, draw, grown) if query.type in (A, AAAA) else None
-        return found or (lambda: instances.reply(query, order(draw, count, enough))[2:])
-    if query.name is not None:
-        found = _shortened(instances, query, draw) or _sampled(instances, query, draw, grown)
-        if found is not None:
-            return found
-    return lambda: instances.reply(query, order(draw, count, count))[2:]
+        return lambda: instances.reply(query, order(draw, count, enough))[2:]
+    build = (_prebuilt(instances, query, grown) if count <= PREBUILT_MAX else None) or partial(instances.reply, query)
+    if count <= PERMUTED_MAX:
+        return _permuted(build, count, draw, grown)
+    return _shortened(build, instances, query, draw) or (lambda: build(order(draw, count, count))[2:])
 
 
 class FixedReply:
@@ -218,18 +256,20 @@ class FixedReply:
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 
+Source = Instances | FixedReply | Reply
+"""What further replies to a question are built from."""
+
+
 def source_of(outcome: Outcome, reply: bytes) -> Instances | FixedReply | None:
     """Return the data needed to build further replies to the same question, or None if there is none."""
     return FixedReply(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
 
 
-def prepare(
-    source: Instances | FixedReply, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
-) -> Reply:
+def prepare(source: Source, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]) -> Reply:
     """Return a reply builder, which calls `grown` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
         return _strategy(source, query, draw, grown)
-    found = source.reply(clock)
+    found = source.reply(clock) if isinstance(source, FixedReply) else source
     if found is None:
         raise CannotPack("cannot locate the SOA serial in the reply")
     return found
@@ -241,7 +281,7 @@ def prepare(
 class _Entry:
     __slots__ = ("bytes", "hits", "query", "reply", "source", "stamp", "used")
 
-    def __init__(self, stamp: Stamp, query: Query, source: Instances | FixedReply, hits: CacheHits) -> None:
+    def __init__(self, stamp: Stamp, query: Query, source: Source, hits: CacheHits) -> None:
         self.hits = hits
         self.stamp = stamp
         self.query = query
@@ -360,16 +400,17 @@ class PreparedReplies:
         entry.reply = prepare(entry.source, entry.query, self._draw, self._clock, grown)
         return entry.reply
 
-    def put(
-        self, data: bytes, stamp: Stamp, query: Query, source: Instances | FixedReply, *, reverse: bool = False
-    ) -> None:
+    def put(self, data: bytes, stamp: Stamp, query: Query, source: Source, *, reverse: bool = False) -> None:
         """Cache the data needed to build replies to this datagram."""
         key = data[2:]
         if not stamp.valid or len(data) > QUESTION_BYTES_MAX or key in self._entries:
             return
         entry = _Entry(stamp, query, source, self._meter.reverse_hits if reverse else self._meter.domain_hits)
-        content = len(source.body) if isinstance(source, FixedReply) else ROW_BYTES * len(source.rows)
-        entry.bytes = ENTRY_BYTES + len(key) + content
+        entry.bytes = ENTRY_BYTES + len(key)
+        if isinstance(source, FixedReply):
+            entry.bytes += len(source.body)
+        elif isinstance(source, Instances):
+            entry.bytes += ROW_BYTES * len(source.rows)
         self._bytes += entry.bytes
         self._entries[key] = entry
         if stamp is self._distance_stamp:

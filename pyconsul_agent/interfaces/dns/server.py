@@ -153,6 +153,8 @@ class DNSServer:
         for socket in self._sockets:
             socket.close()
         self._sockets.clear()
+        if self._plain is not None:
+            self._plain.clear()
         tasks = [*(each.job for each in self._in_work if each.job is not None), *self._connections]
         for task in tasks:
             task.cancel()
@@ -163,8 +165,6 @@ class DNSServer:
     def _datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """Handle one datagram without blocking."""
         plain = self._plain if self._has_room else None
-        if plain is not None and plain.take_unparsed(data, from_, send):
-            return
         query = parse_usual_query(data) or parse_query(data)
         if plain is None or not isinstance(query, Query) or not plain.take(query, data, from_, send):
             self._answer(query, data, from_, partial(_unless_none, send), tcp=False)

@@ -1,57 +1,54 @@
 """Serves UDP queries for a service or a node through the fast path in `agent.read_shortcuts`.
 
-A server reads its own rows. If the catalog is on another agent, each query makes an RPC, and as long as the RPC reply
-is unchanged, the answer is assembled as in `reply_cache`. Answers from new rows are built by `node_addresses` or
+A server reads its own rows. If the catalog is on another agent, each query makes an RPC. As long as the rows are
+unchanged, the answer is assembled as in `reply_cache`. Answers from new rows are built by `node_addresses` or
 `direct`. Errors, stale replies, host names and service mesh names go through the handlers in `lookup`.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads, decode_outcome
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import Answer, DirectAnswers, Rows
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, finish
 from pyconsul_agent.interfaces.dns.lookup import Lookups
-from pyconsul_agent.interfaces.dns.node_addresses import AddressQuestion, NodeAddresses
+from pyconsul_agent.interfaces.dns.node_addresses import NodeAddresses
 from pyconsul_agent.interfaces.dns.reply_cache import (
-    BYTES_MAX,
+    ENTRY_BYTES,
+    PREBUILT_MAX,
     QUESTION_BYTES_MAX,
-    FixedReply,
     PreparedReplies,
     Reply,
+    Source,
     prepare,
     source_of,
 )
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeServices
-from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICES
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, IndexedNodeServices
 from pyconsul_agent.telemetry.net_meters import STALE_S, DNSMeter
-from pyconsul_agent.wire.catalog_reads import (
-    Options,
-    decode_instances_reply,
-    decode_node_reply,
-    node_call,
-    split_node_call,
-)
-from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record, parse_query, parse_usual_query
+from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
 from pyconsul_agent.wire.read_shortcuts import KeptReply
 
-QUESTIONS_MAX = 1024
+BYTES_MAX = 64 * MIB
+QUESTIONS_MAX = 16
+"""The limit on prepared replies for one lookup. Questions differ in their type, flags, EDNS and letter case."""
 REPLY_BYTES_MAX = 512 * 1024
 """The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
-DECODED_FACTOR = 3
-"""The approximate ratio of the memory used by decoded rows to the size of the encoded reply."""
+INSTANCE_BYTES = 2048
+"""The approximate memory of an instance with its node and its checks."""
 
 Send = Callable[[bytes], None]
 CallOutcome = bytes | RPCError | None
@@ -63,21 +60,30 @@ class _NoRecursion:
         raise NotPlain
 
 
-class _Question:
-    """A remembered question. `source` is derived from the RPC reply `kept`, and `reply` builds DNS replies from it."""
+class _KnownLookup:
+    """A lookup with its RPC, and the DNS replies that were prepared from its latest result."""
 
-    __slots__ = ("body", "bytes", "is_direct", "is_plain", "kept", "method", "plan", "query", "reply", "source")
+    __slots__ = ("call", "instances", "is_direct", "is_plain", "is_repeated", "kept", "plan", "replies", "size")
 
-    def __init__(self, query: Query, plan: Lookup, is_direct: bool) -> None:
-        self.query = query
+    def __init__(self, plan: Lookup, is_direct: bool, is_repeated: bool) -> None:
         self.plan = plan
         self.is_direct = is_direct
-        self.method, self.body = "", b""
+        self.is_repeated = is_repeated
         self.is_plain = True
-        self.kept: KeptReply | None = None
-        self.source: Instances | FixedReply | None = None
-        self.reply: Reply | None = None
-        self.bytes = 0
+        self.call: tuple[Method[Any, Any], bytes] | None = None
+        self.reset(None, None)
+
+    def reset(self, kept: KeptReply | None, instances: Sequence[CheckServiceNode] | None) -> None:
+        """Start over with a new result: another agent's reply, or this server's own rows."""
+        self.kept = kept
+        self.instances = instances
+        self.replies: dict[Hashable, Reply] = {}
+        self.size = len(kept or b"") + INSTANCE_BYTES * len(instances or ())
+
+
+def _question_key(query: Query) -> Hashable:
+    """Return everything in a query that its reply depends on, except for the ID."""
+    return query.name, query.type, query.cls, query.flags, query.edns and (query.edns.udp_size, query.edns.ecs)
 
 
 class DNSShortcuts:
@@ -106,9 +112,7 @@ class DNSShortcuts:
         self._prepared = prepared
         self._general = general
         self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.stale)
-        self._questions: dict[bytes, _Question] = {}
-        self._asked_once = BoundedCache[bytes, None](QUESTIONS_MAX)
-        self._bytes = 0
+        self._known = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
         self.in_work = 0
         self.use(config)
 
@@ -117,32 +121,31 @@ class DNSShortcuts:
         self._config = self._lookups.config = config
         self._direct = DirectAnswers(config, self._clock, self._draw)
         self._addresses = NodeAddresses(config)
-        self._node_options: Options | None = None
         self._fresh_max = duration(min(config.max_stale_s, STALE_S))
-        self._forget()
+        self.clear()
 
-    def take_unparsed(self, data: bytes, from_: Address, send: Send) -> bool:
-        """Forward a repeated query or a query for a node's address without parsing it.
-
-        Return True if it was forwarded.
-        """
-        question = self._questions.get(data[2:])
-        if question is None:
-            return self._forward_address(data, from_, send)
-        if not question.is_plain or not self._reads.forwards(self._config.allow_stale):
-            return False
-        self._forward(question, data, from_, send)
-        return True
+    def clear(self) -> None:
+        """Release the prepared replies."""
+        self._known.clear()
 
     def take(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
         """Answer or forward a query. Return False if the fast path cannot handle it."""
         config, began = self._config, self._clock.monotonic()
-        if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX or data[2:] in self._questions:
+        if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX:
             return False
         plan = self._direct.plan(query.name.lower(), query.type)
         try:
             if isinstance(plan, Lookup) and self._reads.forwards(config.allow_stale):
-                self._forward(self._remembered(data, query, plan), data, from_, send)
+                lookup = self._lookup(plan, query)
+                if not lookup.is_plain:
+                    return False
+                if lookup.call is None:
+                    read = self._read(query, plan)
+                    lookup.call = read.method, read.encoded()
+                method, body = lookup.call
+                answered = partial(self._answered, lookup, config, query, data, from_, send, began)
+                self._reads.forward(method.name, body, config.allow_stale, answered)
+                self.in_work += 1
                 return True
             stamp = None if self._prepared is None else self._prepared.stamp(by_distance=plans.is_by_distance(plan))
             answer = self._answer_here(query, plan)
@@ -173,37 +176,6 @@ class DNSShortcuts:
         self._meter.answered(self._clock.monotonic() - began, reverse=False)
         return data[:2] + body
 
-    def _forward_address(self, data: bytes, from_: Address, send: Send) -> bool:
-        """Forward a query for a node's address, remembering only its bytes until it is repeated."""
-        if self._node_options is None or (key := data[2:]) in self._asked_once:
-            return False
-        asked = self._addresses.question(data)
-        if asked is None or not self._reads.forwards(self._config.allow_stale):
-            return False
-        self._asked_once.put(key, None)
-        answered = partial(self._address_answered, asked, data, from_, send, self._clock.monotonic())
-        call = node_call(self._node_options, asked[0])
-        self._reads.forward(CATALOG_NODE_SERVICES.name, call, self._config.allow_stale, answered)
-        self.in_work += 1
-        return True
-
-    def _address_answered(
-        self, asked: AddressQuestion, data: bytes, from_: Address, send: Send, began: float, outcome: CallOutcome
-    ) -> None:
-        found = decode_node_reply(outcome) if isinstance(outcome, bytes) else None
-        node = found[0] if found is not None and found[1] <= self._fresh_max else None
-        if node is not None and (body := self._addresses.reply(data, asked, node)) is not None:
-            self.in_work -= 1
-            self._meter.answered(self._clock.monotonic() - began, reverse=False)
-            send(data[:2] + body)
-            return
-        query = parse_usual_query(data) or parse_query(data)
-        plan = plans.NodeLookup(asked[0].decode(), self._config.datacenter)
-        assert isinstance(query, Query), "the query's format was already validated"
-        question = _Question(query, plan, is_direct=True)
-        self._answered(question, data, from_, send, began, outcome)
-        self._bytes = max(0, self._bytes - question.bytes)  # the question is not cached
-
     # --- at this agent --------------------------------------------------------------------------------------------
 
     def _answer_here(self, query: Query, plan: plans.Plan) -> Answer | None:
@@ -224,10 +196,21 @@ class DNSShortcuts:
         else:
             if (instances := rows.instances(plan.service, plan.tag, config.token, config.allow_stale)) is None:
                 return None
-            if (answer := direct.service(query, plan.service, instances)) is not None:
+            if (answer := self._own_service(query, plan, instances)) is not None:
                 return answer
             reply = IndexedCheckServiceNodes(nodes=tuple(instances))
         return self._by_handler(query, self._read(query, plan), reply)  # a host name must be resolved
+
+    def _own_service(
+        self, query: Query, plan: plans.ServiceLookup, instances: Sequence[CheckServiceNode]
+    ) -> Answer | None:
+        lookup = self._lookup(plan, query)
+        if instances != lookup.instances:
+            lookup.reset(None, instances)
+        elif (reply := lookup.replies.get(_question_key(query))) is not None:
+            return query.id.to_bytes(2, "big") + reply(), reply
+        answer = self._direct.service(query, plan.service, instances)
+        return answer and (answer[0], self._prepare(lookup, query, answer[1]) or answer[1])
 
     # --- by the handlers of the general path ----------------------------------------------------------------------
 
@@ -248,105 +231,82 @@ class DNSShortcuts:
 
     # --- forwarded ------------------------------------------------------------------------------------------------
 
-    def _remembered(self, data: bytes, query: Query, plan: Lookup) -> _Question:
-        """Create and remember a question together with its RPC call. Raises NotPlain."""
-        question = _Question(query, plan, self._direct.covers(plan, query.type))
-        if question.is_direct and isinstance(plan, plans.NodeLookup) and self._node_options is not None:
-            question.method = CATALOG_NODE_SERVICES.name
-            question.body = node_call(self._node_options, plan.node.encode())
-        else:
-            read = self._read(query, plan)
-            question.method, question.body = read.method.name, read.encoded()
-            if isinstance(plan, plans.NodeLookup) and (parts := split_node_call(question.body)) is not None:
-                self._node_options = parts[0]  # calls for other nodes differ in nothing but the name
-        if len(self._questions) >= QUESTIONS_MAX:
-            self._forget()
-        self._questions[data[2:]] = question
-        return question
-
-    def _forward(self, question: _Question, data: bytes, from_: Address, send: Send) -> None:
-        answered = partial(self._answered, question, data, from_, send, self._clock.monotonic())
-        self._reads.forward(question.method, question.body, self._config.allow_stale, answered)
-        self.in_work += 1
-
     def _answered(
-        self, question: _Question, data: bytes, from_: Address, send: Send, began: float, outcome: CallOutcome
+        self,
+        lookup: _KnownLookup,
+        config: DNSConfig,
+        query: Query,
+        data: bytes,
+        from_: Address,
+        send: Send,
+        began: float,
+        outcome: CallOutcome,
     ) -> None:
         self.in_work -= 1
-        answer = self._repeated(question, outcome) if isinstance(outcome, bytes) else None
-        if answer is None and outcome is not None:
-            answer = self._resolve(question, outcome)
-            self._grown(question, (1 + DECODED_FACTOR) * len(question.kept or b"") - question.bytes)
-        if answer is None:
+        reply = None
+        # A reload may have changed the token while the call was in flight. The lookup must not return to the cache
+        # then, because later queries would repeat its call with the old token.
+        if outcome is not None and config is self._config:
+            try:
+                reply = self._from_outcome(lookup, query, outcome)
+            except (NotPlain, CannotPack):
+                # A nearest lookup only needs failover until a local instance is healthy again.
+                lookup.is_plain = plans.is_by_distance(lookup.plan)
+                self._keep(lookup, 0)
+        if reply is None:
             self._general(data, from_, send)
             return
         self._meter.answered(self._clock.monotonic() - began, reverse=False)
-        send(data[:2] + answer)
+        send(data[:2] + reply)
 
-    def _repeated(self, question: _Question, data: bytes) -> bytes | None:
-        """Return the DNS reply without its ID, if the RPC reply is unchanged and fresh."""
-        if question.kept is None or question.source is None:
-            return None
-        last_contact = question.kept.last_contact_of(data)
-        if last_contact is None or last_contact > self._fresh_max:
-            return None
-        try:
-            if question.reply is None:
-                grown = partial(self._grown, question)
-                question.reply = prepare(question.source, question.query, self._draw, self._clock, grown)
-            return question.reply()
-        except CannotPack:
-            return None
-
-    def _resolve(self, question: _Question, outcome: bytes | RPCError) -> bytes | None:
-        """Return the DNS reply without its ID, or None if more lookups are needed or the general path must report an
-        error.
-        """
-        question.source = question.reply = None
-        if isinstance(outcome, bytes) and len(outcome) > REPLY_BYTES_MAX:
-            question.is_plain = False
-            return None
-        try:
-            answer = self._directly(question, outcome) if question.is_direct and isinstance(outcome, bytes) else None
-            if answer is None:
-                read = self._read(question.query, question.plan)
-                reply, question.kept = read.decoded(outcome)
-                answer = self._by_handler(question.query, read, reply)
-        except (NotPlain, CannotPack):
-            # A nearest lookup only needs failover until a local instance is healthy again.
-            question.is_plain = plans.is_by_distance(question.plan)
-            return None
+    def _from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:
+        """Return the DNS reply without its ID, or None if the result is too old. Raises NotPlain or CannotPack."""
+        last_contact = None
+        if isinstance(outcome, bytes):
+            if len(outcome) > REPLY_BYTES_MAX:
+                raise NotPlain
+            last_contact = None if lookup.kept is None else lookup.kept.last_contact_of(outcome)
+            is_usable = last_contact is not None and last_contact <= self._fresh_max
+            if is_usable and (prepared := lookup.replies.get(_question_key(query))) is not None:
+                return prepared()
+        assert lookup.call is not None, "the call was sent"
+        result = decode_outcome(lookup.call[0], outcome)
+        answer = self._directly(lookup, query, result)
+        answer = answer or self._by_handler(query, self._read(query, lookup.plan), result)
         if answer is None:
             return None
-        packed, question.source = answer
-        return packed[2:]
+        if lookup.is_repeated and isinstance(outcome, bytes) and not isinstance(result, RPCError):
+            if last_contact is None:
+                lookup.reset(KeptReply(outcome, result.last_contact), None)
+            self._prepare(lookup, query, answer[1])
+        return answer[0][2:]
 
-    def _directly(self, question: _Question, data: bytes) -> Answer | None:
-        """Build the answer directly from an RPC reply, or return None if that is unusual or stale.
+    def _directly(self, lookup: _KnownLookup, query: Query, result: Any) -> Answer | None:
+        """Build the answer without the handler, or return None if the result is unusual. Raises CannotPack."""
+        if not lookup.is_direct or isinstance(result, RPCError) or result.last_contact > self._fresh_max:
+            return None
+        if isinstance(lookup.plan, plans.NodeLookup):
+            return self._direct.node(query, result.node_services and result.node_services.node)
+        return self._direct.service(query, lookup.plan.service, result.nodes or ())
 
-        Raises CannotPack.
-        """
-        if isinstance(question.plan, plans.NodeLookup):
-            found = decode_node_reply(data)
-            if found is None or found[1] > self._fresh_max:
-                return None
-            question.kept = KeptReply(data, found[1])
-            answer = self._direct.node(question.query, found[0])
-        else:
-            listed = decode_instances_reply(data)
-            if listed is None or listed[1] > self._fresh_max:
-                return None
-            question.kept = KeptReply(data, listed[1])
-            answer = self._direct.service(question.query, question.plan.service, listed[0])
-        question.is_direct = answer is not None  # if a host name prevented this, it probably will again
-        return answer
+    # --- the cache ------------------------------------------------------------------------------------------------
 
-    def _grown(self, question: _Question, size: int) -> None:
-        question.bytes += size
-        self._bytes += size
-        if self._bytes > BYTES_MAX:
-            self._forget()
+    def _lookup(self, plan: Lookup, query: Query) -> _KnownLookup:
+        key = plan, self._direct.covers(plan, query.type)
+        return self._known.get(key) or _KnownLookup(*key, is_repeated=self._known.admits(key))
 
-    def _forget(self) -> None:
-        self._questions.clear()
-        self._bytes = 0
+    def _prepare(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
+        """Keep a repeated lookup, and prepare the further replies to a repeated question. Raises CannotPack."""
+        question, size, reply = _question_key(query), 0, None
+        if source is not None and len(lookup.replies) < QUESTIONS_MAX and self._known.admits(question):
+            reply = prepare(source, query, self._draw, self._clock, partial(self._keep, lookup))
+            lookup.replies[question], size = reply, ENTRY_BYTES
+            if isinstance(source, Instances) and len(source.rows) > PREBUILT_MAX:
+                size += INSTANCE_BYTES * len(source.rows)
+        self._keep(lookup, size)
+        return reply
+
+    def _keep(self, lookup: _KnownLookup, added_bytes: int) -> None:
+        lookup.size += added_bytes
+        if lookup.is_repeated:
+            self._known.put((lookup.plan, lookup.is_direct), lookup, lookup.size)

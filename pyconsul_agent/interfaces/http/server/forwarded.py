@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads, ReceivedReply
+from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads, ReceivedReply, decode_outcome
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.errors import ConsulError, RPCError
@@ -190,7 +190,7 @@ class ForwardedReads:
         return query
 
     def _respond_locally(self, query: _Query, request: Any, began: float) -> bytes | Outcome:
-        reply = self._reads.answer(query.read.method, request)
+        reply: Any = self._reads.answer(query.read.method, request)
         if reply is None:
             return DECLINED
         last_contact = getattr(reply, "last_contact", 0)
@@ -212,7 +212,7 @@ class ForwardedReads:
         if answer is None or last_contact is None or 0 < query.read.request.max_stale_duration < last_contact:
             answer = None
             if isinstance(outcome, RPCError) or (outcome is not None and len(outcome) <= LARGE_BYTES):
-                reply = query.read.decoded(outcome)
+                reply = decode_outcome(query.read.method, outcome)
                 answer = self._render(query, reply)
             if answer is None:
                 done(self._for_general_path(query, headers, outcome))
