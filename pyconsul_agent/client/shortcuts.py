@@ -27,7 +27,7 @@ class ClientReads:
         self._to_any = relay(server=router.first)
         self._bucket = bucket
         self._router = router
-        self.decode = pool.equal_replies.decode
+        self.decode = pool.decoder.decode
 
     def forwards(self, stale: bool) -> bool:
         return self._bucket.unlimited and (stale or not self._router.lacks_leader)

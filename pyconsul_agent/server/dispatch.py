@@ -31,14 +31,15 @@ from pyconsul_agent.errors import (
     as_rpc_error,
 )
 from pyconsul_agent.record import Record, fields, replace
-from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
+from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
-from pyconsul_agent.server.encoded_replies import LIST_METHODS, EncodedReplies
+from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method, Where
+from pyconsul_agent.structs.query_key import LIST_METHODS
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
 from pyconsul_agent.structs.slices import LARGE, rows_in
 from pyconsul_agent.wire import msgpack, netrpc
@@ -102,7 +103,7 @@ class Dispatcher:
         is_transferring: Callable[[], bool] = lambda: False,
         settled: Callable[[], bool],
         caught_up: Callable[[], bool] = lambda: True,
-        replies: EqualReplies | None = None,
+        replies: ReplyDecoder | None = None,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
@@ -121,7 +122,7 @@ class Dispatcher:
         self._is_transferring = is_transferring
         self._settled = settled
         self._caught_up = caught_up
-        self._replies = replies or EqualReplies()
+        self._replies = replies or ReplyDecoder()
         self.encoded_replies = EncodedReplies()
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
@@ -133,10 +134,7 @@ class Dispatcher:
             raise as_rpc_error(error) from error
         if not isinstance(outcome, _Remote):
             return outcome  # type: ignore[no-any-return]
-        try:
-            return await self._replies.decode(method, request, outcome.body)
-        except DecodeError as error:
-            raise RPCError(netrpc.call_failed(netrpc.decoder_failed(error.reason))) from error
+        return await self._replies.decode(method, request, outcome.body)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Serve a call that came over the network. Raises RPCError or RaftError, whose text is sent to the caller."""

@@ -13,7 +13,6 @@ from msgpack import Packer
 
 from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.query_key import query_key
 from pyconsul_agent.structs.slices import LARGE, Steps, rows_in
@@ -22,25 +21,6 @@ from pyconsul_agent.wire.encoded_list import EncodedList, Rows, is_long_list
 from pyconsul_agent.wire.sliced import encode_in_steps
 
 BYTES_MAX = 64 * MIB
-LIST_METHODS: dict[str, Method[Any, Any]] = {
-    method.name: method
-    for method in (
-        methods.CATALOG_LIST_NODES,
-        methods.CATALOG_LIST_SERVICES,
-        methods.CATALOG_NODE_SERVICES,
-        methods.CATALOG_NODE_SERVICE_LIST,
-        methods.CATALOG_SERVICE_NODES,
-        methods.HEALTH_CHECKS_IN_STATE,
-        methods.HEALTH_NODE_CHECKS,
-        methods.HEALTH_SERVICE_CHECKS,
-        methods.HEALTH_SERVICE_NODES,
-        methods.INTERNAL_NODE_DUMP,
-        methods.INTERNAL_SERVICE_DUMP,
-        methods.KVS_LIST,
-        methods.KVS_LIST_KEYS,
-    )
-}
-"""The queries that list catalog rows or keys."""
 
 
 class _Template:
@@ -101,10 +81,12 @@ class EncodedReplies:
                     if is_large:
                         yield
                 parts.append(b"")
-            else:
+            elif is_large:
                 parts += (yield from encode_in_steps(value)), b""
+            else:
+                parts += msgpack.encode_rows(value), b""
         return template
 
 
 def _encode_rows(rows: Rows) -> bytes:
-    return b"".join(map(msgpack.encode, rows))
+    return b"".join(map(msgpack.encode_rows, rows))

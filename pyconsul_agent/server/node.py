@@ -150,7 +150,7 @@ class ServerNode(ServerDelegate):
             is_leaving=lambda: self._leaving or core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled,
             caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
-            replies=core.pool.equal_replies,
+            replies=core.pool.decoder,
             is_transferring=lambda: core.raft.is_transferring,
         )
         self._bootstrapper = Bootstrapper(

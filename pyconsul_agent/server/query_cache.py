@@ -102,7 +102,7 @@ class QueryCache:
 
     def _sees_all(self, rights: Authorizer, view: type[View], result: _Result) -> bool:
         """Return whether the reads of a current result have the same results in this caller's view of the store."""
-        filtered = filtered_tables(rights, view)
+        filtered = filtered_tables(rights, cast(Hashable, view))
         if filtered.isdisjoint(result.log.tables):
             return True
         sees_all = result.viewers.get(rights)

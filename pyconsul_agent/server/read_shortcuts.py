@@ -18,13 +18,13 @@ from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.encoded_replies import LIST_METHODS
 from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.state import kv
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
+from pyconsul_agent.structs.query_key import LIST_METHODS
 from pyconsul_agent.wire.read_shortcuts import NOT_BLOCKING, Answered, KeyReplies, is_plain, split_key_call
 
 ReplyT = TypeVar("ReplyT")
@@ -68,7 +68,7 @@ class ServerReads:
         self._key_replies = KeyReplies()
         self._key_calls = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
         """Decoded `KVS.Get` requests, keyed by their bytes before and after the key."""
-        self.decode = core.pool.equal_replies.decode
+        self.decode = core.pool.decoder.decode
         self._unproven: list[tuple[bytes, str, Answered]] = []
         """The key, token and callback of each consistent read in this loop iteration."""
         to_leader = partial(

@@ -8,9 +8,29 @@ from typing import Any
 import msgspec
 
 from pyconsul_agent.record import replace
+from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 
 KEY_BYTES_MAX = 1024
+LIST_METHODS: dict[str, Method[Any, Any]] = {
+    method.name: method
+    for method in (
+        methods.CATALOG_LIST_NODES,
+        methods.CATALOG_LIST_SERVICES,
+        methods.CATALOG_NODE_SERVICES,
+        methods.CATALOG_NODE_SERVICE_LIST,
+        methods.CATALOG_SERVICE_NODES,
+        methods.HEALTH_CHECKS_IN_STATE,
+        methods.HEALTH_NODE_CHECKS,
+        methods.HEALTH_SERVICE_CHECKS,
+        methods.HEALTH_SERVICE_NODES,
+        methods.INTERNAL_NODE_DUMP,
+        methods.INTERNAL_SERVICE_DUMP,
+        methods.KVS_LIST,
+        methods.KVS_LIST_KEYS,
+    )
+}
+"""The queries that list catalog rows or keys."""
 
 
 def query_key(method: Method[Any, Any], request: Any) -> Hashable | None:

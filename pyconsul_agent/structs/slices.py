@@ -36,7 +36,7 @@ def whole(steps: Steps[T]) -> T:
 
 def in_slices(rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE) -> Steps[list[T]]:
     """Apply `work` to each slice of `rows` and return the concatenated results."""
-    if len(rows) <= LARGE:
+    if len(rows) <= LARGE or len(rows) <= size:
         return list(work(rows))
     done: list[T] = []
     for start in range(0, len(rows), size):
@@ -114,6 +114,9 @@ def _holding(kind: Any) -> tuple[str, ...]:
 
 def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
     """Yield `rows` in batches of at most `SLICE`, as counted by `rows_in`. A larger row forms its own batch."""
+    if rows and not isinstance(rows[0], HoldsRows | HoldsValue):
+        yield from (rows[start : start + SLICE] for start in range(0, len(rows), SLICE))
+        return
     start = count = 0
     for at, row in enumerate(rows):
         size = rows_in(row) if isinstance(row, HoldsRows) else _weight(row) if isinstance(row, HoldsValue) else 1

@@ -17,9 +17,12 @@ from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, Steps, batche
 from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, opened
 
 T = TypeVar("T")
+_Run = tuple[bytes, tuple[Any, ...]]
+"""The bytes of consecutive rows, and the decoded rows."""
 
 LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 64 * 1024
+RUN_BYTES = 16 * 1024
 _MAPS = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
 _ARRAYS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
 _ARRAY_32 = b"\xdd"
@@ -58,25 +61,42 @@ def _write(value: object, out: BytesIO) -> Steps[None]:
             yield from _write(item, out)
 
 
-def decode_in_steps(form: type[T], data: bytes) -> Steps[T]:
+class DecodedRuns:
+    """The runs of rows in the last reply to a query, so that unchanged rows are not decoded again.
+
+    A run is found by the bytes of its first row, so an insertion or a deletion does not affect the runs after it. Only
+    the runs in the first `bytes_max` bytes of a reply are kept.
+    """
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.runs: dict[Any, dict[bytes, _Run]] = {}
+        """The runs by the type of their list."""
+
+
+def decode_in_steps(form: type[T], data: bytes, known: DecodedRuns | None = None) -> Steps[T]:
     """Decode like `msgpack.decode`, yielding between slices. Raises DecodeError."""
     if len(data) <= LARGE_BYTES:
         return decode(form, data)
     yield
-    reader = _Reader(data)
+    reader = _Reader(data, known or DecodedRuns(0))
     try:
         value: T = yield from reader.read(form)
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
     if reader.unpacker.tell() != len(data):
         raise DecodeError("trailing bytes after the msgpack value")
+    if known is not None:
+        known.runs = reader.runs
     return value
 
 
 class _Reader:
     """A decoder that descends into `HoldsRows` and their lists and maps, and decodes other values in one step."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, known: DecodedRuns) -> None:
+        self._known = known
+        self.runs: dict[Any, dict[bytes, _Run]] = {}
         self._data = data
         self.unpacker = msgpack.Unpacker(
             BytesIO(data),
@@ -121,21 +141,45 @@ class _Reader:
         return found if container is dict else container(**found)
 
     def _read_rows(self, form: Any) -> Steps[tuple[Any, ...]]:
-        """Read an array whose rows need no slicing themselves. Each slice is decoded as an array of its own."""
-        unpacker = self.unpacker
+        """Read an array whose rows need no slicing themselves. Each new run is decoded as an array of its own."""
+        unpacker, data, known = self.unpacker, self._data, self._known.runs.get(form)
         rows: list[Any] = []
-        count, start = unpacker.read_array_header(), unpacker.tell()
-        for number in range(1, count + 1):
+        left = unpacker.read_array_header()
+        bounds = [unpacker.tell()]  # the start of the rows that are not decoded yet, and the end of each
+        while left:
             unpacker.skip()
-            end = unpacker.tell()
-            is_due = end - self._paused_at > SLICE_BYTES
-            if is_due or number == count:
-                rows += decode(form, _ARRAY_32 + (number - len(rows)).to_bytes(4, "big") + self._data[start:end])
-                start = end
-            if is_due:
-                self._paused_at = end
+            start, end = bounds[-1], unpacker.tell()
+            run = known.get(data[start:end]) if known else None
+            if run is not None and len(run[1]) <= left and data.startswith(run[0], start):
+                rows += self._decode_run(form, bounds)
+                rows += self._keep(form, start, end, run)
+                left -= len(run[1])
+                bounds = [start + len(run[0])]
+                unpacker.read_bytes(bounds[0] - end)
+                self._paused_at += len(run[0]) * 7 // 8  # reusing a run takes a fraction of the time
+            else:
+                left -= 1
+                bounds.append(end)
+                if left and end - bounds[0] < RUN_BYTES:
+                    continue
+                rows += self._decode_run(form, bounds)
+                bounds = [end]
+            if bounds[0] - self._paused_at > SLICE_BYTES:
+                self._paused_at = bounds[0]
                 yield
         return tuple(rows)
+
+    def _decode_run(self, form: Any, bounds: list[int]) -> tuple[Any, ...]:
+        if len(bounds) == 1:
+            return ()
+        encoded = self._data[bounds[0] : bounds[-1]]
+        rows = decode(form, _ARRAY_32 + (len(bounds) - 1).to_bytes(4, "big") + encoded)
+        return self._keep(form, bounds[0], bounds[1], (encoded, rows))
+
+    def _keep(self, form: Any, start: int, first_end: int, run: _Run) -> tuple[Any, ...]:
+        if start + len(run[0]) <= self._known.bytes_max:
+            self.runs.setdefault(form, {})[self._data[start:first_end]] = run
+        return run[1]
 
 
 @cache

@@ -2,72 +2,72 @@
 
 from __future__ import annotations
 
-from copy import copy
+from collections.abc import Hashable
+from functools import partial
 from typing import Any, TypeVar
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
-from pyconsul_agent.record import fill
+from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.read_shortcuts import KeptReply
-from pyconsul_agent.wire.sliced import decode_in_steps
+from pyconsul_agent.structs.query_key import LIST_METHODS, query_key
+from pyconsul_agent.wire import msgpack, netrpc
+from pyconsul_agent.wire.sliced import LARGE_BYTES, DecodedRuns, decode_in_steps
 
 ReplyT = TypeVar("ReplyT")
 
-REPLY_BYTES_MIN = 512
-"""The minimum size of a cached reply. Shorter replies are faster to decode than to cache."""
-REPLY_BYTES_MAX = 64 * 1024
-REPLIES_MAX = 64
+RUNS_BYTES_MAX = 96 * MIB
+REPLY_BYTES_MAX = 15 * MIB
+"""How much of one large reply is kept as runs of decoded rows."""
+DECODED_FACTOR = 3
+"""The approximate ratio of the memory of those runs to their encoded size."""
 EQUAL_BYTES_MIN = 4096
 EQUAL_BYTES_MAX = 4 * 1024 * 1024
 """The limit on the encoded size of all cached replies to blocking queries. A longer one is not shared."""
 
 
-class DecodedReplies:
-    """Caches the last decoded reply of each call. Every request still goes to a server."""
+class ReplyDecoder:
+    """Decodes replies, in slices if they are large.
 
-    def __init__(self) -> None:
-        self._replies: BoundedCache[tuple[str, bytes], tuple[KeptReply, Any]] = BoundedCache(REPLIES_MAX)
-
-    def decode(self, method: Method[Any, ReplyT], body: bytes, data: bytes) -> ReplyT:
-        """Decode `data`, the reply to the call `body`. Raises DecodeError."""
-        if not REPLY_BYTES_MIN <= len(data) <= REPLY_BYTES_MAX or len(body) > REPLY_BYTES_MAX:
-            return msgpack.decode(method.reply, data)
-        reply: ReplyT
-        if (known := self._replies.use((method.name, body))) is not None:
-            kept, reply = known
-            if (last_contact := kept.last_contact_of(data)) is not None:
-                if last_contact != getattr(reply, "last_contact", 0):
-                    fill(reply := copy(reply), last_contact=last_contact)
-                return reply
-        reply = msgpack.decode(method.reply, data)
-        self._replies.put((method.name, body), (KeptReply(data, getattr(reply, "last_contact", 0)), reply))
-        return reply
-
-
-class EqualReplies:
-    """Caches replies to blocking queries by their bytes, since one change wakes the calls of many tokens."""
+    Equal replies to blocking queries are decoded once, since one change wakes the calls of many tokens. Of a large
+    reply to a repeated query, only the changed rows are decoded.
+    """
 
     def __init__(self) -> None:
         self._replies = ShortLivedCache[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
+        self._runs = ReadCache[Hashable, DecodedRuns](RUNS_BYTES_MAX)
 
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
-        """Decode `data`, the reply to `request`, in slices if it is large. Raises DecodeError."""
-        blocks = method.is_shared and bool(getattr(request, "min_query_index", 0))
-        if not (blocks or self.has(method, data)) or not EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX:
-            return await paced(decode_in_steps(method.reply, data))
-        reply: ReplyT = await self._replies.once(
-            (method.name, data), lambda: paced(decode_in_steps(method.reply, data)), lambda _: len(data)
-        )
+        """Decode `data`, the reply to `request`. Raises RPCError."""
+        try:
+            if EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX and self._may_be_shared(method, request, data):
+                decode = partial(self._decode_in_slices, method, request, data)
+                reply: ReplyT = await self._replies.once((method.name, data), decode, lambda _: len(data))
+                return reply
+            if len(data) > LARGE_BYTES:
+                return await self._decode_in_slices(method, request, data)
+            return msgpack.decode(method.reply, data)
+        except DecodeError as error:
+            raise netrpc.undecodable_reply(error) from error
+
+    async def _decode_in_slices(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+        key = query_key(method, request) if len(data) > LARGE_BYTES and method.name in LIST_METHODS else None
+        runs = None if key is None else self._runs.get(key)
+        if runs is None and key is not None and self._runs.admits(key):
+            runs = DecodedRuns(REPLY_BYTES_MAX)
+        reply = await paced(decode_in_steps(method.reply, data, runs))
+        if runs is not None:
+            self._runs.put(key, runs, DECODED_FACTOR * min(len(data), REPLY_BYTES_MAX))
         return reply
 
-    def has(self, method: Method[Any, Any], data: bytes) -> bool:
-        """Return whether this reply is cached, as it usually is when `shared_waits` makes its second call."""
-        is_likely = self._replies.size and EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX
-        return bool(is_likely) and (method.name, data) in self._replies
+    def _may_be_shared(self, method: Method[Any, Any], request: object, data: bytes) -> bool:
+        """Return whether the call has blocked, or its reply is cached, as for the second call of `shared_waits`."""
+        if method.is_shared and bool(getattr(request, "min_query_index", 0)):
+            return True
+        return bool(self._replies.size) and (method.name, data) in self._replies
 
     def clear(self) -> None:
         """Empty the cache."""
         self._replies.clear()
+        self._runs.clear()

@@ -15,9 +15,9 @@ from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConnectionLost, DecodeError, Disconnected, NetError, RPCError, as_rpc_error
+from pyconsul_agent.errors import ConnectionLost, Disconnected, NetError, RPCError, as_rpc_error
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.runtime.rpc.decoded_replies import EQUAL_BYTES_MIN, DecodedReplies, EqualReplies
+from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
@@ -26,7 +26,6 @@ from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import WAIT_MAX
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
-from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -90,8 +89,7 @@ class RPCPool:
         self._dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
         self._tasks = TaskOwner(log)
         self._reaping = False
-        self._replies = DecodedReplies()
-        self.equal_replies = EqualReplies()
+        self.decoder = ReplyDecoder()
         self._closed = False
 
     @cached_property
@@ -112,18 +110,7 @@ class RPCPool:
             wait = getattr(request, "max_query_time", WAIT_MAX)
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
         data = await self.call_raw(server, method.name, body, timeout_s, shared=method.is_shared)
-        try:
-            if (
-                (blocks and len(data) >= EQUAL_BYTES_MIN)
-                or len(data) > LARGE_BYTES
-                or self.equal_replies.has(method, data)
-            ):
-                return await self.equal_replies.decode(method, request, data)
-            if method.is_shared and not blocks:
-                return self._replies.decode(method, body, data)
-            return msgpack.decode(method.reply, data)
-        except DecodeError as error:
-            raise RPCError(netrpc.call_failed(netrpc.decoder_failed(error.reason))) from error
+        return await self.decoder.decode(method, request, data)
 
     async def call_raw(
         self, server: ServerAddress, method_name: str, body: bytes, timeout_s: float = 0.0, *, shared: bool = False
@@ -192,7 +179,7 @@ class RPCPool:
             session.connection.end()
         await self._tasks.close()
         self._sessions.clear()
-        self.equal_replies.clear()
+        self.decoder.clear()
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
