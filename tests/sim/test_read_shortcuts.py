@@ -86,7 +86,7 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
         tokens = [ROOT, *[await site.api.token(SOME)] * 2] if secured else []
         await site.restart(shortcuts=False)
         node = site.place(place)
-        routes = [each.pattern for each in node.agent._pipeline._table.routes if each.state in ("kv", "catalog")]
+        routes = [each.pattern for each in node.agent._pipeline._table.routes if each.plain_read]
         usual = [each + NAMES.get(each, "web") * each.endswith("/") + how for each in routes for how in ("", "?stale")]
         assert len(usual) >= 26
         usual.append("/v1/health/service/web?stale=&wait=60000ms")
@@ -351,21 +351,6 @@ def test_equal_reads_of_one_turn_share_a_call(counts):
         answers = await asyncio.gather(*(line.get("/v1/kv/a?raw") for line in lines))
         assert {answer.body for answer in answers} == {b"1"}
         assert +counts == {"calls": 1}
-
-    example(scenario)
-
-
-def test_a_server_keeps_only_the_replies_to_calls_that_come_again(monkeypatch):
-    kept, real = [], read_shortcuts.KeptReply
-    monkeypatch.setattr(read_shortcuts, "KeptReply", lambda *arguments: kept.append(arguments) or real(*arguments))
-
-    async def scenario(site):
-        line = await site.line(site.follower)
-        for expected in (0, 20):
-            kept.clear()
-            for port in range(20):
-                assert (await line.get(f"/v1/health/service/web?filter=Service.Port!={port}")).status == 200
-            assert len(kept) == expected
 
     example(scenario)
 

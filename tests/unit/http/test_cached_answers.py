@@ -37,11 +37,11 @@ class State:
 
     def serve(self, scenario):
         routes = [
-            Route("/v1/kv/", (("GET", self.get), ("PUT", self.get)), ANYONE, state="kv"),
+            Route("/v1/kv/", (("GET", self.get), ("PUT", self.get)), ANYONE, shows=lambda: self.stamps["kv"]),
             Route("/v1/other/", (("GET", self.get),), ANYONE),
-            Route("/v1/slow", (("GET", self.slow),), ANYONE, state="kv"),
+            Route("/v1/slow", (("GET", self.slow),), ANYONE, shows=lambda: self.stamps["kv"]),
         ]
-        return serve(scenario, routes=routes, stamp=lambda part: self.stamps[part])
+        return serve(scenario, routes=routes)
 
 
 class Client:
@@ -116,7 +116,7 @@ def test_a_change_of_the_state_is_seen_by_the_next_request():
 def test_without_a_stamp_every_request_reaches_its_handler():
     async def conversation(client):
         answers = [await client.ask() for _ in range(3)]
-        state.stamps["kv"] = None  # the lease is over
+        state.stamps["kv"] = None
         answers += [await client.ask(), await client.ask()]
         state.stamps["kv"] = 1
         return [*answers, await client.ask()]

@@ -58,7 +58,6 @@ class Server:
             guard=unguarded,
             datacenter="dc1",
             settled=lambda: True,
-            version=lambda part: 0,
         )
         self.put(5)
 

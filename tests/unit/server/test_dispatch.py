@@ -111,7 +111,7 @@ class Server:
             self.wait,
             guard=unguarded,
             datacenter="dc1",
-            **{"settled": lambda: True, "version": lambda part: 0} | options,
+            **{"settled": lambda: True} | options,
         )
 
     def endpoint(self, method, reply):
@@ -587,19 +587,12 @@ def test_forwarder_reports_the_failed_server_of_another_datacenter():
     assert lookup.failures == [REMOTE]
 
 
-# --- stamps -------------------------------------------------------------------------------------------------------
+def test_fast_reads_need_a_ready_leader_with_a_lease_that_is_not_leaving():
+    def answers_reads(leadership, **options):
+        return Server(leadership, **options).dispatcher.answers_reads(stale=False)
 
-
-def test_a_stamp_needs_a_leader_that_is_ready_stays_and_holds_its_lease():
-    def stamp(leadership, **options):
-        return Server(leadership, version=lambda part: 7, **options).dispatcher.stamp("kv")
-
-    assert stamp(leading()) == 7
-    assert stamp(leading(lease=False)) is None
-    assert stamp(following()) is None
-    assert stamp(leading(), consistent_ready=lambda: False) is None
-    assert stamp(leading(), is_leaving=lambda: True) is None
-
-
-def test_who_leads_is_a_stamp_of_its_own():
-    assert Server(following()).dispatcher.stamp("leader") == "10.0.0.2:8300"
+    assert answers_reads(leading())
+    assert not answers_reads(leading(lease=False))
+    assert not answers_reads(following())
+    assert not answers_reads(leading(), consistent_ready=lambda: False)
+    assert not answers_reads(leading(), is_leaving=lambda: True)

@@ -1,7 +1,7 @@
 """Under random writes, an answer that changes wakes its watcher, and its index is above that of all earlier answers."""
 
 from itertools import product
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock, MagicMock, patch
 
 import pytest
 
@@ -16,13 +16,16 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
 from pyconsul_agent.server import methods
 from pyconsul_agent.server.acl.enabled import enabled
+from pyconsul_agent.server.acl.view import View, on_frozen_view
 from pyconsul_agent.server.feeds import Feed, Reader
+from pyconsul_agent.server.query_cache import QueryCache
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.query_key import query_key
 from pyconsul_agent.structs.raft import LogEntry
-from pyconsul_agent.structs.requests import QueryMeta, ServiceSpecificRequest
+from pyconsul_agent.structs.requests import QueryMeta, QuerySource, ServiceSpecificRequest
 from pyconsul_agent.structs.slices import whole
 from pyconsul_agent.version import PRESENTABLE, REFERENCE
 from pyconsul_agent.wire.msgpack import decode, pack
@@ -155,22 +158,52 @@ NOT_WALKED = {
 """The journal, expiring keys and peerings have simulations of their own."""
 
 
+def finished(reply):
+    return reply if isinstance(reply, QueryMeta) else whole(reply)
+
+
+class CheckedCache(QueryCache):
+    """Fails if a cached query reads the store behind the cache's back, or if its reply or its watches differ."""
+
+    def wrap(self, method, request, rights, query, view=View):
+        if getattr(request, "peer_name", "") or getattr(request, "source", QuerySource()).node:
+            return super().wrap(method, request, rights, query, view)
+
+        def confined(given, watch):
+            with patch.object(self._store, "tables", None):
+                return (yield from query(given, watch))
+
+        cached = super().wrap(method, request, rights, confined, view)
+
+        def compare(watch):
+            self._results.admits(query_key(method, request))  # record the first run too
+            reply, expected = finished(cached(watch)), WatchSet()
+            assert reply == finished(on_frozen_view(self._store, rights, query, view)(expected))
+            assert watch == expected
+            return reply
+
+        return compare
+
+
 class Probe:
     """Stands for `Blocking`: runs a query once, and keeps what it looked at."""
 
     watch = None
 
+    def __init__(self, store):
+        self.cache = CheckedCache(store)
+
     async def run(self, options, query, found=None):
         self.watch = WatchSet()
-        reply = query(self.watch)
-        return reply if isinstance(reply, QueryMeta) else whole(reply)
+        return finished(query(self.watch))
 
 
 class Server:
     """A state machine and all endpoints, without their guard."""
 
     def __init__(self, monkeypatch, presented=REFERENCE):
-        self.store, self.probe, self.index = Store(), Probe(), 1
+        self.store, self.index = Store(), 1
+        self.probe = Probe(self.store)
         self.machine = StateMachine(self.store, lambda: 0.0)
         core = MagicMock(store=self.store)
         core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")

@@ -289,6 +289,6 @@ def test_a_session_that_ends_with_its_node_moves_the_keys_it_held():
     bench.register("n")
     bench.write(session.create, Session(id=ID % 1, node="n"))
     bench.write(kv.lock, DirEntry(key=b"a", session=ID % 1))
-    before = bench.store.version("kv")
+    before = bench.store.tables.kvs.version
     bench.write(session.destroy, ID % 1)
-    assert bench.store.version("kv") > before
+    assert bench.store.tables.kvs.version > before

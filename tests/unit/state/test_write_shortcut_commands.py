@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.fsm import machine
 from pyconsul_agent.state import kv
-from pyconsul_agent.state.store import CATALOG, KV, Store
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
@@ -55,7 +55,7 @@ def history(*, general):
             key, value = rng.choice((b"a", b"b/c", "é".encode())), rng.choice((None, b"", b"1", b"2"))
             more = rng.choice([{}] * 5 + [{"flags": 1}, {"lock_index": 1}, {"op": "delete"}, {"op": "cas"}])
             entry = LogEntry(index=index, type=EntryType.COMMAND, data=command(key=key, value=value, **more))
-            seen.append((fsm.apply(entry), fsm.state_digest(), store.version(KV), store.version(CATALOG)))
+            seen.append((fsm.apply(entry), fsm.state_digest(), store.tables.kvs.version, store.tables.index.version))
             seen.append(list(store.tables.kvs.index_keys("session")))
             if index % 20 == 0:
                 with store.begin(index + 1) as txn:

@@ -28,14 +28,13 @@ def test_text_that_looks_like_a_field_is_not_taken_for_it():
     assert split_key_call(msgpack.encode(KeyRequest(key=b"a", filter="Key"))) is None
     one, other = (reply(DirEntry(value=b"\xabLastContact%c" % number), last_contact=1) for number in (1, 2))
     assert KeptReply(one, 1).last_contact_of(other) is None
-    assert KeptReply(one, 1).with_last_contact(2) is None
 
 
 @pytest.mark.parametrize("age", NUMBERS)
 def test_replies_of_any_age(age):
     for row in (ROW, DirEntry(key=b"k", modify_index=9), DirEntry(value=b"", modify_index=9), None):
         data, kept = reply(row, last_contact=age), KeptReply(reply(row, last_contact=5), 5)
-        assert KeyReplies().encode(row or 9, age) == data == kept.with_last_contact(age)
+        assert KeyReplies().encode(row or 9, age) == data
         assert decode_key_reply(data) == (row or 9, age)
         assert kept.last_contact_of(data) == age
         assert kept.last_contact_of(reply(row, last_contact=age, index=10)) is None

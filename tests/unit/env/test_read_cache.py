@@ -1,0 +1,47 @@
+"""What a `ReadCache` keeps."""
+
+import asyncio
+
+from pyconsul_agent.env.read_cache import ENTRY_BYTES, IDLE_S, ReadCache
+from pyconsul_agent.sim.world import World
+
+
+async def test_least_recently_used_entries_are_evicted_by_size():
+    cache = ReadCache(10 * ENTRY_BYTES)
+    for key in "abcd":
+        cache.put(key, key, ENTRY_BYTES)
+    cache.get("a")
+    cache.put("large", "large", 4 * ENTRY_BYTES)
+    assert [cache.get(key) for key in "abcd"] == ["a", None, None, "d"]
+    assert cache.size == 9 * ENTRY_BYTES
+    cache.clear()
+
+
+async def test_oversized_entry_removes_only_its_earlier_version():
+    cache = ReadCache(10 * ENTRY_BYTES)
+    for key, size in (("a", 0), ("b", 0), ("a", 5 * ENTRY_BYTES)):
+        cache.put(key, key, size)
+    assert (cache.get("a"), cache.get("b"), cache.size) == (None, "b", ENTRY_BYTES)
+    cache.clear()
+
+
+def test_only_recently_repeated_keys_are_admitted():
+    cache = ReadCache(10 * ENTRY_BYTES)
+    assert not any(cache.admits(number) for number in range(100))
+    assert cache.admits(99) and not cache.admits(0)
+
+
+def test_idle_entries_expire():
+    async def scenario():
+        cache = ReadCache(10 * ENTRY_BYTES)
+        for key in ("used", "idle"):
+            cache.put(key, key, 0)
+        for _ in range(5):
+            await asyncio.sleep(IDLE_S / 2)
+            assert cache.get("used")
+        assert len(cache) == 1
+        await asyncio.sleep(2 * IDLE_S)
+        assert cache.size == 0
+
+    with World(seed=1) as world:
+        world.run(scenario())

@@ -1,0 +1,90 @@
+"""When a server reuses the reply to a query. `test_watched_answers` checks every cached query against random writes."""
+
+import pytest
+
+from pyconsul_agent.acl.authorizer import MANAGE, authorizer
+from pyconsul_agent.acl.rules import parse_rules
+from pyconsul_agent.server.query_cache import QueryCache
+from pyconsul_agent.state import kv, tombstone
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.methods import KVS_LIST
+from pyconsul_agent.structs.requests import IndexedDirEntries, KeyRequest, QueryMeta
+from pyconsul_agent.structs.slices import LARGE, whole
+
+
+class Tree:
+    """Lists `app/` through a cache, and counts how often the query runs."""
+
+    def __init__(self, store):
+        self.store, self.cache, self.runs = store, QueryCache(store), 0
+
+    def _query(self, store, watch):
+        self.runs += 1
+        index, rows = yield from kv.list_prefix(store, watch, b"app/")
+        return IndexedDirEntries(index=index, entries=tuple(rows))
+
+    def start(self, rights=MANAGE):
+        return self.cache.wrap(KVS_LIST, KeyRequest(key=b"app/"), rights, self._query)(WatchSet())
+
+    def read(self, rights=MANAGE):
+        reply = self.start(rights)
+        return reply if isinstance(reply, QueryMeta) else whole(reply)
+
+
+def store_with(value, keys=2):
+    store = Store()
+    for number in range(keys):
+        kv.set_value(store, 5, b"app/%d" % number, value)
+    return store
+
+
+def denying(key):
+    return authorizer([parse_rules(f'key "{key}" {{ policy = "deny" }}')], default_allow=True)
+
+
+@pytest.fixture
+async def tree():
+    tree = Tree(store_with(b"old"))
+    assert tree.read() == tree.read()
+    tree.runs = 0
+    yield tree
+    tree.cache.clear()
+
+
+async def test_unrelated_write_and_unrelated_deny_rule_keep_the_reply(tree):
+    kv.set_value(tree.store, 6, b"other", b"")
+    assert tree.read() == tree.read(denying("app/unused"))
+    assert tree.runs == 0
+
+
+async def test_filtered_reply_is_cached_only_for_its_own_permissions(tree):
+    limited = denying("app/0")
+    replies = [tree.read(rights) for rights in (limited, MANAGE) * 2]
+    assert [(len(reply.entries), reply.results_filtered_by_acls) for reply in replies] == [(1, True), (2, False)] * 2
+    assert tree.runs == 1
+
+
+async def test_restore_with_equal_table_versions_discards_the_reply(tree):
+    tree.store.restore(store_with(b"new"))
+    assert tree.read().entries[0].value == b"new"
+
+
+async def test_reaped_tombstone_changes_the_index(tree):
+    with tree.store.begin(9) as txn:
+        kv.delete(txn, b"app/0")
+    assert tree.read().index == 9
+    with tree.store.begin(10) as txn:
+        tombstone.reap(txn, 9)
+    assert tree.read().index == 5
+
+
+@pytest.mark.parametrize("keys", [LARGE + 1, 9 * LARGE])
+async def test_write_between_slices_is_visible_to_the_next_read(tree, keys):
+    tree.store.restore(store_with(b"old", keys))
+    rights = denying("app/unused")
+    steps = tree.start(rights)
+    next(steps)
+    kv.set_value(tree.store, 6, b"app/0", b"new")
+    assert whole(steps).entries[0].value == b"old"
+    assert tree.read(rights).entries[0].value == b"new"
