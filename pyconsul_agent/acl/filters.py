@@ -115,6 +115,24 @@ def _several(*filters: Filter) -> Filter:
     return filter_all
 
 
+_EACH_KEY = _rows("entries", sees_key, "keys")
+
+
+def _entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
+    """Filter a list of keys. It skips the scan if everything under their common prefix is readable."""
+    keys = [entry.key for entry in reply.entries or ()]
+    if keys and authorizer.keys.lowest_below(_common_prefix(min(keys), max(keys))) >= READ:
+        return reply, False
+    return _EACH_KEY(reply, authorizer)
+
+
+def _common_prefix(first: bytes, last: bytes) -> bytes:
+    for length, (one, other) in enumerate(zip(first, last, strict=False)):
+        if one != other:
+            return first[:length]
+    return first
+
+
 # --- replies of other forms -------------------------------------------------------------------------------------
 
 
@@ -260,7 +278,7 @@ FILTERS: dict[type, Filter] = {
     IndexedCheckServiceNodes: _INSTANCES,
     IndexedConfigEntries: _rows("entries", sees_config_entry),
     IndexedCoordinates: _rows("coordinates", sees_node, "nodes"),
-    IndexedDirEntries: _rows("entries", sees_key, "keys"),
+    IndexedDirEntries: _entries,
     IndexedExternalChecks: _rows("checks", sees_check, "nodes", "services"),
     IndexedGatewayServices: _GATEWAY_SERVICES,
     IndexedGenericConfigEntries: _rows("entries", sees_config_entry),
