@@ -252,7 +252,7 @@ class DNSShortcuts:
             except (NotPlain, CannotPack):
                 # A nearest lookup only needs failover until a local instance is healthy again.
                 lookup.is_plain = plans.is_by_distance(lookup.plan)
-                self._keep(lookup, 0)
+                self._keep(lookup)
         if reply is None:
             self._general(data, from_, send)
             return
@@ -297,16 +297,21 @@ class DNSShortcuts:
 
     def _prepare(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
         """Keep a repeated lookup, and prepare the further replies to a repeated question. Raises CannotPack."""
-        question, size, reply = _question_key(query), 0, None
-        if source is not None and len(lookup.replies) < QUESTIONS_MAX and self._known.admits(question):
-            reply = prepare(source, query, self._draw, self._clock, partial(self._keep, lookup))
-            lookup.replies[question], size = reply, ENTRY_BYTES
-            if isinstance(source, Instances) and len(source.rows) > PREBUILT_MAX:
-                size += INSTANCE_BYTES * len(source.rows)
-        self._keep(lookup, size)
+        self._keep(lookup)
+        question = _question_key(query)
+        if source is None or len(lookup.replies) >= QUESTIONS_MAX or not self._known.admits(question):
+            return None
+        grown = partial(self._grow, (lookup.plan, lookup.is_direct))  # the lookup itself would form a reference cycle
+        reply = lookup.replies[question] = prepare(source, query, self._draw, self._clock, grown)
+        rows = len(source.rows) if isinstance(source, Instances) else 0
+        grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_MAX else 0))
         return reply
 
-    def _keep(self, lookup: _KnownLookup, added_bytes: int) -> None:
-        lookup.size += added_bytes
+    def _grow(self, key: Hashable, size: int) -> None:
+        if (lookup := self._known.get(key)) is not None:
+            lookup.size += size
+            self._keep(lookup)
+
+    def _keep(self, lookup: _KnownLookup) -> None:
         if lookup.is_repeated:
             self._known.put((lookup.plan, lookup.is_direct), lookup, lookup.size)
