@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
@@ -33,6 +34,7 @@ LABEL_BYTES_MAX = 63
 NAME_BYTES_MAX = 255
 STRING_BYTES_MAX = 255
 POINTERS_MAX = 126
+LABELS_CACHED = 4096
 POINTER_LIMIT = 1 << 14
 """The offset below which a name can be the target of a compression pointer, which has 14 bits."""
 
@@ -487,14 +489,22 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
             elif point:
                 out += _SHORT.pack(0xC000 | at)
                 return
-        label, rest = _next_label(rest)
-        if not 0 < len(label) <= LABEL_BYTES_MAX:
-            raise CannotPack(f"invalid DNS label length: {len(label)} octets")
-        out.append(len(label))
+        label, rest = _packed_label(rest)
         out += label
     out.append(0)
     if len(out) - begin > NAME_BYTES_MAX:
         raise CannotPack("DNS name exceeds 255 octets")
+
+
+@lru_cache(maxsize=LABELS_CACHED)
+def _packed_label(name: str) -> tuple[bytes, str]:
+    """Return the first label with its length, and the rest of the name. Raises CannotPack."""
+    label, rest = _next_label(name)
+    if not 0 < len(label) <= LABEL_BYTES_MAX:
+        raise CannotPack(f"invalid DNS label length: {len(label)} octets")
+    if len(name) > 4 * NAME_BYTES_MAX:  # even if every octet is escaped
+        raise CannotPack("DNS name exceeds 255 octets")
+    return b"%c%b" % (len(label), label), rest
 
 
 def _next_label(rest: str) -> tuple[bytes, str]:
