@@ -172,7 +172,7 @@ def test_blocks_are_bounded():
     for number in range(3 * request_cache.SEEN_MAX):
         for _ in range(2):
             kept.keep_headers(get(b"/", b"Host: x%d\r\n\r\n" % number), head)
-        assert kept.header_blocks <= request_cache.ENTRIES_MAX and len(kept._seen) <= request_cache.SEEN_MAX
+        assert kept.header_blocks <= request_cache.HEADER_BLOCKS_MAX and len(kept._seen) <= request_cache.SEEN_MAX
 
 
 # --- with a body ------------------------------------------------------------------------------------------------------
@@ -489,8 +489,8 @@ def test_blocks_with_bodies_are_bounded_apart_from_the_others():
     reader = Parsing()
     for _ in range(2):
         reader.read(get(b"/v1/unlimited"))
-    for number in range(request_cache.ENTRIES_MAX * 2):
+    for number in range(request_cache.HEADER_BLOCKS_MAX * 2):
         for _ in range(2):
             reader.read(put(b"/v1/unlimited", b"v" * (number % request_cache.BODY_BYTES_MAX)))
-        assert len(reader.cache._headers_with_length) <= request_cache.ENTRIES_MAX
+        assert len(reader.cache._headers_with_length) <= request_cache.HEADER_BLOCKS_MAX
     assert reader.cache.parse(get(b"/v1/unlimited")) is not None

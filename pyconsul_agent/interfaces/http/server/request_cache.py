@@ -35,7 +35,7 @@ SEEN_MAX = 4096
 """The maximum number of hashes remembered for requests that have been seen only once."""
 REQUEST_BYTES_MAX = 1024
 """The size limit for a whole request, or for the head of a request with a body."""
-BODY_BYTES_MAX = 1024
+BODY_BYTES_MAX = 8 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
 ANSWERS_BYTES_MAX = 8 * 1024 * 1024
 
