@@ -101,7 +101,11 @@ class _RecordingTable(Generic[RowT]):
         return self._record_scan(prefix, (yield from self._table.scan_in_steps(prefix)))
 
     def lookup(self, index: str, key: bytes) -> list[RowT]:
-        return self._record_lookup(index, key, self._table.lookup(index, key))
+        rows = self._table.lookup(index, key)
+        if self._reads.reads is None:  # the join of a whole catalog makes thousands of lookups
+            self._reads.size += len(rows) * READ_BYTES
+            return rows
+        return self._record_lookup(index, key, rows)
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
         return self._record_lookup(index, key, (yield from self._table.lookup_in_steps(index, key)))

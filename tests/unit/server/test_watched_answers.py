@@ -287,6 +287,7 @@ async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, s
         if command[0] == CommandType.TOMBSTONE:  # the index of a deletion is kept only as long as its tombstone
             for watcher in watchers:
                 watcher.highest = watcher.outdated = 0
+    server.probe.cache.clear()
     assert not wrong, "\n".join(f"{what} at {index}" for what, index in wrong.items())
     restored = StateMachine(Store(), lambda: 0.0)
     restored.restore(server.machine.snapshot()())()
