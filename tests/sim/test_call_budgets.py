@@ -18,9 +18,13 @@ BUDGETS = {
     "renewal": 121,
     "key": 108,
     "consistent key": 151,
-    "health": 39,
+    "health": 152,
+    "catalog": 170,
+    "tree": 142,
+    "uncached health": 525,
+    "uncached tree": 372,
     "cached health": 26,
-    "dns": 118,
+    "dns": 200,
 }
 SLACK_MAX = 1.2
 """A budget that is this much above the count would let a regression through, and must be lowered."""

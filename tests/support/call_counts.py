@@ -20,7 +20,9 @@ from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule
 
 CONNECTIONS = 32
 WARM_ROUNDS, ROUNDS, TRIES = 6, 6, 3
-KEYS, INSTANCES = 640, 20
+KEYS, SERVICES, INSTANCES, TOKENS = 640, 32, 5, 7
+VARIED = ("health", "catalog", "tree", "uncached health", "uncached tree", "dns")
+"""The kinds whose requests differ in service, token and trace header, while one check changes for each count."""
 LATENCY_S = 0.0001
 SETTLE_S = 0.1
 """Long enough for every follower to apply what was committed."""
@@ -62,7 +64,7 @@ def counted_calls():
 
 
 class Workload:
-    """Sends the requests of `scripts/bench workload` to the client agent of an `Example`, from 32 connections."""
+    """Sends common requests to the client agent of an `Example`, from 32 connections."""
 
     async def start(self, site):
         self._site, self._numbers = site, itertools.count(10_000)
@@ -71,8 +73,10 @@ class Workload:
         for first in range(0, KEYS, 64):
             keys = [f"app/k/{number}" for number in range(first, first + 64)]
             await site.api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": "eHh4"}} for key in keys])
-        for number in range(INSTANCES):
-            await site.register(number)
+        self._tokens = [await site.api.token(RULES + rule("key", f"team{team}", "read")) for team in range(TOKENS)]
+        for service, instance in itertools.product(range(SERVICES), range(INSTANCES)):
+            await site.register(instance, name=f"s{service}")
+        self._statuses = itertools.cycle(("critical", "passing"))
         addresses = [USER_ADDRESS, *(node.ip for node in site.site.cluster.nodes.values())]
         for source, target in itertools.permutations(addresses, 2):
             site.site.world.network.set_link(source, target, latency_s=LATENCY_S, latency_sigma=0)
@@ -88,6 +92,9 @@ class Workload:
         return min([await self._count(kind) for _ in range(TRIES)], key=lambda calls: sum(calls.values()))
 
     async def _count(self, kind):
+        if kind in VARIED:
+            await self._site.register(0, next(self._statuses), name="s0")
+            await asyncio.sleep(SETTLE_S)
         with counted_calls() as calls:
             for _ in range(ROUNDS):
                 await self._round(kind)
@@ -96,9 +103,10 @@ class Workload:
 
     async def _round(self, kind):
         if kind == "dns":
-            question = dnslib.DNSRecord.question("web.service.consul", "SRV").pack()
+            type_ = ("A", "SRV")[next(self._numbers) % 2]
+            questions = [dnslib.DNSRecord.question(f"s{number}.service.consul", type_) for number in range(SERVICES)]
             agent = self._site.at(self._site.client)
-            replies = await asyncio.gather(*(agent.resolve(bytes(question)) for _ in range(CONNECTIONS)))
+            replies = await asyncio.gather(*(agent.resolve(bytes(question.pack())) for question in questions))
             assert all(reply.answers for reply in replies)
             return
         for line in self._lines:
@@ -108,7 +116,7 @@ class Workload:
             assert answer.status == 200 and answer.body != b"false", (kind, answer)
 
     def _request(self, kind, number):
-        key = number % KEYS
+        key, service = number % KEYS, number % SERVICES
         operations = [
             {"KV": {"Verb": "set", "Key": f"app/t/{key:03}", "Value": "eHh4", "Flags": number}},
             {"KV": {"Verb": "get", "Key": "app/k/1"}},
@@ -121,8 +129,15 @@ class Workload:
             "renewal": (f"PUT /v1/session/renew/{self._session}", ""),
             "key": (f"GET /v1/kv/app/k/{key}", None),
             "consistent key": (f"GET /v1/kv/app/k/{key}?consistent", None),
-            "health": ("GET /v1/health/service/web?passing", None),
+            "health": (f"GET /v1/health/service/s{service}?passing", None),
+            "catalog": (f"GET /v1/catalog/service/s{service}?stale", None),
+            "tree": (f"GET /v1/kv/app/k/{10 + service}?recurse", None),
+            "uncached health": (f"GET /v1/health/service/s{service}?passing&wait={number}s", None),
+            "uncached tree": (f"GET /v1/kv/app/k/{10 + service}?recurse&wait={number}s", None),
             "cached health": ("GET /v1/health/service/web?passing&cached", None),
         }[kind]
         length = "" if body is None else f"Content-Length: {len(body)}\r\n"
-        return f"{line} HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {self._token}\r\n{length}\r\n{body or ''}".encode()
+        headers = f"X-Consul-Token: {self._token}"
+        if kind in VARIED:
+            headers = f"X-Consul-Token: {self._tokens[number % TOKENS]}\r\ntraceparent: 00-{number}-01"
+        return f"{line} HTTP/1.1\r\nHost: x\r\n{headers}\r\n{length}\r\n{body or ''}".encode()
