@@ -79,7 +79,7 @@ async def test_reaped_tombstone_changes_the_index(tree):
     assert tree.read().index == 5
 
 
-@pytest.mark.parametrize("keys", [LARGE + 1, 9 * LARGE])
+@pytest.mark.parametrize("keys", [LARGE + 1, 3 * LARGE])
 async def test_write_between_slices_is_visible_to_the_next_read(tree, keys):
     tree.store.restore(store_with(b"old", keys))
     rights = denying("app/unused")

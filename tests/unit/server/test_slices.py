@@ -21,7 +21,7 @@ from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import kv, node_index
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.table import FEW_MAX, Table
+from pyconsul_agent.state.table import FEW_MAX, SCAN_SLICE, Table
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServices
 from pyconsul_agent.structs.health import HealthCheck, NodeInfo
@@ -45,11 +45,12 @@ from pyconsul_agent.wire.go import gojson
 
 MANY = LARGE + 100
 KEYS = [b"k/%05d" % number for number in range(MANY)]
+LONG_SCAN = [b"k/%05d" % number for number in range(SCAN_SLICE + 100)]
 
 
-def filled():
+def filled(keys=KEYS):
     store = Store()
-    for key in (*KEYS, b"other"):
+    for key in (*keys, b"other"):
         kv.set_value(store, 1, key, b"old")
     return store
 
@@ -59,24 +60,27 @@ def listing(store, index=0):
         pass
 
     consistency = SimpleNamespace(leadership=SimpleNamespace(is_leader=True), before=proven)
-    endpoints = KeyValues(store, None, Blocking(store, consistency, random.Random(1)), float, ready=bool)
+    endpoints = KeyValues(
+        store, None, Blocking(store, consistency, random.Random(1), caches_replies=False), float, ready=bool
+    )
+    (run,) = (endpoint.run for endpoint in endpoints.endpoints() if endpoint.method.name == "KVS.List")
     request = KeyRequest(key=b"k/", min_query_index=index)
-    return asyncio.ensure_future(endpoints.list(request, who=SimpleNamespace(authorizer=MANAGE)))
+    return asyncio.ensure_future(run(request, who=SimpleNamespace(authorizer=MANAGE)))
 
 
 async def test_a_large_read_lets_the_loop_turn_and_shows_nothing_written_meanwhile():
-    store = filled()
+    store = filled(LONG_SCAN)
     read = listing(store)
     await asyncio.sleep(0)
     assert not read.done()
-    kv.set_value(store, 2, KEYS[-1], b"new")
+    kv.set_value(store, 2, LONG_SCAN[-1], b"new")
     reply = await read
-    assert (reply.index, len(reply.entries), {row.value for row in reply.entries}) == (1, MANY, {b"old"})
+    assert (reply.index, len(reply.entries), {row.value for row in reply.entries}) == (1, len(LONG_SCAN), {b"old"})
 
 
 @pytest.mark.parametrize(("key", "ends"), [(KEYS[0], True), (b"other", False)])
 async def test_a_write_during_the_slices_of_a_blocking_read_ends_it_if_it_concerns_it(key, ends):
-    store = filled()
+    store = filled(LONG_SCAN)
     read = listing(store, index=1)
     await asyncio.sleep(0)
     kv.set_value(store, 2, key, b"new")

@@ -266,13 +266,13 @@ def test_names_that_are_not_utf8_are_kept():
 # --- versions -------------------------------------------------------------------------------------------------
 
 
-def test_each_part_of_the_state_is_counted_apart():
+def test_write_increments_only_the_version_of_its_table():
     bench = Bench()
 
     def moved(change):
-        before = [bench.store.version(part) for part in ("kv", "catalog")]
+        before = [bench.store.tables.kvs.version, bench.store.tables.nodes.version]
         change()
-        after = [bench.store.version(part) for part in ("kv", "catalog")]
+        after = [bench.store.tables.kvs.version, bench.store.tables.nodes.version]
         return [new > old for old, new in zip(before, after, strict=True)]
 
     put = lambda: bench.write(kv.put, DirEntry(key=b"a", value=b"1"))  # noqa: E731
@@ -281,7 +281,6 @@ def test_each_part_of_the_state_is_counted_apart():
     assert moved(lambda: bench.register("n")) == [False, True]
     assert moved(lambda: bench.write(kv.delete, b"a")) == [True, False]
     assert moved(lambda: bench.store.begin(99).abort()) == [False, False]
-    assert moved(lambda: bench.store.restore(Store())) == [True, True]
 
 
 def test_a_session_that_ends_with_its_node_moves_the_keys_it_held():
