@@ -15,12 +15,15 @@ from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts
 from pyconsul_agent.interfaces.http.server import forwarded, message
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.runtime.rpc import decoded_replies
+from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.query_cache import QueryCache
+from pyconsul_agent.sim.http_client import parse
 from pyconsul_agent.state import health, read_log
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.requests import RegisterRequest
+from pyconsul_agent.structs.slices import LARGE
 from pyconsul_agent.structs.system import TombstoneRequest
 from pyconsul_agent.wire import dns, encoded_list, sliced
 from tests.support.acl_cluster import ROOT, rule
@@ -172,11 +175,12 @@ def compare_responses(seed, monkeypatch):
         dns_server.DNSServer, "__init__", lambda *given, **named: create(*given[:5], order, *given[6:], **named)
     )
     if seed % 2:  # treat this small catalog like a large one
-        for module in (sliced, decoded_replies, forwarded):
+        for module in (sliced, decoded_replies):
             monkeypatch.setattr(module, "LARGE_BYTES", 4000)
         for module, name in ((encoded_list, "LIST_ROWS_MIN"), (message, "LIST_ROWS_MIN"), (encoded_list, "RUN_ROWS")):
             monkeypatch.setattr(module, name, 2)
         monkeypatch.setattr(sliced, "RUN_BYTES", 1000)
+        monkeypatch.setattr(forwarded, "REPLY_BYTES_MAX", 4000)
 
     async def compare(node, request, *arguments):
         cached = await request(*arguments)
@@ -261,6 +265,23 @@ def test_request_without_a_token_does_not_inherit_one_from_the_cached_request():
         assert json.loads(response.body) == []
 
     example(scenario, acl=ACLS)
+
+
+@pytest.mark.heavy
+def test_reply_that_needs_slices_is_requested_once():
+    async def scenario(site):
+        for first in range(0, LARGE + 1, 64):
+            await site.api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": f"k/{first + n}"}} for n in range(64)])
+        expected = await site.api.ok("GET /v1/kv/k/?keys")
+        line, pool = await site.line(site.client), site.client.agent.delegate._pool
+        with patch.object(ServerSession, "call", autospec=True, side_effect=ServerSession.call) as calls:
+            for _ in range(2 * WARM):
+                line.send("/v1/kv/k/?keys")
+                assert json.loads(parse(await line.reader.readuntil(b"\r\n0\r\n\r\n")).body) == expected
+        sent = [call.args[1] for call in calls.mock_calls if call.args[0] in pool._sessions.values()]
+        assert sent.count("KVS.ListKeys") == 2 * WARM
+
+    example(scenario)
 
 
 def test_unique_requests_are_not_cached():

@@ -20,14 +20,13 @@ from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head
 from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, secret_of
 from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pipeline, Target
-from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.interfaces.http.server.rendering import is_packed, rendered
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.slices import LARGE, ROW_BYTES, rows_in
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.read_shortcuts import KeptReply, split_at_token
-from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 Done = Callable[[bytes | Head], None]
 """Receives the response, or the request if it must take the general path after all."""
@@ -38,6 +37,9 @@ PARAMETERS = CACHED_PARAMETERS | {"consistent"}
 BYTES_MAX = 48 * MIB
 REQUEST_BYTES = 2048
 """The approximate memory of a parsed request and its RPC."""
+REPLY_BYTES_MAX = 512 * 1024
+GZIP_BYTES_MAX = 256 * 1024
+"""The largest reply that is decoded, and the largest body that is compressed, without yielding to the event loop."""
 
 _LINE = re.compile(rb"GET /v1/(?:kv|catalog|health)/\S*+ HTTP/1\.1\r\n")
 
@@ -74,7 +76,18 @@ class _Client(Record):
 class _Query:
     """A URL with its headers other than the token, and the response to its latest reply."""
 
-    __slots__ = ("accepts", "answer", "around_token", "key", "local_reply", "pattern", "read", "reply", "target")
+    __slots__ = (
+        "accepts",
+        "answer",
+        "around_token",
+        "key",
+        "local_reply",
+        "pattern",
+        "read",
+        "reply",
+        "reply_bytes_max",
+        "target",
+    )
 
     def __init__(self, head: Head, read: PlainRead[Response]) -> None:
         assert isinstance(head.target, Target) and head.target.route is not None
@@ -91,6 +104,8 @@ class _Query:
         """The reply that `answer` shows, if it came from another agent."""
         self.local_reply: object = None
         """The reply that `answer` shows, without `last_contact`, if it came from this server."""
+        self.reply_bytes_max = REPLY_BYTES_MAX
+        """Lowered when a reply turns out to have too many rows, so that the next ones are not decoded twice."""
 
 
 class ForwardedReads:
@@ -211,9 +226,12 @@ class ForwardedReads:
             last_contact = query.reply.last_contact_of(outcome)
         if answer is None or last_contact is None or 0 < query.read.request.max_stale_duration < last_contact:
             answer = None
-            if isinstance(outcome, RPCError) or (outcome is not None and len(outcome) <= LARGE_BYTES):
+            if isinstance(outcome, RPCError) or (outcome is not None and len(outcome) <= query.reply_bytes_max):
                 reply = decode_outcome(query.read.method, outcome)
                 answer = self._render(query, reply)
+                if answer is None and query.key is not None and isinstance(outcome, bytes) and rows_in(reply) > LARGE:
+                    query.answer, query.reply, query.reply_bytes_max = None, None, len(outcome) * 9 // 10
+                    self._queries.put(query.key, query, REQUEST_BYTES)
             if answer is None:
                 done(self._for_general_path(query, headers, outcome))
                 return
@@ -233,7 +251,7 @@ class ForwardedReads:
             return None
         except Exception as error:  # as in `Pipeline.answer`
             response = self._pipeline.failed(Head.of_get(query.target, {}).request(query.target, ""), error)
-        if response.stream is not None:
+        if response.stream is not None or (len(response.body) > GZIP_BYTES_MAX and is_packed(response, query.accepts)):
             return None
         self._pipeline.with_common_headers(response)
         return CachedAnswer(None, *rendered(response, keep_alive=True, accepts=query.accepts, method="GET"))
