@@ -82,9 +82,9 @@ class Datacenter:
         """Rotate the client agent's server list until requests take the given route."""
         assert self.client is not None
         for _ in range(STEER_TRIES):
-            if self._way_of("/v1/status/peers") == way:
+            if self._way_of("/v1/status/peers?stale") == way:
                 return True
-            self.client.request("GET", f"{FILLED}?dc=none")  # after any error a client turns to its next server
+            self.client.request("GET", f"{FILLED}?stale&dc=none")  # after an error, a client uses its next server
         return False
 
     def _reaches_leader(self) -> bool:
