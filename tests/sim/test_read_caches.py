@@ -38,6 +38,7 @@ POLICIES = [
     READ_ALL + rule("node", "n1", "deny") + rule("key", "app/1", "deny"),
     READ_ALL + rule("service", "web", "deny") + rule("key_prefix", "app/sub/", "deny"),
     rule("service_prefix", "", "read") + rule("key_prefix", "app/", "list"),
+    rule("event_prefix", "", "read"),
 ]
 KEYS = ["app/1", "app/2", "app/sub/1", "app/sub/2", "other"]
 PATHS = [

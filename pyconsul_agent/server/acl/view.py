@@ -34,7 +34,11 @@ _NO_ROWS = Tables()
 
 
 class VisibleRows(Generic[RowT]):
-    """The read-only part of a `Table`, without the rows that `sees` rejects. `blind` means that it rejects all rows."""
+    """The read-only part of a `Table`, without the rows that `sees` rejects. `blind` means that it rejects all rows.
+
+    Every method must use the table, even if it is blind. `QueryCache` would otherwise take the empty result for a
+    complete one, and share it with other callers.
+    """
 
     def __init__(self, view: View, table: Table[RowT], sees: Callable[[Authorizer, RowT], bool], blind: bool) -> None:
         self._view = view
@@ -45,8 +49,8 @@ class VisibleRows(Generic[RowT]):
     @property
     def rows(self) -> dict[bytes, RowT]:
         """The visible rows by primary key. Rows omitted here do not mark the reply as filtered."""
-        rights = self._view.rights
-        return {} if self._blind else {key: row for key, row in self._table.rows.items() if self._sees(rights, row)}
+        rights, rows = self._view.rights, self._table.rows
+        return {} if self._blind else {key: row for key, row in rows.items() if self._sees(rights, row)}
 
     def get(self, key: bytes) -> RowT | None:
         row = self._table.get(key)

@@ -4,10 +4,12 @@ import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE, authorizer
 from pyconsul_agent.acl.rules import parse_rules
+from pyconsul_agent.server.acl.view import VisibleRows
 from pyconsul_agent.server.query_cache import QueryCache
 from pyconsul_agent.state import kv, tombstone
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.methods import KVS_LIST
 from pyconsul_agent.structs.requests import IndexedDirEntries, KeyRequest, QueryMeta
 from pyconsul_agent.structs.slices import LARGE, whole
@@ -63,6 +65,30 @@ async def test_filtered_reply_is_cached_only_for_its_own_permissions(tree):
     replies = [tree.read(rights) for rights in (limited, MANAGE) * 2]
     assert [(len(reply.entries), reply.results_filtered_by_acls) for reply in replies] == [(1, True), (2, False)] * 2
     assert tree.runs == 1
+
+
+READS = {
+    "rows": lambda table: table.rows,
+    "get": lambda table: table.get(b"n1"),
+    "scan": lambda table: table.scan(),
+    "scan_in_steps": lambda table: whole(table.scan_in_steps()),
+    "lookup": lambda table: table.lookup("id", b"ab"),
+    "lookup_in_steps": lambda table: whole(table.lookup_in_steps("id", b"ab")),
+}
+
+
+@pytest.mark.parametrize("method", [name for name in vars(VisibleRows) if not name.startswith("_")])
+@pytest.mark.parametrize("rules", ["", 'node "other" { policy = "read" }'])
+async def test_result_without_hidden_rows_is_not_shared_with_a_caller_who_sees_them(tree, method, rules):
+    def query(store, watch):
+        yield from ()
+        return QueryMeta(index=int(bool(READS[method](store.tables.nodes))))
+
+    tree.store.tables.nodes.put(b"n1", Node(node="n1", id="ab"))
+    limited = authorizer([parse_rules(rules)], default_allow=False)
+    callers = (limited, limited, MANAGE, limited)
+    replies = [tree.cache.wrap(KVS_LIST, KeyRequest(), rights, query)(WatchSet()) for rights in callers]
+    assert [reply.index for reply in replies] == [0, 0, 1, 0]
 
 
 async def test_restore_with_equal_table_versions_discards_the_reply(tree):
