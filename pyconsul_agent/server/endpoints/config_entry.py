@@ -52,6 +52,7 @@ from pyconsul_agent.structs.config_requests import (
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry, ServiceSplitterConfigEntry
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import quote
 
 UPSERT, UPSERT_CAS, DELETE, DELETE_CAS = "upsert", "upsert-cas", "delete", "delete-cas"
@@ -194,7 +195,10 @@ class ConfigEntries(StoreFamily):
 
     def _stored(self, entry: ConfigEntry) -> bool:
         _, known = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
-        return known is not None and config_entry.content(known) == config_entry.content(entry)
+        if known is None:
+            return False
+        stored, given = config_entry.content(known), config_entry.content(entry)
+        return stored == given and gojson.encode(stored) == gojson.encode(given)  # Python finds 1 and True equal
 
     async def _is_proven(self, entry: ConfigEntry) -> bool:
         """Prove leadership, then return whether the entry is still stored. This server may have been deposed."""
