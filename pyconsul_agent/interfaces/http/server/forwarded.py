@@ -86,6 +86,7 @@ class _Query:
         "read",
         "reply",
         "reply_bytes_max",
+        "rows_max",
         "target",
     )
 
@@ -105,7 +106,8 @@ class _Query:
         self.local_reply: object = None
         """The reply that `answer` shows, without `last_contact`, if it came from this server."""
         self.reply_bytes_max = REPLY_BYTES_MAX
-        """Lowered when a reply turns out to have too many rows, so that the next ones are not decoded twice."""
+        self.rows_max = LARGE
+        """Both limits are lowered when a reply turns out to be too large, so that the next ones waste no work."""
 
 
 class ForwardedReads:
@@ -228,10 +230,7 @@ class ForwardedReads:
             answer = None
             if isinstance(outcome, RPCError) or (outcome is not None and len(outcome) <= query.reply_bytes_max):
                 reply = decode_outcome(query.read.method, outcome)
-                answer = self._render(query, reply)
-                if answer is None and query.key is not None and isinstance(outcome, bytes) and rows_in(reply) > LARGE:
-                    query.answer, query.reply, query.reply_bytes_max = None, None, len(outcome) * 9 // 10
-                    self._queries.put(query.key, query, REQUEST_BYTES)
+                answer = self._render(query, reply, len(outcome) if isinstance(outcome, bytes) else 0)
             if answer is None:
                 done(self._for_general_path(query, headers, outcome))
                 return
@@ -241,9 +240,10 @@ class ForwardedReads:
         self._pipeline.measure(query.pattern, answer.status, began)
         done(answer.dated(self._date(), last_contact))
 
-    def _render(self, query: _Query, reply: object) -> CachedAnswer | None:
+    def _render(self, query: _Query, reply: object, reply_bytes: int = 0) -> CachedAnswer | None:
         """Return the handler's response to a reply or an error, or None if it needs slices or another RPC."""
-        if rows_in(reply) > LARGE:
+        if (rows := rows_in(reply)) > query.rows_max:
+            self._lower_limits(query, query.rows_max, reply_bytes)
             return None
         try:
             response = query.read.result(reply)
@@ -252,9 +252,16 @@ class ForwardedReads:
         except Exception as error:  # as in `Pipeline.answer`
             response = self._pipeline.failed(Head.of_get(query.target, {}).request(query.target, ""), error)
         if response.stream is not None or (len(response.body) > GZIP_BYTES_MAX and is_packed(response, query.accepts)):
+            self._lower_limits(query, rows * 9 // 10, reply_bytes)
             return None
         self._pipeline.with_common_headers(response)
         return CachedAnswer(None, *rendered(response, keep_alive=True, accepts=query.accepts, method="GET"))
+
+    def _lower_limits(self, query: _Query, rows_max: int, reply_bytes: int) -> None:
+        query.answer = query.reply = query.local_reply = None
+        query.rows_max, query.reply_bytes_max = rows_max, reply_bytes * 9 // 10 or query.reply_bytes_max
+        if query.key is not None:
+            self._queries.put(query.key, query, REQUEST_BYTES)
 
     def _keep(self, query: _Query, answer: CachedAnswer, reply: KeptReply | None, local_reply: object) -> None:
         if query.key is not None and answer.status in CACHED_STATUSES:
