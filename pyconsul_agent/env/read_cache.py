@@ -35,7 +35,10 @@ class ReadCache(Generic[KeyT, ValueT]):
     Ask `admits` before adding a key, so that requests that never repeat do not evict those that do.
     """
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, *, may_restart: bool = False) -> None:
+        """With `may_restart`, one request may ask twice in a row, as when a fast path falls back. That counts once."""
+        self._may_restart = may_restart
+        self._just_seen: int | None = None
         self._bytes_max = bytes_max
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
         self._seen: set[int] = set()
@@ -58,8 +61,10 @@ class ReadCache(Generic[KeyT, ValueT]):
     def admits(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
         fingerprint = hash(key)
+        just_seen, self._just_seen = self._just_seen, None
         if fingerprint in self._seen:
-            return True
+            return not (self._may_restart and fingerprint == just_seen)
+        self._just_seen = fingerprint
         if len(self._seen) * ENTRY_BYTES >= self._bytes_max:
             self._seen.clear()
         self._seen.add(fingerprint)

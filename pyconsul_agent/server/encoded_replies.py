@@ -40,12 +40,14 @@ class EncodedReplies:
     """Encodes the replies of one server."""
 
     def __init__(self) -> None:
-        self._templates = ReadCache[Hashable, _Template](BYTES_MAX)
+        self._templates = ReadCache[Hashable, _Template](BYTES_MAX, may_restart=True)
         self._packer = Packer(use_bin_type=False)
 
     def encode(self, method: Method[Any, Any], request: Any, reply: Any) -> Steps[bytes]:
         """Return the same bytes as `msgpack.encode(reply)`, in slices if the reply is large and has changed."""
-        key = query_key(method, request)
+        # Python finds 1 and True equal. A stored row has an index that tells such versions apart, but a merged one
+        # takes its free-form values from other rows.
+        key = None if getattr(request, "merge_central_config", False) else query_key(method, request)
         template = None if key is None else self._templates.get(key)
         if template is None and (key is None or not self._templates.admits(key)):
             return (yield from encode_in_steps(reply))

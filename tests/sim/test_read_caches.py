@@ -285,6 +285,33 @@ def test_reply_that_needs_slices_is_requested_once():
     example(scenario)
 
 
+def test_merged_value_that_changes_from_one_to_true_is_not_served_from_a_cache():
+    async def scenario(site):
+        proxy = {"Service": "proxy", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
+        await site.api.ok("PUT /v1/catalog/register", {"Node": "n1", "Address": "10.9.0.1", "Service": proxy})
+        line = await site.line(site.client)
+        for value in (1, True):
+            await site.api.ok("PUT /v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"x": value}})
+            (instance,) = json.loads((await line.warm("/v1/health/connect/web?merge-central-config")).body)
+            assert instance["Service"]["Proxy"]["Config"]["x"] is value
+
+    example(scenario)
+
+
+@pytest.mark.heavy_variants
+@pytest.mark.parametrize("place", ["client", "leader"])
+def test_response_that_is_too_long_to_compress_at_once_is_not_rendered_twice(place, monkeypatch):
+    monkeypatch.setattr(forwarded, "GZIP_BYTES_MAX", 0)
+
+    async def scenario(site):
+        line, request = await site.line(site.place(place)), ("/v1/health/state/any", "Accept-Encoding: gzip\r\n")
+        expected = await line.warm(*request)
+        with patch.object(forwarded.PlainRead, "result", None):
+            assert (await line.get(*request)).body == expected.body
+
+    example(scenario)
+
+
 def test_unique_requests_are_not_cached():
     async def scenario(site):
         line, server = await site.line(site.follower), site.leader.server

@@ -31,6 +31,11 @@ def test_only_recently_repeated_keys_are_admitted():
     assert cache.admits(99) and not cache.admits(0)
 
 
+def test_restarted_request_is_not_a_repeated_one():
+    cache = ReadCache(10 * ENTRY_BYTES, may_restart=True)
+    assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
+
+
 def test_idle_entries_expire():
     async def scenario():
         cache = ReadCache(10 * ENTRY_BYTES)

@@ -48,7 +48,7 @@ def denying(key):
 @pytest.fixture
 async def tree():
     tree = Tree(store_with(b"old"))
-    assert tree.read() == tree.read()
+    assert tree.read() == tree.read() == tree.read()
     tree.runs = 0
     yield tree
     tree.cache.clear()
@@ -86,9 +86,9 @@ async def test_result_without_hidden_rows_is_not_shared_with_a_caller_who_sees_t
 
     tree.store.tables.nodes.put(b"n1", Node(node="n1", id="ab"))
     limited = authorizer([parse_rules(rules)], default_allow=False)
-    callers = (limited, limited, MANAGE, limited)
+    callers = (limited, limited, limited, MANAGE, limited)
     replies = [tree.cache.wrap(KVS_LIST, KeyRequest(), rights, query)(WatchSet()) for rights in callers]
-    assert [reply.index for reply in replies] == [0, 0, 1, 0]
+    assert [reply.index for reply in replies] == [0, 0, 0, 1, 0]
 
 
 async def test_restore_with_equal_table_versions_discards_the_reply(tree):

@@ -23,7 +23,6 @@ from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.query_key import query_key
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import QueryMeta, QuerySource, ServiceSpecificRequest
 from pyconsul_agent.structs.slices import whole
@@ -176,7 +175,7 @@ class CheckedCache(QueryCache):
         cached = super().wrap(method, request, rights, confined, view)
 
         def compare(watch):
-            self._results.admits(query_key(method, request))  # record the first run too
+            self._results.admits = lambda key: True  # record the first run too
             reply, expected = finished(cached(watch)), WatchSet()
             assert reply == finished(on_frozen_view(self._store, rights, query, view)(expected))
             assert watch == expected

@@ -265,7 +265,8 @@ class Pipeline:
         handler = target.route.handler(request.method)
         assert handler is not None, "refused"
         began = self.now()
-        if target.route.blocking and request.method == "GET":
+        # Merged rows can be equal although their JSON differs: see `EncodedReplies.encode`.
+        if target.route.blocking and request.method == "GET" and "merge-central-config" not in request.query:
             fill(request, lists=self.lists)
         if request.query.pairs and request.query.waits:
             fill(request, shared=self.shared)
