@@ -3,7 +3,6 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 from pyconsul_agent.server.peering.dialer import exchange_secret, open_peer_stream
 from pyconsul_agent.sim.http_client import NoAnswer
@@ -152,15 +151,19 @@ class Stranger:
         token = wire.decode_token(token)
         self.address, self._secret, self._stream_secret = token.server_addresses[0], token.establishment_secret, ""
         self.peering = Peering(peer_id=token.peer_id, peer_ca_pems=token.ca, peer_server_name=token.server_name)
-        log = site.leader.server._core.log
-        self.core = SimpleNamespace(env=site.lab.env, log=log, config=SimpleNamespace(datacenter="far"))
+        self.env, self.log = site.lab.env, site.leader.server._core.log
 
     @asynccontextmanager
     async def stream(self, secret=None):
         if not self._stream_secret:
-            self._stream_secret = await exchange_secret(self.core, self.peering, self.address, self._secret)
+            self._stream_secret = await exchange_secret(self.env, self.log, self.peering, self.address, self._secret)
         opening = open_peer_stream(
-            self.core, self.peering, self.address, self._stream_secret if secret is None else secret
+            self.env,
+            self.log,
+            self.peering,
+            self.address,
+            self._stream_secret if secret is None else secret,
+            datacenter="far",
         )
         async with opening as (call, _):
             yield call

@@ -110,7 +110,7 @@ def test_the_port_serves_only_peering_and_only_with_the_secret():
                     pytest.fail("the stream was opened")
         for path in (subscribe.PATH, f"{wire.PEERING_SERVICE}PeeringList"):
             with pytest.raises(DialFailed, match="unknown service"):
-                async with _first_reply(stranger.core, stranger.peering, stranger.address, path, b""):
+                async with _first_reply(stranger.env, stranger.log, stranger.peering, stranger.address, path, b""):
                     pytest.fail("the call was served")
 
         name, server = stranger.peering.peer_server_name, east.leader.server

@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from pyconsul_agent import hostport
-from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.env.base import Env, open_stream
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import timeout
@@ -15,10 +16,8 @@ from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
-from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.peering.identity import own_remote_info
 from pyconsul_agent.server.peering.status import one_line
-from pyconsul_agent.structs.peering import ExchangeRequest, Peering
+from pyconsul_agent.structs.peering import ExchangeRequest, Peering, RemoteInfo
 from pyconsul_agent.wire.grpc import GRPCError, encode_message
 from pyconsul_agent.wire.peering import (
     EXCHANGE_PATH,
@@ -43,10 +42,10 @@ class DialFailed(ConsulError):
         self.status = status
 
 
-async def exchange_secret(core: Core, peering: Peering, address: str, secret: str) -> str:
+async def exchange_secret(env: Env, log: Log, peering: Peering, address: str, secret: str) -> str:
     """Exchange a peering token's secret for a stream secret. Raises DialFailed."""
     request = EXCHANGE_REQUEST.encode(ExchangeRequest(peer_id=peering.peer_id, establishment_secret=secret))
-    async with _first_reply(core, peering, address, EXCHANGE_PATH, request) as (_, reply):
+    async with _first_reply(env, log, peering, address, EXCHANGE_PATH, request) as (_, reply):
         try:
             stream_secret = EXCHANGE_REPLY.decode(reply).stream_secret
         except DecodeError as error:
@@ -58,21 +57,22 @@ async def exchange_secret(core: Core, peering: Peering, address: str, secret: st
 
 @asynccontextmanager
 async def open_peer_stream(
-    core: Core, peering: Peering, address: str, secret: str, *, is_standby: bool = False
+    env: Env, log: Log, peering: Peering, address: str, secret: str, *, datacenter: str, is_standby: bool = False
 ) -> AsyncIterator[tuple[DuplexCall, bytes]]:
     """Open a peering stream, and yield the gRPC call and the peer's first message. Raises DialFailed."""
-    first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=own_remote_info(core), is_standby=is_standby)
+    remote = RemoteInfo(datacenter=datacenter)
+    first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=remote, is_standby=is_standby)
     async with _first_reply(
-        core, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
+        env, log, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
     ) as opened:
         yield opened
 
 
 @asynccontextmanager
 async def _first_reply(
-    core: Core, peering: Peering, address: str, path: str, request: bytes
+    env: Env, log: Log, peering: Peering, address: str, path: str, request: bytes
 ) -> AsyncIterator[tuple[DuplexCall, bytes]]:
-    env, (host, port) = core.env, hostport.split(address, 0)
+    host, port = hostport.split(address, 0)
     async with AsyncExitStack() as stack:
         try:
             async with timeout(CONNECT_TIMEOUT_S):
@@ -82,7 +82,7 @@ async def _first_reply(
                 plain = await open_stream(env.net, ip, int(port))
                 streams = await secure(plain, context, server_name=peering.peer_server_name)
             async with timeout(RESPONSE_TIMEOUT_S):
-                opening = duplex_call(streams, env.clock, core.log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
+                opening = duplex_call(streams, env.clock, log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
                 call = await stack.enter_async_context(opening)
                 await call.send(encode_message(request), end=path == EXCHANGE_PATH)
                 reply = await call.receive()

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.gateways import exported_proxies, mesh_gateways
-from pyconsul_agent.server.peering.identity import own_addresses, own_bundle
+from pyconsul_agent.server.peering.identity import own_bundle
 from pyconsul_agent.server.peering.instances import exported_form, without_oversized
 from pyconsul_agent.server.peering.stream import Key, PeerStream, StreamError
 from pyconsul_agent.state import connect_ca, health
 from pyconsul_agent.state.mesh_exports import exports, is_exportable
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.peering import SIDECAR_SUFFIX
@@ -39,12 +39,22 @@ ENVELOPE_BYTES = 4096
 class Exporter:
     """Marks a stream's resources as changed when their underlying rows change, and then calls `wake`."""
 
-    def __init__(self, core: Core, peer: str, stream: PeerStream, wake: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        datacenter: str,
+        own_addresses: Callable[[], tuple[str, ...]],
+        peer: str,
+        stream: PeerStream,
+        wake: Callable[[], None],
+    ) -> None:
         self.names: tuple[str, ...] = ()
         """The exported services."""
         self._oversized: dict[str, str] = {}
         """The problem of each exported service that is too large to send, or that has such an instance."""
-        self._core = core
+        self._store = store
+        self._datacenter = datacenter
+        self._own_addresses = own_addresses
         self._peer = peer.lower()
         self._stream = stream
         self._wake = wake
@@ -62,10 +72,10 @@ class Exporter:
 
     async def publish(self, key: Key) -> None:
         """Read a changed resource, and publish it on the stream. Raises StreamError."""
-        store, watch = self._core.store, WatchSet()
+        store, watch = self._store, WatchSet()
         type_url, name = key
         if type_url == ADDRESSES:
-            if addresses := own_addresses(self._core):  # if there are none, the peer keeps its current addresses
+            if addresses := self._own_addresses():  # if there are none, the peer keeps its current addresses
                 self._stream.publish(key, NAMES.encode(Names(names=addresses)))
         elif type_url == BUNDLE:
             watch.table(connect_ca.ROOTS)
@@ -103,7 +113,7 @@ class Exporter:
 
     def _instances_of(self, name: str) -> list[CheckServiceNode]:
         watch = WatchSet()
-        _, rows = health.service_nodes(self._core.store, watch, name)
+        _, rows = health.service_nodes(self._store, watch, name)
         self._watch((SERVICE, name), watch)
         return rows
 
@@ -113,11 +123,11 @@ class Exporter:
         Without mesh gateways there are none, and nothing is watched. `_note_gateways` marks them as changed when a
         gateway appears.
         """
-        store, watch = self._core.store, WatchSet()
+        store, watch = self._store, WatchSet()
         if not self._has_gateways or (bundle := own_bundle(store)) is None:
             self._unwatch((SERVICE, name))
             return []
-        own = Identity(bundle.trust_domain, self._core.config.datacenter, name.removesuffix(SIDECAR_SUFFIX))
+        own = Identity(bundle.trust_domain, self._datacenter, name.removesuffix(SIDECAR_SUFFIX))
         rows = exported_proxies(store, watch, self._peer, own)
         self._watch((SERVICE, name), watch)
         return rows
@@ -142,14 +152,14 @@ class Exporter:
 
     def _watch(self, key: Key, watch: WatchSet) -> None:
         self._unwatch(key)
-        token = self._core.store.watchers.register(watch, partial(self._changed, key))
+        token = self._store.watchers.register(watch, partial(self._changed, key))
         if token is None:
             raise StreamError("this server has too many blocking queries to follow the exported services")
         self._watchers[key] = token
 
     def _unwatch(self, key: Key) -> None:
         if (token := self._watchers.pop(key, None)) is not None:
-            self._core.store.watchers.unregister(token)
+            self._store.watchers.unregister(token)
 
     def _changed(self, key: Key) -> None:
         self._stream.mark(key)

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 
 from pyconsul_agent import hostport, patterns
 from pyconsul_agent.env import issuing
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.runtime.gossip.pool import GossipPool
+from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import SINGLETON, Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import trust_domain
-from pyconsul_agent.structs.peering import PORT_TAG, Peering, RemoteInfo, TrustBundle
+from pyconsul_agent.structs.peering import PORT_TAG, Peering, TrustBundle
 
 ROOTS_MAX = 32
 ROOT_CHARACTERS_MAX = 16 * 1024
@@ -28,35 +30,30 @@ def own_bundle(store: Store) -> TrustBundle | None:
     return TrustBundle(trust_domain=trust_domain(config.cluster_id), root_pems=roots, exported_partition="default")
 
 
-def own_remote_info(core: Core) -> RemoteInfo:
-    """Return the information about this cluster's location that is sent to peers."""
-    return RemoteInfo(datacenter=core.config.datacenter)
-
-
-def own_addresses(core: Core) -> tuple[str, ...]:
+def own_addresses(config: ServerConfig, store: Store, datacenters: Datacenters, pool: GossipPool) -> tuple[str, ...]:
     """Return the addresses that peers should dial: the mesh gateways' if peering uses them, or else the servers'.
 
     The servers' WAN addresses come first. Their LAN addresses follow, for peers that share a private network with this
     cluster. A server that advertises no peering port is assumed to use the same port as this one.
     """
-    if peers_through_gateways(core.store):
-        return gateway_addresses(core.store, wan=True)
+    if peers_through_gateways(store):
+        return gateway_addresses(store, wan=True)
     wan, lan = [], []
-    for server in core.datacenters.servers_in(core.config.datacenter):
-        member = core.lan.member(server.name)
+    for server in datacenters.servers_in(config.datacenter):
+        member = pool.member(server.name)
         announced = member.tags.get(PORT_TAG, "") if member is not None else ""
         if announced.isdecimal() or server.is_ours:
-            port = int(announced) if announced.isdecimal() else core.config.peering_port
-            node = core.store.tables.nodes.get(fold(server.name))
+            port = int(announced) if announced.isdecimal() else config.peering_port
+            node = store.tables.nodes.get(fold(server.name))
             tagged = (node.tagged_addresses if node is not None else None) or {}
             wan.append(hostport.endpoint(tagged.get("wan") or server.address, port))
             lan.append(hostport.endpoint(server.address, port))
     return tuple(dict.fromkeys([*sorted(wan), *sorted(lan)]))[:ADDRESSES_MAX]
 
 
-def dial_addresses(core: Core, peering: Peering) -> tuple[str, ...]:
+def dial_addresses(store: Store, peering: Peering) -> tuple[str, ...]:
     """Return the addresses to try for a peer: the local mesh gateways if peering uses them, then the peer's own."""
-    own = gateway_addresses(core.store, wan=False) if peers_through_gateways(core.store) else ()
+    own = gateway_addresses(store, wan=False) if peers_through_gateways(store) else ()
     return (*own, *peering.dial_addresses)
 
 

@@ -6,20 +6,21 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 
 from pyconsul_agent.capabilities import VersionGate
+from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX
 from pyconsul_agent.server.peering.identity import address_problem, own_bundle, roots_problem
 from pyconsul_agent.server.peering.instances import Command, Instance, commands_for, imported_form, without_oversized
 from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
-from pyconsul_agent.state.store import ServiceRow, peer_key
+from pyconsul_agent.state.store import ServiceRow, Store, peer_key
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.later_fields import as_presented
@@ -42,18 +43,22 @@ DECODED_BYTES_PER_TURN = 16 * 1024
 class Importer:
     """Applies the resources of one stream. Methods raise StreamError for bad input, and RPCError if a write fails."""
 
-    def __init__(self, core: Core, rows: PeeringRows, peering: Peering) -> None:
+    def __init__(
+        self, store: Store, raft: RaftNode, clock: Clock, gate: VersionGate, rows: PeeringRows, peering: Peering
+    ) -> None:
         self.listed: tuple[str, ...] | None = None
         """The peer's list of exported services, or None until it has been received."""
-        self._core = core
+        self._store = store
+        self._raft = raft
+        self._clock = clock
         self._rows = rows
         self._id, self._peer = peering.id, peering.name
-        self._gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
+        self._gate = gate
         self._sizes: dict[str, tuple[int, int]] | None = None
         """The instance count and total size in bytes of each imported service."""
         self._oversized: dict[str, str] = {}
         """The problem of each imported service that has an instance which is too large."""
-        self._write_limit = TokenBucket(WRITES_PER_S, WRITES_BURST, core.env.clock.monotonic())
+        self._write_limit = TokenBucket(WRITES_PER_S, WRITES_BURST, clock.monotonic())
 
     async def apply(self, resources: Sequence[Resource]) -> None:
         """Apply a batch of resources from `PeerStream.take_resources`."""
@@ -98,7 +103,7 @@ class Importer:
         if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > BYTES_MAX:
             limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {BYTES_MAX >> 20} MiB"
             raise StreamError(f"the peer exports more than {limits}")
-        tables = self._core.store.tables
+        tables = self._store.tables
         old_nodes = {
             row.node for name in services for row in tables.imported_services.lookup("name", peer_key(self._peer, name))
         }
@@ -124,7 +129,7 @@ class Importer:
         def measure(rows: Sequence[ServiceRow]) -> Steps[dict[str, tuple[int, int]]]:
             sizes: dict[str, tuple[int, int]] = {}
             for number, row in enumerate(rows):
-                node = self._core.store.tables.imported_nodes.get(peer_key(self._peer, row.node))
+                node = self._store.tables.imported_nodes.get(peer_key(self._peer, row.node))
                 count, length = sizes.get(row.service.service.lower(), (0, 0))
                 length += len(INSTANCE.encode(CheckServiceNode(node=node, service=row.service)))
                 sizes[row.service.service.lower()] = count + 1, length
@@ -156,7 +161,7 @@ class Importer:
             raise StreamError("the peer sent a trust bundle whose name is too long")
         peering = self._rows.with_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
-        own = own_bundle(self._core.store)
+        own = own_bundle(self._store)
         if own is not None and own.trust_domain == bundle.trust_domain.lower():
             # compat: Consul stores it. Proxies would then accept the peer's certificates as those of local services.
             await self._set_roots(roots)
@@ -180,10 +185,10 @@ class Importer:
             await self._rows.put(replace(peering, peer_server_addresses=addresses))
 
     def _stored(self) -> list[ServiceRow]:
-        return self._core.store.tables.imported_services.scan(peer_key(self._peer, ""))
+        return self._store.tables.imported_services.scan(peer_key(self._peer, ""))
 
     def _stored_nodes(self) -> list[str]:
-        return [node.node for node in self._core.store.tables.imported_nodes.scan(peer_key(self._peer, ""))]
+        return [node.node for node in self._store.tables.imported_nodes.scan(peer_key(self._peer, ""))]
 
     async def _delete(self, rows: Iterable[ServiceRow]) -> None:
         await self._write(
@@ -191,7 +196,7 @@ class Importer:
         )
 
     async def _delete_empty_nodes(self, names: Iterable[str]) -> None:
-        services = self._core.store.tables.imported_services
+        services = self._store.tables.imported_services
         empty = [name for name in sorted(names) if not services.has_prefix(peer_key(self._peer, name, ""))]
         await self._write(DeregisterRequest(node=name, peer_name=self._peer) for name in empty)
 
@@ -204,11 +209,11 @@ class Importer:
 
     async def _propose(self, command: Command) -> None:
         if isinstance(command, RegisterRequest):
-            await propose(self._core.raft, CommandType.REGISTER, as_presented(command, self._gate))
+            await propose(self._raft, CommandType.REGISTER, as_presented(command, self._gate))
         else:
-            await propose(self._core.raft, CommandType.DEREGISTER, command)
+            await propose(self._raft, CommandType.DEREGISTER, command)
 
     async def _throttle(self, writes: int) -> None:
-        self._write_limit.spend(writes, self._core.env.clock.monotonic())
+        self._write_limit.spend(writes, self._clock.monotonic())
         if self._write_limit.is_overdrawn:
             await sleep(self._write_limit.wait_s())

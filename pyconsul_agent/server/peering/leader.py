@@ -9,20 +9,24 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.capabilities import VersionGate
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.dialer import DialFailed, open_peer_stream
-from pyconsul_agent.server.peering.identity import dial_addresses
+from pyconsul_agent.server.peering.exporter import Exporter
+from pyconsul_agent.server.peering.identity import dial_addresses, own_addresses
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
 from pyconsul_agent.server.peering.status import Link
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.peer_catalog import has_imports
-from pyconsul_agent.state.store import peer_key
+from pyconsul_agent.state.store import Store, peer_key
 from pyconsul_agent.structs.peering import Farewell, Peering, PeeringState
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMessage
@@ -52,6 +56,7 @@ class Streams:
         self._rows = rows
         self._changed = changed
         self._log = core.log.named("peering")
+        self._open_stream = partial(open_peer_stream, core.env, core.log, datacenter=core.config.datacenter)
         self._owner = TaskOwner(self._log)
         self._tasks: dict[tuple[str, ...], asyncio.Task[None]] = {}
         self._links: dict[str, Link] = {}
@@ -63,7 +68,7 @@ class Streams:
     def link(self, peering: Peering) -> Link:
         """Return the state of the connection to a peer."""
         if peering.id not in self._links:
-            self._links[peering.id] = new_link(self._core, peering)
+            self._links[peering.id] = new_link(self._core.store, self._core.env.clock, self._core.log, peering)
         return self._links[peering.id]
 
     async def run(self) -> None:
@@ -123,7 +128,7 @@ class Streams:
         if self._is_over or current is None or current.has_ended:
             raise StreamError(STOPPED)
         link = self.link(current)
-        session = self._sessions[peering.id] = Session(self._core, self._rows, current, link, receive, send)
+        session = self._sessions[peering.id] = self._new_session(current, link, receive, send)
         try:
             await session.run()
         except ConsulError as error:
@@ -186,9 +191,9 @@ class Streams:
     async def _connect_once(self, peering: Peering, secret: str, *, is_standby: bool) -> None:
         """Try each of the peer's addresses until a stream opens, then run that stream. Raises DialFailed."""
         failures = []
-        for address in dial_addresses(self._core, peering):
+        for address in dial_addresses(self._core.store, peering):
             try:
-                opening = open_peer_stream(self._core, peering, address, secret, is_standby=is_standby)
+                opening = self._open_stream(peering, address, secret, is_standby=is_standby)
                 async with opening as (call, first):
                     with suppress(ConsulError):  # `_serve` has already recorded the error
                         await self._serve(peering, _starting_with(first, call.receive), call.send)
@@ -236,7 +241,7 @@ class Streams:
     async def _delete_rows(self, peering: Peering) -> None:
         await self._core.raft.barrier()  # a cancelled session's proposals may still be in flight
         if has_imports(self._core.store.tables, peering.name):
-            await Importer(self._core, self._rows, peering).delete_all()
+            await self._new_importer(peering).delete_all()
         if self._rows.bundle(peering.name) is not None:
             await self._rows.delete_bundle(peering.name)
         if peering.state == PeeringState.DELETING:
@@ -254,7 +259,7 @@ class Streams:
     async def _has_told(self, farewell: Farewell) -> bool:
         for address in farewell.peering.dial_addresses:
             try:
-                async with open_peer_stream(self._core, farewell.peering, address, farewell.secret) as (call, _):
+                async with self._open_stream(farewell.peering, address, farewell.secret) as (call, _):
                     await call.send(TERMINATED)
                     await until_closed(call.receive)
                 return True
@@ -271,12 +276,23 @@ class Streams:
                 )
         return False
 
+    def _new_session(self, peering: Peering, link: Link, receive: Receive, send: Send) -> Session:
+        core, importer = self._core, self._new_importer(peering)
+        addresses = partial(own_addresses, core.config, core.store, core.datacenters, core.lan)
+        make_exporter = partial(Exporter, core.store, core.config.datacenter, addresses, peering.name)
+        return Session(core.env.clock, self._rows, peering, link, receive, send, importer, make_exporter)
 
-def new_link(core: Core, peering: Peering) -> Link:
+    def _new_importer(self, peering: Peering) -> Importer:
+        core = self._core
+        gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
+        return Importer(core.store, core.raft, core.env.clock, gate, self._rows, peering)
+
+
+def new_link(store: Store, clock: Clock, log: Log, peering: Peering) -> Link:
     """Create the initial connection status for a peering, listing the services that it imported earlier."""
-    rows = core.store.tables.imported_services.scan(peer_key(peering.name, ""))
+    rows = store.tables.imported_services.scan(peer_key(peering.name, ""))
     stored = {row.service.service for row in rows if not row.service.kind}
-    return Link(peering.name, tuple(sorted(stored)), core.env.clock, core.log.named("peering"))
+    return Link(peering.name, tuple(sorted(stored)), clock, log.named("peering"))
 
 
 async def until_closed(receive: Receive) -> None:

@@ -163,7 +163,8 @@ class PeeringService:
             return replace(peering, stream_status=StreamStatus(cause="the peer has deleted the peering"))
         if peering.has_ended:
             return replace(peering, stream_status=StreamStatus())
-        link = new_link(self._core, peering) if self._streams is None else self._streams.link(peering)
+        core, streams = self._core, self._streams
+        link = new_link(core.store, core.env.clock, core.log, peering) if streams is None else streams.link(peering)
         secrets = self.rows.secrets(peering.id)
         if link.is_stalled():
             state, cause = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.exporter import Exporter
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import PeeringRows
@@ -32,9 +32,17 @@ class Session:
     """A running peering stream, after the initial `Open` message."""
 
     def __init__(
-        self, core: Core, rows: PeeringRows, peering: Peering, link: Link, receive: Receive, send: Send
+        self,
+        clock: Clock,
+        rows: PeeringRows,
+        peering: Peering,
+        link: Link,
+        receive: Receive,
+        send: Send,
+        importer: Importer,
+        make_exporter: Callable[[PeerStream, Callable[[], None]], Exporter],
     ) -> None:
-        self._clock = core.env.clock
+        self._clock = clock
         self._rows = rows
         self._peering = peering
         self._link = link
@@ -44,8 +52,8 @@ class Session:
         self._has_work = asyncio.Event()
         self._inbox = Notifier()
         self._stop = asyncio.Event()
-        self._importer = Importer(core, rows, peering)
-        self._exporter = Exporter(core, peering.name, self._stream, self._has_work.set)
+        self._importer = importer
+        self._exporter = make_exporter(self._stream, self._has_work.set)
         self.closed = asyncio.Event()
         """Set once the session has finished and will propose no more writes."""
         self.has_said_farewell = False

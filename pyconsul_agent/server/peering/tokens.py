@@ -30,6 +30,7 @@ from pyconsul_agent.structs.peering import (
     PeeringRequest,
     PeeringState,
     PeeringToken,
+    RemoteInfo,
 )
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.wire.go.gotypes import quote
@@ -66,7 +67,8 @@ class Tokens:
         if problem := _addresses_problem(external):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
         await self._ensure_ca()
-        bundle, addresses = identity.own_bundle(core.store), identity.own_addresses(core)
+        bundle = identity.own_bundle(core.store)
+        addresses = identity.own_addresses(core.config, core.store, core.datacenters, core.lan)
         if bundle is None:
             raise RPCError("CA has not finished initializing")
         if not (addresses or external) and peers_through_gateways(core.store):
@@ -86,7 +88,7 @@ class Tokens:
             server_name=server_name(core.config.datacenter, bundle.trust_domain),
             peer_id=peering.id,
             establishment_secret=secret,
-            remote=identity.own_remote_info(core),
+            remote=RemoteInfo(datacenter=core.config.datacenter),
         )
         return encode_token(token)
 
@@ -191,7 +193,7 @@ class Tokens:
         async with aclosing(_attempts(gateways, peering.dial_addresses)) as addresses:
             async for address in addresses:
                 try:
-                    return await exchange_secret(self._core, peering, address, secret)
+                    return await exchange_secret(self._core.env, self._core.log, peering, address, secret)
                 except DialFailed as error:
                     if error.status == Status.PERMISSION_DENIED:
                         kept = "" if is_new else ". The existing peering is unchanged"
