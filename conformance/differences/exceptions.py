@@ -166,7 +166,9 @@ def _intention_pairs(step: Request) -> list[tuple[str, str]]:
 
 
 def _follows_a_lower_intention(found: Difference, steps: Steps) -> bool:
-    """Each caller with another verdict has an intention to `*`, and there is one from `*` to a named service."""
+    """We deny more callers. Each has an intention to `*`, and there is one from `*` to a named service."""
+    if set(found.real.split()) - set(found.ours.split()):
+        return False
     pairs = {pair for step in steps for pair in _intention_pairs(step)}
     callers = {call.partition("/")[0] for call in set(found.ours.split()) ^ set(found.real.split())}
     return all((each, "*") in pairs for each in callers) and any(("*", name) in pairs for name in SERVICES)
@@ -501,7 +503,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "The intention `match` and `check` endpoints and Envoy all apply the same intention",
+        "Intentions can have a different effect than in Consul",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_calls_a_denied_destination),
         Case(

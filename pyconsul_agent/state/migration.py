@@ -33,8 +33,8 @@ CATALOG_SYNC = (
     "services are no longer updated"
 )
 OTHER_PRECEDENCE = (
-    "calls that match both `source => *` and `* => destination`: the second intention decides, whereas Consul's Envoy "
-    "may follow the first, so denied calls can become allowed. Add an intention for each pair"
+    "calls that `source => *` allows and `* => destination` restricts: the second intention decides, whereas Consul's "
+    "Envoy follows the first if the default policy is deny. Add an intention for each pair"
 )
 RIGHTS = (
     "Some writes need more permissions: session:write for an unnamed prepared query, node:write for registering a "
@@ -86,7 +86,7 @@ def _synced_from_kubernetes(tables: Tables) -> Iterator[str]:
 
 
 def _ambiguous_calls(store: Store) -> Iterator[str]:
-    """Yield each call for which only two wildcard intentions exist, and these disagree."""
+    """Yield each call for which only two wildcard intentions exist, and only the source's allows it."""
     rows = intention.list_all(store, WatchSet())[1]
     by_ends = {(row.source_peer, row.source_name, row.destination_name): row for row in rows}
     to_all = [row for row in rows if row.destination_name == WILDCARD and row.source_name != WILDCARD]
@@ -94,7 +94,8 @@ def _ambiguous_calls(store: Store) -> Iterator[str]:
     for of_source, of_destination in product(to_all, from_all):
         peer, source, destination = of_source.source_peer, of_source.source_name, of_destination.destination_name
         is_decided = (peer, source, destination) in by_ends
-        if peer == of_destination.source_peer and of_source.action != of_destination.action and not is_decided:
+        is_restricted = of_source.action == "allow" and of_destination.action != "allow"
+        if peer == of_destination.source_peer and is_restricted and not is_decided:
             yield f"{source} => {destination}"
 
 

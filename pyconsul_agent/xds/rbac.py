@@ -53,7 +53,7 @@ def rules(
     policies: Document = {}
     allowed: list[Document] = []
     decided: dict[str, Document] = {}
-    for intention in (*sorted(intentions, key=lambda each: -each.precedence), default):
+    for intention in (*_in_order(intentions, default_allow), default):
         source = intention.source_name
         if source in decided:
             continue
@@ -71,6 +71,21 @@ def rules(
     if allowed:
         policies["consul-intentions-layer4"] = {"principals": allowed, "permissions": [ANY]}
     return {"action": "ALLOW", "policies": policies}
+
+
+def _in_order(intentions: Sequence[Intention], default_allow: bool) -> list[Intention]:
+    """Sort intentions so that the first one that matches a caller decides.
+
+    compat: if the default is to allow, Consul's Envoy enforces a denial for `api => *` although `* => web` has a higher
+    precedence. So does ours, because a migration would otherwise allow calls that were denied.
+    """
+
+    def overrides_wildcard_source(intention: Intention) -> bool:
+        if intention.source_name == WILDCARD:
+            return False
+        return intention.destination_name != WILDCARD or (default_allow and intention.action == "deny")
+
+    return sorted(intentions, key=lambda each: (not overrides_wildcard_source(each), -each.precedence))
 
 
 def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:

@@ -127,14 +127,19 @@ def test_a_service_from_kubernetes_catalog_sync_is_named():
 
 
 @pytest.mark.parametrize(
-    ("sources_of_web", "expected"),
-    [({"*": "allow"}, {OTHER_PRECEDENCE: ["api => web"]}), ({"*": "deny"}, {}), ({"*": "allow", "api": "deny"}, {})],
+    ("to_all", "sources_of_web", "expected"),
+    [
+        ("allow", {"*": "deny"}, {OTHER_PRECEDENCE: ["api => web"]}),
+        ("allow", {"*": "allow"}, {}),
+        ("allow", {"*": "deny", "api": "allow"}, {}),
+        ("deny", {"*": "allow"}, {}),
+    ],
 )
-def test_a_call_between_two_wildcard_intentions_is_named_if_they_disagree(sources_of_web, expected, monkeypatch):
+def test_a_call_that_only_consuls_envoy_may_allow_is_named(to_all, sources_of_web, expected, monkeypatch):
     rows = [
         Intention(source_name=name, destination_name="web", action=action) for name, action in sources_of_web.items()
     ]
-    rows.append(Intention(source_name="api", destination_name="*", action="deny"))
+    rows.append(Intention(source_name="api", destination_name="*", action=to_all))
     monkeypatch.setattr("pyconsul_agent.state.intention.list_all", lambda *_: (1, rows))
     assert unsupported_features(Store()) == expected
 

@@ -8,7 +8,7 @@ from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission,
 from pyconsul_agent.xds.invalid_rules import confined
 from pyconsul_agent.xds.rbac import rules
 
-PRECEDENCES = (("web", 9), ("*", 8), ("web", 6), ("job", 6), ("*", 5))
+PRECEDENCES = (("web", "db", 9), ("*", "db", 8), ("web", "*", 6), ("job", "*", 6), ("*", "*", 5))
 
 
 def permissions(*pairs):
@@ -52,6 +52,9 @@ def allows(made, source, path="/"):
 
 
 def intended(intentions, source, path, default_allow, is_http):
+    own = next((each for each in intentions if each.source_name == source), None)
+    if default_allow and own is not None and own.action == "deny":
+        return False
     first = next((each for each in intentions if each.source_name in (source, "*")), None)
     if first is None:
         return default_allow
@@ -65,13 +68,31 @@ def intended(intentions, source, path, default_allow, is_http):
 def test_every_combination_of_five_intentions_decides_alike(default_allow, is_http):
     for chosen in itertools.product(CHOICES, repeat=len(PRECEDENCES)):
         intentions = [
-            Intention(source_name=source, precedence=precedence, **fields)
-            for (source, precedence), fields in zip(PRECEDENCES, chosen, strict=True)
+            Intention(source_name=source, destination_name=destination, precedence=precedence, **fields)
+            for (source, destination, precedence), fields in zip(PRECEDENCES, chosen, strict=True)
             if fields
         ]
         made = rules(intentions[::-1], default_allow=default_allow, is_http=is_http)
         for asked in itertools.product(("web", "job", "cobweb"), ("/", "/a", "/a/b", "/a/b/c")):
             assert allows(made, *asked) == intended(intentions, *asked, default_allow, is_http), (intentions, asked)
+
+
+@pytest.mark.parametrize(
+    ("default_allow", "to_all", "from_all", "is_allowed"),
+    [
+        (True, "deny", "allow", False),
+        (True, "allow", "deny", False),
+        (False, "deny", "allow", True),
+        (False, "allow", "deny", False),  # Consul 1.16.4 allows this call, and agrees on the others
+    ],
+)
+def test_conflicting_wildcards_allow_no_call_that_consuls_envoy_denies(default_allow, to_all, from_all, is_allowed):
+    intentions = [
+        Intention(source_name="*", destination_name="web", action=from_all, precedence=8),
+        Intention(source_name="api", destination_name="*", action=to_all, precedence=6),
+    ]
+    made = rules(intentions, default_allow=default_allow, is_http=False)
+    assert (allows(made, "api"), allows(made, "job")) == (is_allowed, from_all == "allow")
 
 
 @pytest.mark.parametrize("path", ["//admin", "/%2fadmin", "/x/..%5cadmin"])
