@@ -46,6 +46,7 @@ class ErrorCode(enum.StrEnum):
     NOT_REGISTERED = enum.auto()
     PEERING_DISABLED = enum.auto()
     PEERING_TOKEN_REFUSED = enum.auto()
+    PEERING_WITH_ITSELF = enum.auto()
     PERMISSION_DENIED = enum.auto()
     RATE_LIMITED = enum.auto()
     RECHUNKING = enum.auto()
@@ -106,6 +107,7 @@ _MESSAGES = {
     ErrorCode.NOT_REGISTERED: "Missing service registration|Unknown service|Unknown check",
     ErrorCode.PEERING_DISABLED: "peering must be enabled to use this endpoint",
     ErrorCode.PEERING_TOKEN_REFUSED: "a new peering token must be generated",
+    ErrorCode.PEERING_WITH_ITSELF: "cannot create a peering within the same cluster",
     ErrorCode.PERMISSION_DENIED: "Permission denied",
     ErrorCode.RATE_LIMITED: "(?i)rate limit",
     ErrorCode.RECHUNKING: "please resubmit call for rechunking",

@@ -142,6 +142,7 @@ def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypa
         assert "not base64" in await refusal("PYC1-client-0123")
         assert "not the output of `peering generate-token`" in await refusal(token[:400])
         assert "within the same cluster" in await refusal(token, east)
+        assert "within the same cluster" in (await establish(east, token, "west"))[1]
         assert "10.1.0.1:8503: invalid peering establishment secret" in await refusal(replaced)
         foreign = json.loads(base64.b64decode(token)) | {"PeerID": "00000000-0000-0000-0000-000000000001"}
         assert "from another cluster" in await refusal(base64.b64encode(json.dumps(foreign).encode()).decode())

@@ -17,6 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import text_of
 from pyconsul_agent.wire.go.gotypes import quote
@@ -24,6 +25,10 @@ from pyconsul_agent.wire.peering import TOKEN_CHARACTERS_MAX, decode_token
 
 Row = Mapping[str, Any]
 REACH_NOTICE = "The other cluster's servers must be able to reach"
+WRONG_CLUSTER = (
+    "cannot create a peering within the same cluster. This cluster generated the token, "
+    "so run `peering establish` with it in the other cluster."
+)
 NAMES_SHOWN = 10
 TOKEN_START = "eyJ"  # noqa: S105  (the base64 of the start of a JSON object)
 FILE_NAME_CHARACTERS_MAX = 255
@@ -53,7 +58,11 @@ def run_establish(context: Context, arguments: Sequence[str]) -> int:
     name, exported = _name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     body = {"PeerName": name, "PeeringToken": _token(context), "Meta": context.pairs("meta")}
-    reply = api.read(f"Error establishing peering for {name}", command_calls.peering_write("establish", body))
+    try:
+        reply = api.json(command_calls.peering_write("establish", body))
+    except APIError as error:
+        reason = WRONG_CLUSTER if has_code(error, ErrorCode.PEERING_WITH_ITSELF) else error
+        raise Failure(f"Error establishing peering for {name}: {reason}") from None
     if as_json:
         context.say_json(reply)
     else:

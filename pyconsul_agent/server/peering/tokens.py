@@ -126,7 +126,9 @@ class Tokens:
 
     async def establish(self, request: PeeringRequest) -> Peering:
         """Redeem a token with the other cluster. The peering is stored only if that succeeds."""
-        existing, token = self._check(request, dials=True), self._read_token(request.peering_token)
+        self._check_request(request)
+        token = self._read_token(request.peering_token)  # our own token would explain a conflict with the name
+        existing = self._existing(request.peer_name, dials=True)
         if request.peer_name in self._changing:
             raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
         peering = Peering(
@@ -236,6 +238,10 @@ class Tokens:
 
     def _check(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
         """Validate the request, and return any existing peering with that name."""
+        self._check_request(request)
+        return self._existing(request.peer_name, dials=dials)
+
+    def _check_request(self, request: PeeringRequest) -> None:
         core, name = self._core, request.peer_name
         _check_partition(request)
         if not _NAME.fullmatch(name):
@@ -248,6 +254,9 @@ class Tokens:
         gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
         if refusal := gate.refusal("peer_parameter", "cluster peering"):
             raise RPCError(refusal)
+
+    def _existing(self, name: str, *, dials: bool) -> Peering | None:
+        """Return the peering with this name, if any. Raises RPCError if the name cannot be used in this role."""
         existing = self._rows.named(name)
         if existing is None:
             if len(self._rows.all()) >= PEERINGS_MAX:
