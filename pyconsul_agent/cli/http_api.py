@@ -26,7 +26,7 @@ from pyconsul_agent.api.connection import BadVariable, Connection, from_environm
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply, reply_of
 from pyconsul_agent.api.transports.blocking import FAILURES, PIECE_BYTES, HTTPTransport, Readable
-from pyconsul_agent.cli.failures import Contact, failing
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, Contact, failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -98,6 +98,16 @@ class API:
 
     def reply(self, call: Call[Any], file: Readable | None = None) -> Reply:
         """Return the response, whatever its status. `file` supplies a body of any size. Raises APIError."""
+        return self._from_agent(call, self._receive(call, file))
+
+    def _from_agent(self, call: Call[Any], reply: Reply) -> Reply:
+        """Return the reply, or raise APIError for another server's 404, which would read as "there are no keys"."""
+        has_consul_headers = reply.index or reply.default_policy
+        if reply.status == 404 and call.path.startswith("/v1/kv/") and not has_consul_headers:
+            raise APIError(f'{call.method.capitalize()} "{self.url(call)}": {NOT_AN_AGENT}')
+        return reply
+
+    def _receive(self, call: Call[Any], file: Readable | None) -> Reply:
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
                 return reply_of(answer.status, answer.getheader, answer.read())
@@ -153,7 +163,8 @@ class API:
         """Return a long response like `reply`, calling `count` with the size of each chunk as it arrives."""
         with self._exchange(call) as answer:
             if answer.status != 200:
-                return reply_of(answer.status, answer.getheader, answer.read(ERROR_BODY_BYTES_MAX))
+                body = answer.read(ERROR_BODY_BYTES_MAX)
+                return self._from_agent(call, reply_of(answer.status, answer.getheader, body))
             received = bytearray()
             while piece := answer.read(PIECE_BYTES):
                 count(len(piece))

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
 
@@ -40,10 +40,17 @@ def first_line(address: str, timeout_s: float) -> str:
         if is_secure:
             return _tls_version(stream)
         stream.sendall(REQUEST)
-        start = stream.recv(64)
+        start = stream.recv(1024)
     if not start.startswith(b"HTTP/1."):
         raise ValueError("the response is not HTTP")
+    if _is_nomad_or_vault(start):
+        raise ValueError(NOT_AN_AGENT)
     return start.split(b"\r\n")[0].decode("latin-1")
+
+
+def _is_nomad_or_vault(response: bytes) -> bool:
+    """Recognize their redirect to the web interface. A Consul agent redirects with status 301."""
+    return response.partition(b" ")[2].startswith(b"307 ") and b"\r\nLocation: /ui/\r\n" in response
 
 
 def _tls_version(stream: socket.socket) -> str:

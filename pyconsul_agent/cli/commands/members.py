@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, PARTITION, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
@@ -36,6 +36,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
     more = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
     members = read_listing(context, "Error retrieving members", listing.with_query(more))
+    if isinstance(members, dict):  # Nomad has the same route
+        return context.complain(f"Error retrieving members: {NOT_AN_AGENT}")
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
     shown.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
     if context.wants_json():

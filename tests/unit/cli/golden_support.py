@@ -23,7 +23,7 @@ def runs(*commands):
 
 
 @contextmanager
-def server(answer):
+def server(answer, *, is_agent=True):
     """An HTTP server on a free port; `answer(method, target, body, headers)` gives (status, body)."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -33,6 +33,8 @@ def server(answer):
             body = body if isinstance(body, bytes) else json.dumps(body).encode()
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
+            if is_agent and status == 404:
+                self.send_header("X-Consul-Index", "1")
             self.end_headers()
             self.wfile.write(body)
 

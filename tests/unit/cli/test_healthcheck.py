@@ -56,6 +56,13 @@ def test_other_answers_are_not_health(answer):
     thread.join()
 
 
+@pytest.mark.parametrize(("status", "code"), [(b"307 Temporary Redirect", 1), (b"301 Moved Permanently", 0)])
+def test_nomads_redirect_fails_and_an_agents_passes(status, code):
+    address, thread = serve_once(b"HTTP/1.0 %b\r\nContent-Type: text/html\r\nLocation: /ui/\r\n\r\n" % status)
+    assert run(f"-http-addr={address}")[0] == code
+    thread.join()
+
+
 def test_nobody_listening_is_not_health():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
