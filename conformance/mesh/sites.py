@@ -217,10 +217,10 @@ class Site:
 class EnrolledSite(Site):
     """A cluster of one server that `-init` has founded."""
 
-    def __init__(self, lab: Lab, name: str) -> None:
-        self.lab, self.name, self.hosts, self._program = lab, name, {}, OURS
+    def __init__(self, lab: Lab, name: str, program: Program = OURS) -> None:
+        self.lab, self.name, self.hosts, self._program = lab, name, {}, program
         self.agent = lab.start(
-            OURS, f"{name}-server", lab.host(), "-init", "-grpc-port=8502", "-hcl=connect{enabled=true}"
+            program, f"{name}-server", lab.host(), "-init", "-grpc-port=8502", "-hcl=connect{enabled=true}"
         )
         file = self.agent.data_dir / "admin.token"
         self.management = wait_for(lambda: file.read_text().strip(), "the admin token", timeout_s=PATIENCE_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import socket
+import sys
 import threading
 import time
 from contextlib import closing
@@ -12,14 +13,21 @@ from contextlib import closing
 import pytest
 
 from conformance.mesh.sites import ADMIN_PORT, LAN_PORT, EnrolledSite, settles
-from pyconsul_agent.cli.commands.connect_envoy import MESH_GATEWAY_DRAIN_S
 from pyconsul_agent.env import issuing
 from tests.support.waiting import wait_for
 
 DB, API = 9001, 9002
 RESUME_S = 5.0
-QUIET_S = MESH_GATEWAY_DRAIN_S + 5
-"""How long traffic continues after the last event. The sidecars' longer drain time is covered by Envoy's counters."""
+QUIET_S = 620
+"""How long traffic continues after the last event. Envoy's default drain time is 600 s."""
+LEAF_TTL_S = 240
+WITH_SHORT_LEAVES = (
+    sys.executable,
+    "-c",
+    "from pyconsul_agent.server.ca import settings; settings.LEAF_TTL_MIN = 0; "
+    "from pyconsul_agent.__main__ import main; raise SystemExit(main())",
+)
+"""pyconsul without the minimum of one hour for `LeafCertTTL`, so that leaves expire during the test."""
 
 
 class Traffic:
@@ -82,8 +90,15 @@ def renewing(sites, event):
     before = serials(sites)
     for site in sites:
         event(site)
+    wait_for_new_leaves(sites, before)
+
+
+def wait_for_new_leaves(sites, before):
     wait_for(
-        lambda: all(now - before[key] for key, now in serials(sites).items()), "new leaves", timeout_s=120, every_s=1
+        lambda: all(now - before[key] for key, now in serials(sites).items()),
+        "new leaves",
+        timeout_s=LEAF_TTL_S,
+        every_s=1,
     )
 
 
@@ -94,7 +109,7 @@ def restart(site):
 
 
 def rotate_root(site):
-    config = {"PrivateKey": issuing.key_pem(issuing.make_key())}
+    config = {"PrivateKey": issuing.key_pem(issuing.make_key()), "LeafCertTTL": f"{LEAF_TTL_S}s"}
     site.api("PUT /v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
 
 
@@ -118,7 +133,7 @@ def seconds_until_calls_resume(office, shop):
 
 @pytest.mark.long
 def test_restarts_and_new_certificates_fail_no_call_and_close_no_connection(lab):
-    sites = office, shop = EnrolledSite(lab, "office"), EnrolledSite(lab, "shop")
+    sites = office, shop = [EnrolledSite(lab, name, WITH_SHORT_LEAVES) for name in ("office", "shop")]
     office.entry("service-defaults", "api", Protocol="http")
     office.peer_with(shop)
     office.export(["db", "api"], "shop")
@@ -134,6 +149,7 @@ def test_restarts_and_new_certificates_fail_no_call_and_close_no_connection(lab)
     with closing(Traffic(*sites)) as traffic:
         for event in (restart, rotate_root, restart):
             renewing(sites, event)
+        wait_for_new_leaves(sites, serials(sites))  # the agents renew them before they expire
         time.sleep(QUIET_S)
     print(f"{traffic.calls} calls, failures: {traffic.failures}")
     assert traffic.failures == []

@@ -21,6 +21,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
 HOUR = duration(3600)
 YEAR = Duration(8760 * HOUR)
+LEAF_TTL_MIN = HOUR
 KEY_BITS = {"ec": (256, 224, 384, 521), "rsa": (2048, 4096)}
 """The allowed key sizes by key type. The first size is the default."""
 STORED_NAMES = (
@@ -215,8 +216,8 @@ def _validate_vault(settings: CASettings) -> None:
 def _validate(settings: CASettings) -> None:
     if settings.root_cert and not settings.private_key:
         raise ValueError("must provide a private key when providing a root cert")
-    if settings.leaf_ttl < HOUR:
-        raise ValueError(f"leaf cert TTL must be greater or equal than {format_duration(HOUR)}")
+    if settings.leaf_ttl < LEAF_TTL_MIN:
+        raise ValueError(f"leaf cert TTL must be greater or equal than {format_duration(LEAF_TTL_MIN)}")
     if settings.leaf_ttl > YEAR:
         raise ValueError(f"leaf cert TTL must be less than {format_duration(YEAR)}")
     if settings.intermediate_ttl < 3 * settings.leaf_ttl:
