@@ -103,7 +103,11 @@ class API:
     def _from_agent(self, call: Call[Any], reply: Reply) -> Reply:
         """Return the reply, or raise APIError for another server's 404, which would read as "there are no keys"."""
         has_consul_headers = reply.index or reply.default_policy
-        if reply.status == 404 and call.path.startswith("/v1/kv/") and not has_consul_headers:
+        if reply.status != 404 or has_consul_headers:
+            return reply
+        from pyconsul_agent.api.kv_calls import KV_PATH  # most commands do not need this module
+
+        if call.path.startswith(KV_PATH):
             raise APIError(f'{call.method.capitalize()} "{self.url(call)}": {NOT_AN_AGENT}')
         return reply
 
