@@ -69,12 +69,14 @@ def test_the_exception_for_intentions_covers_only_a_caller_with_an_intention_to_
     read = replace(read_of("ENVOY:web-sidecar-proxy"), route="ENVOY:{p}")
     to_all, from_all = (
         Request("PUT", f"/v1/connect/intentions/exact?{pair}", {"Action": action})
-        for pair, action in (("source=api&destination=*", "deny"), ("source=*&destination=web", "allow"))
+        for pair, action in (("source=api&destination=*", "allow"), ("source=*&destination=web", "deny"))
     )
-    api, db = (Difference("answer", ".Listeners.*.Chains.Denied", "", f"{name}/a", read) for name in ("api", "db"))
+    api, db = (Difference("answer", ".Listeners.*.Chains.Denied", f"{name}/a", "", read) for name in ("api", "db"))
     assert explanation(api, [to_all, from_all])
     assert not explanation(db, [to_all, from_all])
     assert not explanation(api, [to_all])
+    opened = Difference("answer", ".Listeners.*.Chains.Denied", "", "api/a", read)
+    assert not explanation(opened, [to_all, from_all])
 
 
 def test_shrinking_leaves_the_steps_and_members_that_matter():
