@@ -30,6 +30,7 @@ from pyconsul_agent.structs.peering import (
     PeeringRequest,
     PeeringState,
     PeeringToken,
+    RemoteInfo,
 )
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.wire.go.gotypes import quote
@@ -66,7 +67,8 @@ class Tokens:
         if problem := _addresses_problem(external):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
         await self._ensure_ca()
-        bundle, addresses = identity.own_bundle(core.store), identity.own_addresses(core)
+        bundle = identity.own_bundle(core.store)
+        addresses = identity.own_addresses(core.config, core.store, core.datacenters, core.lan)
         if bundle is None:
             raise RPCError("CA has not finished initializing")
         if not (addresses or external) and peers_through_gateways(core.store):
@@ -86,7 +88,7 @@ class Tokens:
             server_name=server_name(core.config.datacenter, bundle.trust_domain),
             peer_id=peering.id,
             establishment_secret=secret,
-            remote=identity.own_remote_info(core),
+            remote=RemoteInfo(datacenter=core.config.datacenter),
         )
         return encode_token(token)
 
@@ -124,7 +126,9 @@ class Tokens:
 
     async def establish(self, request: PeeringRequest) -> Peering:
         """Redeem a token with the other cluster. The peering is stored only if that succeeds."""
-        existing, token = self._check(request, dials=True), self._read_token(request.peering_token)
+        self._check_request(request)
+        token = self._read_token(request.peering_token)  # our own token would explain a conflict with the name
+        existing = self._existing(request.peer_name, dials=True)
         if request.peer_name in self._changing:
             raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
         peering = Peering(
@@ -191,7 +195,7 @@ class Tokens:
         async with aclosing(_attempts(gateways, peering.dial_addresses)) as addresses:
             async for address in addresses:
                 try:
-                    return await exchange_secret(self._core, peering, address, secret)
+                    return await exchange_secret(self._core.env, self._core.log, peering, address, secret)
                 except DialFailed as error:
                     if error.status == Status.PERMISSION_DENIED:
                         kept = "" if is_new else ". The existing peering is unchanged"
@@ -234,6 +238,10 @@ class Tokens:
 
     def _check(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
         """Validate the request, and return any existing peering with that name."""
+        self._check_request(request)
+        return self._existing(request.peer_name, dials=dials)
+
+    def _check_request(self, request: PeeringRequest) -> None:
         core, name = self._core, request.peer_name
         _check_partition(request)
         if not _NAME.fullmatch(name):
@@ -246,6 +254,9 @@ class Tokens:
         gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
         if refusal := gate.refusal("peer_parameter", "cluster peering"):
             raise RPCError(refusal)
+
+    def _existing(self, name: str, *, dials: bool) -> Peering | None:
+        """Return the peering with this name, if any. Raises RPCError if the name cannot be used in this role."""
         existing = self._rows.named(name)
         if existing is None:
             if len(self._rows.all()) >= PEERINGS_MAX:
