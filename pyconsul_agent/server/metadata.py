@@ -78,6 +78,16 @@ class MetadataTable(Generic[ValueT]):
         entry = SystemMetadataEntry(key=self.prefix + row_id)
         await propose(proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="delete", entry=entry))
 
+    async def write_back(self, proposer: Proposer, previous: Tables, restored: Tables, *, prune: bool) -> None:
+        """Rewrite the rows that a restore has changed. `prune` also deletes those that it added. Raises RPCError."""
+        for row_id in self.ids(previous):
+            value = self.get(previous, row_id)
+            if value is not None and value != self.get(restored, row_id):
+                await self.put(proposer, value, row_id)
+        for row_id in self.ids(restored) if prune else ():
+            if self.entry(previous, row_id) is None:
+                await self.delete(proposer, row_id)
+
 
 class CachedReader(Generic[ValueT]):
     """Reads a table repeatedly, and decodes only the rows that have changed since the previous read.

@@ -14,7 +14,7 @@ from pyconsul_agent.server.metadata import Codec, MetadataOperation, MetadataTab
 from pyconsul_agent.state import system
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.key_expiry import KEYS_AGED
-from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService
+from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService, RevivedServices
 from pyconsul_agent.structs.peering import Farewell, TokenExpiry
 from pyconsul_agent.wire.go import gojson, gojson_reader
 
@@ -32,6 +32,9 @@ LOSSES_MAX = 1000
 PEERINGS_MAX = 256
 
 FROM_SNAPSHOT = "replaced by the snapshot's"
+WRITTEN_BACK = (
+    "the leader writes the current rows back. The snapshot's other rows stay only if it is from another cluster"
+)
 
 
 def go_json(form: type[StructT]) -> Codec[StructT]:
@@ -146,7 +149,7 @@ INCIDENTS = MetadataTable(
     id_name="RECEIVER/ID",
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
-    on_restore="the leader writes back the incidents whose resolution a receiver still expects",
+    on_restore=WRITTEN_BACK,
 )
 MISSING_SERVICES = MetadataTable(
     "pyconsul-expected/service/",
@@ -154,7 +157,7 @@ MISSING_SERVICES = MetadataTable(
     id_name="NAME",
     content="A service that has gone without being stopped on purpose, and how it went",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=WRITTEN_BACK,
 )
 ABSENT_MACHINES = MetadataTable(
     "pyconsul-expected/machine/",
@@ -162,14 +165,21 @@ ABSENT_MACHINES = MetadataTable(
     id_name="NAME",
     content="How an enrolled machine left the catalog, and its services",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=WRITTEN_BACK,
 )
 SERVER_COUNT = MetadataTable(
     "pyconsul-expected/servers",
     TEXT,
     content="The number of enrolled servers when there were last three or more",
     bound="one row",
-    on_restore=FROM_SNAPSHOT,
+    on_restore=WRITTEN_BACK,
+)
+REVIVED_SERVICES = MetadataTable(
+    "pyconsul-expected/revived",
+    go_json(RevivedServices),
+    content="The services that a restore has put back into the catalog, although their agents no longer have them",
+    bound=f"one row with {LOSSES_MAX:,} names, for three minutes",
+    on_restore="the leader writes a new row",
 )
 
 # --- peering ----------------------------------------------------------------------------------------------------------

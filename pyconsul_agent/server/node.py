@@ -221,6 +221,7 @@ class ServerNode(ServerDelegate):
             core.log,
             member=core.lan.member,
             is_leading=lambda: core.raft.is_leader and self._leader.ready,
+            introduce=lambda name: self._leader.introduce(name),
         )
 
     def _make_limiter(self, core: Core) -> RequestLimiter:
@@ -242,7 +243,9 @@ class ServerNode(ServerDelegate):
             admit=lambda secret: admit("snapshot", SNAPSHOT, secret),
             log=log,
             restored_behind=core.history.restored_behind,
-            around_restore=RestoreRecord(core, self._access.tokens, self._enrolling, consistency.prove).around,
+            around_restore=RestoreRecord(
+                core, self._access.tokens, self._enrolling, consistency.prove, self.problems
+            ).around,
         )
 
     def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:

@@ -11,6 +11,7 @@ from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.rows import restore_note
+from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import SnapshotMeta
@@ -26,11 +27,13 @@ class RestoreRecord:
         tokens: TokenResolver,
         enrollment: ServerEnrollment | None,
         prove: Callable[[], Awaitable[None]],
+        problems: ProblemMonitor,
     ) -> None:
         self._core = core
         self._tokens = tokens
         self._enrollment = enrollment
         self._prove = prove
+        self._problems = problems
         self._log = core.log.named("snapshot")
 
     @asynccontextmanager
@@ -42,13 +45,14 @@ class RestoreRecord:
         await self._prove()
         actor = (await self._tokens.resolve(request.token)).actor  # the restore may delete the token
         backup = "" if request.skip_backup else await self._save_backup()
-        with self._core.history.restoring():
-            yield backup
-        try:
-            with acting_as(restore_note(actor, meta.id)):
-                await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
-        except ConsulError as error:  # the restore itself is committed
-            self._log.warn("cannot record in the journal who restored the snapshot", actor=actor, error=str(error))
+        async with self._problems.restoring(meta.index):
+            with self._core.history.restoring():
+                yield backup
+            try:
+                with acting_as(restore_note(actor, meta.id)):
+                    await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
+            except ConsulError as error:  # the restore itself is committed
+                self._log.warn("cannot record in the journal who restored the snapshot", actor=actor, error=str(error))
 
     async def _save_backup(self) -> str:
         # Imported here so that a server without enrollment does not load that package at startup.

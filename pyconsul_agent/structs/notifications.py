@@ -142,6 +142,14 @@ class AbsentMachine(GoStruct):
     services: tuple[str, ...] = wire("Services", default=())
 
 
+class RevivedServices(GoStruct):
+    """The services that had no instance until a restore, which ended at `index`, put theirs back into the catalog."""
+
+    index: int = wire("Index", default=0)
+    names: tuple[str, ...] = wire("Names", default=())
+    """In lowercase."""
+
+
 class ProblemList(GoStruct):
     """The reply of `Problem.List`. `hidden` counts the problems that the token may not read."""
 

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.server.notifications.last_message import STABLE_S
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
-from tests.sim.enrollment_support import ROUTES
+from tests.sim.enrollment_support import ROUTES, simulate
 from tests.support.acl_cluster import API
 
 LEFT_WITH_DB = ("critical", "Node n4 has left the cluster. No healthy instance is left of db.")
@@ -213,3 +213,68 @@ def test_check_that_changes_while_its_agent_leaves_does_not_register_the_node_ag
         assert await office.site.ok("GET /v1/catalog/node/n4") is None
 
     in_office(scenario)
+
+
+@pytest.mark.heavy
+def test_restore_keeps_dismissals_missing_services_and_incidents():
+    async def scenario(office):
+        site = office.site
+        for name, status in (("gone", "critical"), ("failing", "critical"), ("lost", "passing")):
+            await office.register(office.n5, name, status)
+        await office.deregister(office.n5, "gone")
+        await office.until_sent(2)
+        archive = await site.snapshot()
+
+        await office.set(office.n5, "lost", "fail")
+        await office.n4.leave()
+        for name in ("failing", "lost"):
+            await office.deregister(office.n5, name)
+        await site.join(await site.token("client"))
+        await office.until_sent(4)
+        for name in ("gone", "failing", "db"):
+            await site.ok(f"PUT /v1/operator/notifications/dismiss?service={name}")
+        await office.until_sent(6)
+        problems = await office.problems()
+        assert [summary.split()[1] for _, summary in problems] == ["lost", "n4"]
+
+        await site.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(2)
+        for node in office.servers:
+            old_check_result = ("critical", "Service failing is failing on 1 of 1 instances.")
+            assert set(await office.problems(node)) - {old_check_result} == set(problems)
+        while "lost" in await site.ok("GET /v1/catalog/services"):
+            await asyncio.sleep(2)
+        await asyncio.sleep(15)
+        for node in office.servers:
+            assert await office.problems(node) == problems
+        assert {name for _, _, name in office.sent()[6:]} <= {"failing"}
+
+        await office.register(office.n5, "lost")
+        await asyncio.sleep(1)
+        assert await office.problems() == problems[1:]
+
+    in_office(scenario, after="5s")
+
+
+@pytest.mark.heavy
+def test_snapshot_of_another_cluster_brings_its_missing_services():
+    archives = []
+
+    async def original(site):
+        await site.serving(await site.found())
+        service = {"Name": "db", "Check": {"TTL": "1h"}}
+        await site.ok("PUT /v1/agent/service/register", service)
+        await site.ok("PUT /v1/agent/service/deregister/db")
+        await asyncio.sleep(2)
+        archives.append(await site.snapshot())
+
+    async def rebuilt(site):
+        await site.serving(await site.found())
+        for number in range(30):  # so that the snapshot has the lower index
+            await site.ok(f"PUT /v1/kv/{number}")
+        await site.ok("PUT /v1/snapshot", archives[0])
+        await asyncio.sleep(2)
+        assert [problem["Name"] for problem in (await site.ok("GET /v1/status/problems"))["Problems"]] == ["db"]
+
+    simulate(original, seed=1)
+    simulate(rebuilt, seed=2)

@@ -66,10 +66,6 @@ class Channel:
         self._standstill: Incident | None = None
         """The incident for a cluster that cannot write. It is kept in memory, because it cannot be stored."""
         self._error = ""
-        self._generation = sender.store.generation
-        self._seen_as_leader: Sequence[Incident] = ()
-        self._lost: list[Incident] = []
-        """The incidents to store again after a restore."""
         self._detections: Sequence[Detection] = ()
         """The most recently observed problems, before the receiver's filters are applied."""
         self._paused_until = 0.0
@@ -91,20 +87,9 @@ class Channel:
     def observe(self, detections: Sequence[Detection], findings: Sequence[Finding]) -> None:
         """Update the notification timers with the current problems."""
         self._detections = detections
-        self._notice_restore()
-        reported = [incident.problem for incident in (*self._incidents(), *self._lost) if not incident.resolved_at]
+        reported = [incident.problem for incident in self._incidents() if not incident.resolved_at]
         doubted = unproven(self.receiver, reported, detections, findings, self._sender.store)
         self._episodes.update(problems_for(self.receiver, detections), reported, self._now(), doubted)
-
-    def _notice_restore(self) -> None:
-        """Preserve the incidents that a restore has removed, because the receiver still expects their resolution."""
-        generation = self._sender.store.generation
-        if not self._sender.is_leading():
-            self._seen_as_leader, self._lost = (), []
-            return
-        if generation != self._generation:
-            self._lost += [incident for incident in self._seen_as_leader if self._incident(incident.id) is None]
-        self._seen_as_leader, self._generation = self._incidents(), generation
 
     def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
@@ -120,9 +105,6 @@ class Channel:
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         async with self._writing:
-            for incident in list(self._lost):
-                await self._table.put(self.receiver, incident)
-                self._lost = [lost for lost in self._lost if lost is not incident]
             for incident in self._incidents():
                 owned = replace(incident, receiver_name=self.receiver.name, url_id=self.receiver.url_id)
                 if (updated := owned if incident.resolved_at else self._updated(owned)) != incident:

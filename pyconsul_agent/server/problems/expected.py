@@ -2,6 +2,9 @@
 
 Every server sees how an instance was removed while it applies the commit, and the leader then stores the loss. Until
 that row arrives, each server keeps the loss in memory, so an election in between does not lose it.
+
+A restore rewinds the catalog, but not the machines. It revives instances that no longer exist, and their agents remove
+them again at the next full sync. Neither step says anything about a service, so both are ignored.
 """
 
 from __future__ import annotations
@@ -19,13 +22,14 @@ from pyconsul_agent.server.metadata_tables import (
     LOSSES_MAX,
     MACHINES,
     MISSING_SERVICES,
+    REVIVED_SERVICES,
     SERVER_COUNT,
 )
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, output_of, state_of
 from pyconsul_agent.state.recorder import Replaced
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import ServiceRow, Store, check_key, service_key
+from pyconsul_agent.state.store import ServiceRow, Store, Tables, check_key, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import (
@@ -35,6 +39,7 @@ from pyconsul_agent.structs.notifications import (
     WITH_MACHINE,
     AbsentMachine,
     MissingService,
+    RevivedServices,
 )
 from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 
@@ -51,6 +56,8 @@ RESTART_PERIOD_S = 50.0
 """The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
 LATE_LEAVE_S = 3.0
 """How long gossip may report a member as failed because its intent to leave arrives after the news that it is gone."""
+REVIVED_S = 180.0
+"""The time after a restore within which every agent has compared its services with the catalog."""
 CRASH_LOOP_RUNS = 3
 SERVERS_ADVISED = 3
 SERVERS_SERVICE = "consul"
@@ -91,6 +98,13 @@ class Losses(Generic[LossT]):
             if noted_at < before or (name in stored and stored[name].index == loss.index):
                 del self._unstored[name]
 
+    def discard(self, is_void: Callable[[LossT], bool]) -> list[str]:
+        """Drop the matching losses that have not been stored, and return their lowercase names."""
+        names = [name for name, (loss, _) in self._unstored.items() if is_void(loss)]
+        for name in names:
+            del self._unstored[name]
+        return names
+
     async def delete(self, proposer: Proposer, name: str) -> None:
         """Delete a loss. Raises RPCError."""
         self._unstored.pop(name, None)
@@ -124,7 +138,8 @@ class Expected:
         self._machines = Losses(ABSENT_MACHINES, store)
         self._runs: BoundedCache[str, Run] = BoundedCache(LOSSES_MAX)
         self._failed_at: BoundedCache[str, float] = BoundedCache(LOSSES_MAX)
-        self._started_at = now()
+        self._revived = CachedReader(REVIVED_SERVICES, store)
+        self._started_at = self._restored_at = now()
         self._generation = store.generation
 
     def enrolled_machines(self) -> dict[str, Machine]:
@@ -151,11 +166,14 @@ class Expected:
         """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
         self._notice_restore()
         self._drop_unstored(-math.inf if is_leading else self._now() - UNSTORED_KEPT_S)
+        if not is_leading and (revived := self._revived.get()):  # the leader has decided about these losses
+            self._services.discard(lambda service: service.index <= revived.index)
+            self._machines.discard(lambda machine: machine.index <= revived.index)
 
     def _notice_restore(self) -> None:
         """Forget the losses from before a restore. Those after it stay: a start restores a snapshot too."""
         if self._generation != self._store.generation:
-            self._generation = self._store.generation
+            self._generation, self._restored_at = self._store.generation, self._now()
             self._drop_unstored(math.inf)
 
     def _drop_unstored(self, before: float) -> None:
@@ -169,6 +187,26 @@ class Expected:
         count = self._server_count()
         if count >= SERVERS_ADVISED and SERVER_COUNT.get(self._store.tables) != str(count):
             await SERVER_COUNT.put(proposer, str(count))
+        if self._now() - self._restored_at >= REVIVED_S and self._revived.get():
+            await REVIVED_SERVICES.delete(proposer)
+
+    async def mark_revived(self, proposer: Proposer, previous: Tables, index: int) -> None:
+        """As the leader, store which services exist only because a restore has replaced `previous`. Raises RPCError."""
+        self._notice_restore()
+        earlier = REVIVED_SERVICES.get(previous)
+
+        def was_gone(name: str) -> bool:
+            return all(_is_revived(row, earlier) for row in previous.services.each("name", fold(name)))
+
+        # The leader has already removed the revived machines that gossip knows to have left.
+        removed = self._machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
+        removed += self._services.discard(lambda service: was_gone(service.name))
+        present = {
+            row.service.service.lower() for row in self._store.tables.services.scan() if self.has_agent(row.node)
+        }
+        names = sorted(filter(was_gone, present))[:LOSSES_MAX]
+        if names or removed or self._revived.get():
+            await REVIVED_SERVICES.put(proposer, RevivedServices(index=index, names=tuple(names)))
 
     async def dismiss_service(self, proposer: Proposer, name: str) -> None:
         """Stop expecting a service. Raises RPCError."""
@@ -241,6 +279,8 @@ class Expected:
         name = row.service.service
         if name == SERVERS_SERVICE or row.service.kind == "connect-proxy" or self._has_instance_in_use(name):
             return
+        if _is_revived(row, self._revived.get()):
+            return
         if state_of(checks) == MAINTENANCE:
             self._runs.pop(name.lower(), None)
             return
@@ -269,11 +309,12 @@ class Expected:
         return sum(machine.role == "server" for machine in self._enrolled.values())
 
     def _has_instance_in_use(self, name: str) -> bool:
-        checks = self._store.tables.checks
+        checks, revived = self._store.tables.checks, self._revived.get()
         return any(
             checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
             and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
             for row in self._store.tables.services.each("name", fold(name))
+            if not _is_revived(row, revived)
         )
 
     def _is_retired(self, node: str) -> bool:
@@ -287,7 +328,14 @@ class Expected:
             return True
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)
-        if self._store.tables.services.first("name", fold(service.name)) is None:
+        revived = self._revived.get()
+        if all(_is_revived(row, revived) for row in self._store.tables.services.each("name", fold(service.name))):
             return False
         run = self._runs.get(service.name.lower()) or Run(self._started_at)
         return self._now() - run.started_at >= STABLE_S or not self._has_instance_in_use(service.name)
+
+
+def _is_revived(row: ServiceRow, revived: RevivedServices | None) -> bool:
+    if revived is None:
+        return False
+    return row.service.modify_index <= revived.index and row.service.service.lower() in revived.names

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -17,12 +18,13 @@ from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenie
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, described
 from pyconsul_agent.server.problems.expected import Expected
 from pyconsul_agent.server.problems.gateways import gateway_problems
 from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
 from pyconsul_agent.state.recorder import Replaced
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.store import Store, Tables
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -47,7 +49,10 @@ INTERVAL_S = 1.0
 
 
 class ProblemMonitor(Family):
-    """The problems as one server sees them. `is_leading` is true once this server is a caught-up leader."""
+    """The problems as one server sees them.
+
+    `is_leading` is true once this server is a caught-up leader. `introduce` adds a live member to the catalog.
+    """
 
     def __init__(
         self,
@@ -59,6 +64,7 @@ class ProblemMonitor(Family):
         *,
         member: Callable[[str], Member | None],
         is_leading: Callable[[], bool],
+        introduce: Callable[[str], Awaitable[None]],
     ) -> None:
         self._name = name
         self.store = store
@@ -66,7 +72,9 @@ class ProblemMonitor(Family):
         self._clock = clock
         self._log = log
         self._member = member
-        self.is_leading = is_leading
+        self._is_leading = is_leading
+        self._introduce = introduce
+        self._is_restoring = False
         self._expected = Expected(store, clock.monotonic, self._has_left)
         self._writing = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
@@ -88,6 +96,35 @@ class ProblemMonitor(Family):
                         await self._expected.store(self.raft)
                 except ConsulError as error:
                     self._log.debug("failed to store the missing services and machines", error=str(error))
+
+    def is_leading(self) -> bool:
+        """Return whether this server may store losses and incidents, and send the stored ones."""
+        return self._is_leading() and not self._is_restoring
+
+    @asynccontextmanager
+    async def restoring(self, snapshot_index: int) -> AsyncIterator[None]:
+        """Wrap a restore on the leader, so that it neither revives a problem that is over nor forgets a current one."""
+        async with self._writing:
+            previous, is_older = self.store.tables, snapshot_index <= self.raft.applied_index
+            self._is_restoring = True
+            try:
+                yield
+                await self._write_back(previous, is_own=is_older and _share_a_member(previous, self.store.tables))
+            finally:
+                self._is_restoring = False
+
+    async def _write_back(self, previous: Tables, *, is_own: bool) -> None:
+        """Undo a restore's effect on the problems. Only a snapshot of another cluster can add any."""
+        try:
+            if is_own:
+                await self._expected.mark_revived(self.raft, previous, self.raft.applied_index)
+            for table in (MISSING_SERVICES, ABSENT_MACHINES, SERVER_COUNT, INCIDENTS):
+                await table.write_back(self.raft, previous, self.store.tables, prune=is_own)
+            for name in self._expected.enrolled_machines():
+                if not self._expected.has_agent(name):  # it may have joined after the snapshot
+                    await self._introduce(name)
+        except ConsulError as error:  # the restore itself is committed
+            self._log.warn("failed to keep the current problems and incidents after a restore", error=str(error))
 
     def detect(self) -> tuple[list[Detection], set[str]]:
         """Return the current problems, and the lowercase names of the machines that may be away."""
@@ -162,6 +199,12 @@ class ProblemMonitor(Family):
     def _has_left(self, name: str) -> bool:
         member = self._member(name)
         return member is not None and member.status in (MemberStatus.LEAVING, MemberStatus.LEFT)
+
+
+def _share_a_member(first: Tables, second: Tables) -> bool:
+    """Return whether the same commit registered the same agent in both states, which shows a common history."""
+    known = {(node.id, node.create_index) for node in first.nodes.scan() if node.id}
+    return any((node.id, node.create_index) in known for node in second.nodes.scan())
 
 
 def _filtered(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:
