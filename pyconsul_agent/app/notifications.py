@@ -56,7 +56,7 @@ class Notifications:
             post=self._post,
         )
         sources = Sources(problems=monitor.detect, findings=findings, members=node.lan_members)
-        self._notifier = monitor.notifier = Notifier(sender, monitor.raft, sources)
+        self._notifier = monitor.notifier = Notifier(sender, monitor.raft, sources, options.data_dir)
         self._heartbeat = Heartbeat(monitor.raft, env.clock, log, self._get)
         self._last_message = LastMessage(sender, options.data_dir, lambda: self._receivers)
         self._tasks = TaskOwner(log)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.requests import WriteRequest
@@ -109,12 +110,22 @@ class Incident(GoStruct):
     receiver_name: str = wire("ReceiverName", default="")
     url_id: str = wire("URLID", default="")
 
+    def owned_by(self, receiver: Receiver) -> Incident:
+        """Return the incident with its receiver's current identity."""
+        return replace(self, receiver_name=receiver.name, url_id=receiver.url_id)
+
     @property
     def waiting_status(self) -> str:
         """The status of the next message to send: `FIRING`, `RESOLVED`, or empty if there is none."""
         if (self.delivered_severity, self.delivered_updates) != (self.problem.severity, self.updates):
             return FIRING
         return RESOLVED if self.resolved_at else ""
+
+
+class LocalIncidents(GoStruct):
+    """The incidents that a server keeps on its own disk, by the `settings_id` of their receivers."""
+
+    incidents: Mapping[str, Incident] | None = wire("Incidents", default=None)
 
 
 class MissingService(GoStruct):

@@ -6,9 +6,10 @@ from itertools import pairwise
 import pytest
 
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.server.notifications.incidents import FILE_NAME
 from pyconsul_agent.server.notifications.last_message import STABLE_S
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
-from tests.sim.enrollment_support import ROUTES, simulate
+from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
 from tests.support.acl_cluster import API
 
 LEFT_WITH_DB = ("critical", "Node n4 has left the cluster. No healthy instance is left of db.")
@@ -278,3 +279,26 @@ def test_snapshot_of_another_cluster_brings_its_missing_services():
 
     simulate(original, seed=1)
     simulate(rebuilt, seed=2)
+
+
+@pytest.mark.heavy
+def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
+    async def scenario(office):
+        survivor, *others = office.servers
+        office.site.files(survivor).write_atomic(f"{DATA_DIR}/{FILE_NAME}", b'{"Incid\xff')  # torn by a power cut
+        for node in office.servers:
+            node.kill()
+        survivor.start()
+        await office.until_sent(1)
+        await asyncio.sleep(2)
+        survivor.kill()
+        survivor.start()
+        await asyncio.sleep(25)
+        assert office.sent() == [("firing", "finding", "no-leader")]
+        survivor.kill()
+        for node in (survivor, *others):
+            node.start()
+        await office.until_sent(2, within_s=30)
+        assert office.open_incidents() == []
+
+    in_office(scenario, after="15s")

@@ -63,8 +63,8 @@ class Channel:
         self._episodes = Episodes(receiver.after_s)
         self._writing = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
-        self._standstill: Incident | None = None
-        """The incident for a cluster that cannot write. It is kept in memory, because it cannot be stored."""
+        self.standstill: Incident | None = None
+        """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error = ""
         self._detections: Sequence[Detection] = ()
         """The most recently observed problems, before the receiver's filters are applied."""
@@ -93,20 +93,20 @@ class Channel:
 
     def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
-        incident = self._standstill
+        incident = self.standstill
         if problem is None:
             if incident is not None and not incident.resolved_at:
-                self._standstill = replace(
+                self.standstill = replace(
                     incident, resolved_at=self._time(), resolution="The cluster has a working leader again."
                 )
         elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, STANDSTILL_S_MIN):
-            self._standstill = self._new_incident(problem, lasted_s)
+            self.standstill = self._new_incident(problem, lasted_s)
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         async with self._writing:
             for incident in self._incidents():
-                owned = replace(incident, receiver_name=self.receiver.name, url_id=self.receiver.url_id)
+                owned = incident.owned_by(self.receiver)
                 if (updated := owned if incident.resolved_at else self._updated(owned)) != incident:
                     await self._table.put(self.receiver, updated)
             open_keys = {incident.problem.key for incident in self._incidents() if not incident.resolved_at}
@@ -174,7 +174,7 @@ class Channel:
         return self._incidents() if self._sender.is_leading() else ()
 
     def _in_memory(self) -> Sequence[Incident]:
-        return () if self._standstill is None else (self._standstill,)
+        return () if self.standstill is None else (self.standstill,)
 
     async def _deliver(self, outbox: Outbox, waiting: Sequence[Incident]) -> None:
         sender = self._sender
@@ -201,8 +201,8 @@ class Channel:
         def delivered(incident: Incident) -> Incident:
             return replace(incident, delivered_severity=sent.problem.severity, delivered_updates=sent.updates)
 
-        if self._standstill is not None and self._standstill.id == sent.id:
-            self._standstill = None if sent.waiting_status == RESOLVED else delivered(self._standstill)
+        if self.standstill is not None and self.standstill.id == sent.id:
+            self.standstill = None if sent.waiting_status == RESOLVED else delivered(self.standstill)
             return
         async with self._writing:
             if sent.waiting_status == RESOLVED:

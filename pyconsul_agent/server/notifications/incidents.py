@@ -1,15 +1,20 @@
-"""Reads and writes the incident table, and decides which receiver each incident belongs to."""
+"""Reads and writes incidents, and decides which receiver each incident belongs to."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.metadata import metadata_version
-from pyconsul_agent.server.metadata_tables import INCIDENTS
+from pyconsul_agent.server.metadata_tables import INCIDENTS, go_json
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.notifications import Incident, Receiver
+from pyconsul_agent.structs.notifications import Incident, LocalIncidents, Receiver
+
+FILE_NAME = "incidents.json"
+FILE_CODEC = go_json(LocalIncidents)
 
 
 def find_receiver(receivers: Sequence[Receiver], name: str, settings_id: str, url_id: str) -> Receiver | None:
@@ -51,8 +56,7 @@ class IncidentTable:
         """Store an incident with its receiver's current identity. Raises RPCError."""
         self._read()
         row_id = self._row_ids.get(incident.id, f"{receiver.settings_id}/{incident.id}")
-        owned = replace(incident, receiver_name=receiver.name, url_id=receiver.url_id)
-        await INCIDENTS.put(self._proposer, owned, row_id)
+        await INCIDENTS.put(self._proposer, incident.owned_by(receiver), row_id)
 
     async def delete(self, incident: Incident) -> None:
         """Delete an incident. Raises RPCError."""
@@ -70,3 +74,37 @@ class IncidentTable:
             row_id = self._row_ids[incident.id] = entry.key.removeprefix(INCIDENTS.prefix)
             owner = find_receiver(self._receivers, incident.receiver_name, row_id.partition("/")[0], incident.url_id)
             self._by_receiver.setdefault(owner, []).append(incident)
+
+
+class IncidentFile:
+    """Keeps the incidents about a cluster that cannot write, because its repair often restarts the reporting server.
+
+    The disk may be what has failed. So no message waits for this file, it is not synced, and errors are only logged.
+    """
+
+    def __init__(self, env: Env, log: Log, data_dir: str) -> None:
+        self._env = env
+        self._log = log
+        self._path = f"{data_dir}/{FILE_NAME}"
+        self._saved: Mapping[str, Incident] = {}
+
+    async def load(self) -> Mapping[str, Incident]:
+        """Return the incidents of the previous run, by the `settings_id` of their receivers."""
+        try:
+            content = await self._env.blocking(lambda: self._env.files.read(self._path))
+            self._saved = FILE_CODEC.decode(content.decode(errors="replace")).incidents or {}
+        except FileNotFoundError:
+            return {}
+        except (OSError, DecodeError) as error:
+            self._log.warn("failed to read the open incidents", path=self._path, error=str(error))
+        return self._saved
+
+    async def save(self, incidents: Mapping[str, Incident]) -> None:
+        """Replace the incidents, if they have changed."""
+        if incidents == self._saved:
+            return
+        self._saved, content = incidents, FILE_CODEC.encode(LocalIncidents(incidents=incidents)).encode()
+        try:
+            await self._env.blocking(lambda: self._env.files.write_atomic(self._path, content, sync=False))
+        except OSError as error:
+            self._log.warn("failed to save the open incidents", path=self._path, error=str(error))

@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.server.notifications.channel import Channel, Sender
 from pyconsul_agent.server.notifications.episodes import STEP_S_MAX
-from pyconsul_agent.server.notifications.incidents import IncidentTable, find_receiver
+from pyconsul_agent.server.notifications.incidents import IncidentFile, IncidentTable, find_receiver
 from pyconsul_agent.server.notifications.problems import missing_leader, stalled_commits, with_findings
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.structs.diagnosis import Finding
@@ -37,7 +37,7 @@ class Sources(Record, kw_only=True):
 class Notifier:
     """Sends notifications while this server is the leader, and reports when the cluster has no leader."""
 
-    def __init__(self, sender: Sender, raft: RaftNode, sources: Sources) -> None:
+    def __init__(self, sender: Sender, raft: RaftNode, sources: Sources, data_dir: str) -> None:
         self._sender = sender
         self._now = sender.env.clock.monotonic
         self._raft = raft
@@ -49,6 +49,8 @@ class Notifier:
         self._standstill_s = 0.0
         self._observed_at = self._orphans_since = self._now()
         self._tasks.start(self._track(), "notification tracking")
+        if data_dir:
+            self._tasks.start(self._keep_standstills(IncidentFile(sender.env, sender.log, data_dir)), "incident file")
 
     def use(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers. One that was only edited keeps its timers and its incidents."""
@@ -113,8 +115,25 @@ class Notifier:
             problem, is_reporter = missing_leader(self._sender.name), self._is_first_server()
         step_s, self._observed_at = min(self._now() - self._observed_at, STEP_S_MAX), self._now()
         self._standstill_s = 0.0 if problem is None else self._standstill_s + step_s
+        if problem is None and not self._raft.has_caught_up:  # a restarted server has seen no commit yet
+            return
         for channel in self._channels:
             channel.observe_standstill(problem, self._standstill_s, is_reporter=is_reporter)
+
+    async def _keep_standstills(self, file: IncidentFile) -> None:
+        """Resume the incidents that this server reported before it restarted, and then save each change."""
+        for settings_id, incident in (await file.load()).items():
+            channels = {channel.receiver: channel for channel in self._channels if channel.standstill is None}
+            if receiver := find_receiver(list(channels), incident.receiver_name, settings_id, incident.url_id):
+                channels[receiver].standstill = incident
+        while True:
+            await sleep(INTERVAL_S)
+            incidents = {
+                channel.receiver.settings_id: channel.standstill.owned_by(channel.receiver)
+                for channel in self._channels
+                if channel.standstill is not None
+            }
+            await file.save(incidents)
 
     def _is_first_server(self) -> bool:
         """Return whether this is the first live server by name. Only that server reports, to avoid duplicates."""
