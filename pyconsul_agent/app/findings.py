@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -126,7 +126,7 @@ class Findings:
         self._ledger = FindingTracker()
         self._turn = asyncio.Lock()
         self._scale = 1
-        self._reused_until = self._wide_until = self._retry_due = -math.inf
+        self._reused_until = self._wide_until = self._retry_due = self._requested_at = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
         """Whether the servers know each secret, and when to ask again."""
         self._denied_secret: str | None = None
@@ -153,7 +153,7 @@ class Findings:
         async with self._turn:
             self._wide_until = clock() + WIDE_S
             if clock() >= self._reused_until:
-                await self._look()
+                await self._look(is_requested=True)
                 self._reused_until = clock() + REUSED_S * self._scale
         return self._ledger.visible(may_read)
 
@@ -165,7 +165,7 @@ class Findings:
         """Record whether the servers accepted or denied a write of this node with `secret`."""
         self._denied_secret = None if is_allowed else secret
 
-    async def _look(self) -> None:
+    async def _look(self, *, is_requested: bool = False) -> None:
         options, node, clock = self._options, self._node, self._env.clock
         others = [member for member in node.lan_members() if member.name != options.node_name]
         self._scale = 1 + len(others) // MEMBERS_PER_INTERVAL
@@ -176,6 +176,8 @@ class Findings:
         await node.reports.ask(
             [each for each in others if each.status is MemberStatus.ALIVE and supports(each, Capability.REPORTS)]
         )
+        if is_requested:
+            await self._ask_again(others, asked_at)
         seen = Observations(node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None)
         seen = await self._with_tokens(await self._with_leader(seen))
         if self._disk is not None:
@@ -217,6 +219,16 @@ class Findings:
         if seen.backups.age_s is not None:
             self._registry.gauge("backup.age_seconds", seen.backups.age_s)
 
+    async def _ask_again(self, members: Sequence[Member], asked_at: float) -> None:
+        """Repeat the request to members that have just stopped responding, so that one lost packet is no finding."""
+        late = [
+            member
+            for member in members
+            if (heard := self._recent_report(member)) and self._requested_at <= heard.report.stamp < asked_at
+        ]
+        self._requested_at = asked_at
+        await asyncio.gather(*map(self._node.reports.responds, late))
+
     def _recent_report(self, member: Member) -> ReceivedReport | None:
         heard = self._node.reports.heard.get(member.name)
         if heard and self._env.clock.monotonic() - heard.report.stamp > RECENT_INTERVALS * INTERVAL_S * self._scale:
@@ -241,6 +253,7 @@ class Findings:
             has_probes=supports(member, Capability.HEALTH_PROBES),
             report=report,
             clock_ahead_s=heard.clock_ahead_s if heard else None,
+            has_gone_silent=report is not None and report.stamp < self._requested_at,
             lapses=self._node.reports.lapses(member.name),
         )
 

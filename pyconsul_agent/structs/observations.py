@@ -58,6 +58,8 @@ class Peer(Record, kw_only=True):
     has_probes: bool = True
     report: Report | None = None
     clock_ahead_s: float | None = None
+    has_gone_silent: bool = False
+    """Whether the peer has not responded since an operator asked for findings, so that `report` proves no health."""
     lapses: int = 0
     """How often the peer has recently stopped and resumed responding."""
 

@@ -302,3 +302,18 @@ def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
         assert office.open_incidents() == []
 
     in_office(scenario, after="15s")
+
+
+@pytest.mark.heavy
+def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
+    async def scenario(office):
+        async def findings():
+            diagnosis = await office.site.ok("GET /v1/status/diagnosis")
+            return [(finding["Kind"], finding["Node"]) for finding in diagnosis["Findings"]]
+
+        assert await findings() == []
+        await asyncio.sleep(2)
+        office.n4.kill(power_loss=True)
+        assert await findings() == [("agent-silent", "n4")]
+
+    in_office(scenario)

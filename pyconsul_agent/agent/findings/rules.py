@@ -401,7 +401,7 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
     elif not peer.can_report:
         summary = "This node runs Consul or an older pyconsul, so its health cannot be checked."
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
-    elif peer.report is None:
+    elif peer.report is None or peer.has_gone_silent:
         yield Fault("agent-silent", UNKNOWN, peer.name, f"The agent is not reporting its findings to {observer}.")
     elif peer.report.omitted:
         summary = f"The agent has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."
