@@ -177,6 +177,8 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
         )
     elif healthy <= quorum:
         summary = f"One more server failure will stop the cluster (healthy voters: {healthy}, required: {quorum})."
+        if joining := [each.name for each in server.judged if not (each.is_voter or each.silence or each.lag)]:
+            summary += f" These servers will vote once they are stable: {', '.join(joining)}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
     elif server.failure_tolerance == 0:
         summary = "One more server failure could stop the cluster: not all voters can connect to each other."

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -45,6 +46,8 @@ LIMITED_S = 3.0
 """How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
 SETTLE_S = 6.0
+PROMOTION_S = 25.0
+"""The time within which new servers become voters by default, and the leader reports it."""
 PASSING_KINDS = ("agent-silent", "not-observed")
 NO_CALLS = ("certificate-refused", "servers-unreachable")
 """The finding kinds which indicate that the agent would block each further request for several seconds."""
@@ -97,6 +100,7 @@ class Seen(Record):
     """The agent's findings, or None if it does not report any."""
     releases: Mapping[str, str] = field(default_factory=dict)
     """The release that each live member runs."""
+    live_servers: int = 0
 
 
 def faults_of(seen: Seen) -> list[str]:
@@ -229,6 +233,7 @@ def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
         releases={one["Name"]: _release(one.get("Tags") or {}) for one in living},
+        live_servers=sum((one.get("Tags") or {}).get("role") == "consul" for one in living),
     )
 
 
@@ -383,18 +388,27 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
     return int(outcome.is_broken)
 
 
+def _settling_time_s(outcome: Outcome) -> float:
+    """Return how long an outcome's findings may take to clear by themselves."""
+    kinds = {each["Kind"] for each in outcome.findings}
+    if "no-failure-tolerance" in kinds and outcome.seen and outcome.seen.live_servers >= 3:
+        return PROMOTION_S
+    return SETTLE_S if kinds.intersection(PASSING_KINDS) else 0.0
+
+
 def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
     """Poll until there are no critical problems.
 
-    Then wait briefly for results that are still unknown because an agent has just started.
+    Then wait briefly for the findings that appear only because an agent has just started.
     """
-    deadline = time.monotonic() + wait_s
+    deadline, working_since = time.monotonic() + wait_s, math.inf
+    until = deadline
     while True:
         outcome = examine(apis(), dial_member)
         if not outcome.is_broken:
-            is_settling = any(each["Kind"] in PASSING_KINDS for each in outcome.findings)
-            deadline = min(deadline, time.monotonic() + (SETTLE_S if is_settling else 0.0))
-        if time.monotonic() >= deadline:
+            working_since = min(working_since, time.monotonic())
+            until = min(deadline, working_since + _settling_time_s(outcome))
+        if time.monotonic() >= until:
             return outcome
         time.sleep(PAUSE_S)
 

@@ -7,6 +7,7 @@ import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -289,3 +290,18 @@ def test_the_agents_dns_is_asked_for_the_agent_itself():
         assert dns_fault(replace(seen, name="x" * 64)).endswith(
             f": a name that is not valid in DNS for {'x' * 64}.node.consul"
         )
+
+
+@pytest.mark.parametrize(("servers", "promoted_at", "waited_s"), [(3, 12, 12), (3, 99, 25), (2, 12, 0)])
+def test_wait_includes_the_promotion_of_new_servers(monkeypatch, servers, promoted_at, waited_s):
+    pauses = []
+    monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))
+    members = [{"Name": name, "Status": 1, "Tags": {"role": "consul"}} for name in "abc"[:servers]]
+    warning = with_finding("warning")[0] | {"Kind": "no-failure-tolerance"}
+
+    def answer(*request):
+        diagnosis = {"Release": VERSION, "Findings": [warning] if len(pauses) < promoted_at else []}
+        return agent(IN_CLUSTER | {"/v1/agent/members": members, "/v1/status/diagnosis": diagnosis})(*request)
+
+    code, out, _, _ = ask(["troubleshoot", "-wait=30s"], answer)
+    assert (code, len(pauses), "all is well" in out) == (0, waited_s, waited_s == promoted_at)
