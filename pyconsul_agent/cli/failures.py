@@ -11,6 +11,7 @@ NO_AGENT_ADVICE = (
     "No agent is reachable at that address. To use a running agent, pass -http-addr or set CONSUL_HTTP_ADDR.\n"
     "To start one for development, run `pyconsul agent -dev`. For an installed one, see `systemctl status pyconsul`."
 )
+NOT_AN_AGENT = "the response is not from a Consul agent: check the port in -http-addr or CONSUL_HTTP_ADDR"
 
 
 class Contact:

@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.listings import why_hidden
 from pyconsul_agent.wire.go.gotypes import quote
@@ -32,6 +32,7 @@ def overview(api: API, service: str) -> Document:
     if service:
         instances = [(node, each) for node, each in instances if each["Service"].lower() == service.lower()]
     problems = [] if catalog_error else read_problems(api)
+    doubts = [problem for problem in problems if problem["Severity"] == "unknown"]
     if service:
         problems = [problem for problem in problems if service.lower() in map(str.lower, problem["Services"])]
     if service and not instances and not catalog_error and not problems:
@@ -51,7 +52,7 @@ def overview(api: API, service: str) -> Document:
         "Partial": bool(is_partial),
         "CatalogError": catalog_error,
         "Findings": diagnosis.get("Findings") or [],
-        "Problems": problems,
+        "Problems": [*problems, *doubts] if service else problems,
         "Failing": failing,
         **({"Passing": _passing(instances)} if service else {}),
     }
@@ -60,10 +61,13 @@ def overview(api: API, service: str) -> Document:
 def read_problems(api: API) -> list[Row]:
     """Return the servers' problems. If some are hidden or cannot be read, one of unknown severity says so."""
     try:
-        listed = api.json(command_calls.problems(), absent=404) or {}
+        listed = api.json(command_calls.problems()) or {}
     except APIError as error:
         if error.status == 403:  # the findings are hidden too, and say so
             return []
+        if error.status == 404:
+            summary = "Missing services and machines are not known: this agent or its servers run Consul or an older pyconsul."
+            return [_unknown_problem(summary, "Upgrade them, or run the command on an upgraded server.")]
         return [_unknown_problem(f"The problems of services and machines could not be read: {error}", "")]
     problems: list[Row] = list(listed.get("Problems") or ())
     if hidden := listed.get("Hidden"):
@@ -134,6 +138,8 @@ def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None
     except APIError as error:
         if error.status == 403:
             raise
+        if error.status == 404:
+            raise APIError(NOT_AN_AGENT) from None
         return (), str(error), False
     nodes = decoded(reply.body) or ()
     if not nodes and reply.is_filtered is not False:  # every catalog has at least one server

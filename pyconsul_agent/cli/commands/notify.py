@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.calls import Call
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, at_most
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import needing
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.error_codes import ErrorCode, has_code
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -19,7 +23,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     as_json = context.wants_json()
     api = admin_client(context)
     with needing(api, "operator:write", "Error testing notifications"):
-        tested = api.json(command_calls.notification_test())
+        tested = _ask(api, command_calls.notification_test())
     results = tested["Results"] or ()
     if as_json:
         context.say_json(tested)
@@ -42,9 +46,19 @@ def dismiss(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Specify either the name of a service or -servers")
     api = admin_client(context)
     with needing(api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"):
-        api.body(command_calls.dismissal({"service": service} if service else {"servers": "true"}))
+        _ask(api, command_calls.dismissal({"service": service} if service else {"servers": "true"}))
     context.say(printable(f"The service {service} is no longer expected" if service else "One server is now expected"))
     return 0
+
+
+def _ask(api: API, request: Call[Any]) -> Any:
+    """Return the response to a request. Raises APIError, which explains a route that the agent lacks."""
+    try:
+        return api.json(request)
+    except APIError as error:
+        if error.status == 404 and not has_code(error, ErrorCode.NOTHING_TO_DISMISS):
+            raise APIError("this address does not support it: run the command on an upgraded pyconsul agent") from None
+        raise
 
 
 DISMISS = Command(

@@ -26,6 +26,7 @@ from pyconsul_agent.capabilities import (
     is_pyconsul,
 )
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
+from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.overview import Row, problem_lines, read_problems
@@ -196,6 +197,8 @@ def _one_line(error: str) -> str:
 def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
     """Query the agent. Raises APIError if it does not respond."""
     told = api.json(call(LocalAgent.info))
+    if not isinstance(told, dict) or "Config" not in told:  # Nomad has the same route
+        raise APIError(NOT_AN_AGENT)
     config, debug = told["Config"], told.get("DebugConfig") or {}
     name = config["NodeName"]
     listed = api.json(call(LocalAgent.members).with_query({"release": "1"}))

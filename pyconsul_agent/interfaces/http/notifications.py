@@ -6,7 +6,8 @@ from http import HTTPStatus
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import NothingToDismiss, UnknownMethod
+from pyconsul_agent.error_codes import ErrorCode
+from pyconsul_agent.errors import NothingToDismiss, UnknownMethod, Unsupported
 from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -16,6 +17,8 @@ from pyconsul_agent.structs.methods import NOTIFICATION_TEST, PROBLEM_DISMISS, P
 from pyconsul_agent.structs.notifications import DismissRequest, NotificationTestRequest
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.wire.netrpc import without_wrapping
+
+OLDER_LEADER = "the leader runs Consul or an older pyconsul: upgrade the servers first"
 
 
 class Notifications(ServerHandlers):
@@ -36,7 +39,10 @@ class Notifications(ServerHandlers):
     async def test(self, request: Request) -> Response:
         """Send a test message to every receiver, and return the results."""
         asked = NotificationTestRequest(**self._write_fields(request))
-        tested = await self._caller.call(NOTIFICATION_TEST, asked)
+        try:
+            tested = await self._caller.call(NOTIFICATION_TEST, asked)
+        except UnknownMethod:
+            raise Unsupported(OLDER_LEADER) from None
         return self._json(tested, request)
 
     async def dismiss(self, request: Request) -> Response:
@@ -47,7 +53,11 @@ class Notifications(ServerHandlers):
         try:
             await self._caller.call(PROBLEM_DISMISS, DismissRequest(service=service, **self._write_fields(request)))
         except NothingToDismiss as error:
-            raise HTTPError(HTTPStatus.NOT_FOUND, without_wrapping(str(error))) from None
+            raise HTTPError(
+                HTTPStatus.NOT_FOUND, without_wrapping(str(error)), code=ErrorCode.NOTHING_TO_DISMISS
+            ) from None
+        except UnknownMethod:
+            raise Unsupported(OLDER_LEADER) from None
         return self._json(True, request)
 
     async def problems(self, request: Request) -> Response:
@@ -59,5 +69,6 @@ class Notifications(ServerHandlers):
         try:
             listed = await self._caller.call(PROBLEM_LIST, asked)
         except UnknownMethod:
-            raise HTTPError(HTTPStatus.NOT_FOUND, "The servers run Consul or an earlier release") from None
+            text = "The servers run Consul or an earlier release"
+            raise HTTPError(HTTPStatus.NOT_FOUND, text, code=ErrorCode.UNSUPPORTED) from None
         return self._json(listed, request)

@@ -305,3 +305,26 @@ def test_wait_includes_the_promotion_of_new_servers(monkeypatch, servers, promot
 
     code, out, _, _ = ask(["troubleshoot", "-wait=30s"], answer)
     assert (code, len(pauses), "all is well" in out) == (0, waited_s, waited_s == promoted_at)
+
+
+def only_routes(answers):
+    """Respond like `agent`, but with 404 for other paths."""
+    return lambda method, target, *_: (200, answers[path]) if (path := target.split("?")[0]) in answers else (404, b"")
+
+
+def test_agent_that_cannot_list_problems_is_not_well():
+    older = only_routes(
+        {path: json.dumps(body).encode() for path, body in IN_CLUSTER.items() if "problems" not in path}
+    )
+    code, out, err, _ = ask(["troubleshoot"], older)
+    assert (code, "all is well" in out) == (0, False)
+    assert "unknown: Missing services and machines are not known" in out + err
+    code, _, err, _ = ask(["notify", "dismiss", "db"], older)
+    assert code == 1 and "upgraded pyconsul agent" in err
+
+
+@pytest.mark.parametrize("command", ["troubleshoot", "status"])
+def test_nomad_is_not_taken_for_an_agent(command):
+    nomad = only_routes({"/v1/agent/self": b'{"config": {}}', "/v1/status/leader": b'"127.0.0.1:4647"'})
+    code, out, err, _ = ask([command], nomad)
+    assert code == 1 and "not from a Consul agent" in out + err and "4647" not in out
