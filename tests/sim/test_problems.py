@@ -285,13 +285,15 @@ def test_snapshot_of_another_cluster_brings_its_missing_services():
 def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
     async def scenario(office):
         survivor, *others = office.servers
-        office.site.files(survivor).write_atomic(f"{DATA_DIR}/{FILE_NAME}", b'{"Incid\xff')  # torn by a power cut
+        office.site.files(survivor).write_atomic(
+            f"{DATA_DIR}/{FILE_NAME}", b'{"Incid\xff'
+        )  # a damaged file is replaced
         for node in office.servers:
             node.kill()
         survivor.start()
         await office.until_sent(1)
-        await asyncio.sleep(2)
-        survivor.kill()
+        await asyncio.sleep(3)
+        survivor.kill(power_loss=True)
         survivor.start()
         await asyncio.sleep(25)
         assert office.sent() == [("firing", "finding", "no-leader")]

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.metadata import metadata_version
 from pyconsul_agent.server.metadata_tables import INCIDENTS, go_json
 from pyconsul_agent.server.protocols import Proposer
@@ -79,11 +78,12 @@ class IncidentTable:
 class IncidentFile:
     """Keeps the incidents about a cluster that cannot write, because its repair often restarts the reporting server.
 
-    The disk may be what has failed. So no message waits for this file, it is not synced, and errors are only logged.
+    The disk may be what has failed. So no message waits for this file, it has its own thread, and errors are only logged.
     """
 
     def __init__(self, env: Env, log: Log, data_dir: str) -> None:
         self._env = env
+        self._worker = env.blocking.worker("incident file")
         self._log = log
         self._path = f"{data_dir}/{FILE_NAME}"
         self._saved: Mapping[str, Incident] = {}
@@ -95,7 +95,7 @@ class IncidentFile:
             self._saved = FILE_CODEC.decode(content.decode(errors="replace")).incidents or {}
         except FileNotFoundError:
             return {}
-        except (OSError, DecodeError) as error:
+        except (OSError, ValueError) as error:
             self._log.warn("failed to read the open incidents", path=self._path, error=str(error))
         return self._saved
 
@@ -105,6 +105,6 @@ class IncidentFile:
             return
         self._saved, content = incidents, FILE_CODEC.encode(LocalIncidents(incidents=incidents)).encode()
         try:
-            await self._env.blocking(lambda: self._env.files.write_atomic(self._path, content, sync=False))
+            await self._worker(lambda: self._env.files.write_atomic(self._path, content))
         except OSError as error:
             self._log.warn("failed to save the open incidents", path=self._path, error=str(error))
