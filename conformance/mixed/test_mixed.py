@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import itertools
+import json
 import subprocess
 import threading
 import time
@@ -110,6 +111,28 @@ def test_a_real_server_outlives_our_leader(start: Start, real: Program, net: str
     other = next(a for a in ours if a is not leader)
     leader.kill()
     survives([other, theirs])
+
+
+@pytest.mark.process
+def test_a_real_server_survives_missing_services(start: Start, real: Program, net: str) -> None:
+    """Consul before 1.9 crashes on system metadata, whether it was written before or after it joined."""
+    ours = servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", QUICK)
+    settle(ours)
+
+    def lose(name: str) -> None:
+        check = {"Name": "up", "ServiceID": name, "Status": "critical"}
+        node = {"Node": "external", "Address": "192.0.2.1"}
+        ours[0].send(
+            "/v1/catalog/register", json.dumps({**node, "Service": {"Service": name}, "Check": check}).encode()
+        )
+        ours[0].send("/v1/catalog/deregister", json.dumps(node).encode())
+        time.sleep(3)  # the leader stores losses once a second
+
+    lose("db")
+    theirs = start(real, "real", f"{net}.22", "-server", f"-retry-join={net}.20")
+    wait_for(lambda: is_voter(ours[0], "real"), "the real server votes")
+    lose("web")
+    theirs.send("/v1/kv/after", b"still here")
 
 
 # --- each as leader -----------------------------------------------------------------------------------------------

@@ -145,9 +145,11 @@ class ServerInfo(Record, kw_only=True):
 def parse_server(member: Member) -> ServerInfo | None:
     """Parse a member as a server. Return None if it is not a server or its tags are invalid."""
     tags = member.tags
+    if tags.get("role") != ROLE_SERVER:
+        return None
     build = parse_version(tags.get("build", ""))
     port, protocol = _number(tags.get("port")), _number(tags.get("vsn"))
-    if tags.get("role") != ROLE_SERVER or build is None or port is None or protocol is None:
+    if build is None or port is None or protocol is None:
         return None
     optional: dict[str, int] = {}
     for name in ("expect", "raft_vsn", "wan_join_port"):

@@ -6,9 +6,10 @@ tables are declared in `metadata_tables.py`. This is the only module that propos
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
+from pyconsul_agent.capabilities import Server
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
@@ -33,11 +34,20 @@ class MetadataTable(Generic[ValueT]):
     """The rows of system metadata whose keys are `prefix` followed by a row ID.
 
     A table with a single row uses the empty ID, and has no `id_name`. `content`, `bound` and `on_restore` are the
-    table's description in the manual.
+    table's description in the manual. The writes of an optional table are skipped by Consul before 1.9, which would
+    otherwise crash on them.
     """
 
     def __init__(
-        self, prefix: str, codec: Codec[ValueT], *, id_name: str = "", content: str, bound: str, on_restore: str
+        self,
+        prefix: str,
+        codec: Codec[ValueT],
+        *,
+        id_name: str = "",
+        content: str,
+        bound: str,
+        on_restore: str,
+        is_optional: bool = False,
     ) -> None:
         self.prefix = prefix
         self.codec = codec
@@ -46,6 +56,7 @@ class MetadataTable(Generic[ValueT]):
         self.bound = bound
         self.on_restore = on_restore
         self._folded_prefix = fold(prefix)
+        self._command = CommandType.SYSTEM_METADATA | (IGNORE_UNKNOWN if is_optional else 0)
 
     def entry(self, tables: Tables, row_id: str = "") -> SystemMetadataEntry | None:
         """Return a row without decoding it, or None. IDs are case-insensitive."""
@@ -71,12 +82,12 @@ class MetadataTable(Generic[ValueT]):
     async def put(self, proposer: Proposer, value: ValueT, row_id: str = "") -> None:
         """Create or replace a row. Must run on the leader. Raises RPCError."""
         entry = SystemMetadataEntry(key=self.prefix + row_id, value=self.codec.encode(value))
-        await propose(proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=entry))
+        await propose(proposer, self._command, SystemMetadataRequest(op="upsert", entry=entry))
 
     async def delete(self, proposer: Proposer, row_id: str = "") -> None:
         """Delete a row, whether or not it exists. Must run on the leader. Raises RPCError."""
         entry = SystemMetadataEntry(key=self.prefix + row_id)
-        await propose(proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="delete", entry=entry))
+        await propose(proposer, self._command, SystemMetadataRequest(op="delete", entry=entry))
 
     async def write_back(self, proposer: Proposer, previous: Tables, restored: Tables, *, prune: bool) -> None:
         """Rewrite the rows that a restore has changed. `prune` also deletes those that it added. Raises RPCError."""
@@ -143,6 +154,11 @@ class MetadataOperation(Record, kw_only=True):
         entry = SystemMetadataEntry(value=value, modify_index=index) if value or index else None
         request = SystemMetadataRequest(op=self.name, entry=entry)
         await propose(proposer, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
+
+
+def servers_without_metadata(servers: Iterable[Server]) -> list[str]:
+    """Return the names of the servers that run Consul before 1.9, which cannot load a snapshot with system metadata."""
+    return sorted(server.short_name for server in servers if server.build < (1, 9, 0))
 
 
 def metadata_version(store: Store) -> tuple[int, int]:

@@ -150,6 +150,7 @@ INCIDENTS = MetadataTable(
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
     on_restore=WRITTEN_BACK,
+    is_optional=True,
 )
 MISSING_SERVICES = MetadataTable(
     "pyconsul-expected/service/",
@@ -158,6 +159,7 @@ MISSING_SERVICES = MetadataTable(
     content="A service that has gone without being stopped on purpose, and how it went",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
     on_restore=WRITTEN_BACK,
+    is_optional=True,
 )
 ABSENT_MACHINES = MetadataTable(
     "pyconsul-expected/machine/",
@@ -166,6 +168,7 @@ ABSENT_MACHINES = MetadataTable(
     content="How an enrolled machine left the catalog, and its services",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
     on_restore=WRITTEN_BACK,
+    is_optional=True,
 )
 SERVER_COUNT = MetadataTable(
     "pyconsul-expected/servers",
@@ -173,6 +176,7 @@ SERVER_COUNT = MetadataTable(
     content="The number of enrolled servers when there were last three or more",
     bound="one row",
     on_restore=WRITTEN_BACK,
+    is_optional=True,
 )
 REVIVED_SERVICES = MetadataTable(
     "pyconsul-expected/revived",
@@ -180,6 +184,7 @@ REVIVED_SERVICES = MetadataTable(
     content="The services that a restore has put back into the catalog, although their agents no longer have them",
     bound=f"one row with {LOSSES_MAX:,} names, for three minutes",
     on_restore="the leader writes a new row",
+    is_optional=True,
 )
 
 # --- peering ----------------------------------------------------------------------------------------------------------
@@ -217,6 +222,7 @@ DELETED_INITIAL_TOKENS = MetadataTable(
     content="Marks a deleted initial management token, so that no leader creates it again",
     bound="one row for each such deletion",
     on_restore=FROM_SNAPSHOT,
+    is_optional=True,
 )
 SERVER_TOKEN = MetadataTable(
     system.SERVER_TOKEN,

@@ -220,6 +220,7 @@ class ServerNode(ServerDelegate):
             core.env.clock,
             core.log,
             member=core.lan.member,
+            servers=lambda: core.datacenters.servers_in(core.config.datacenter),
             is_leading=lambda: core.raft.is_leader and self._leader.ready,
             introduce=lambda name: self._leader.introduce(name),
         )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
+from pyconsul_agent.capabilities import Server
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
@@ -18,6 +19,7 @@ from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenie
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.metadata import servers_without_metadata
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, described
 from pyconsul_agent.server.problems.expected import Expected
@@ -63,6 +65,7 @@ class ProblemMonitor(Family):
         log: Log,
         *,
         member: Callable[[str], Member | None],
+        servers: Callable[[], Sequence[Server]],
         is_leading: Callable[[], bool],
         introduce: Callable[[str], Awaitable[None]],
     ) -> None:
@@ -74,7 +77,8 @@ class ProblemMonitor(Family):
         self._member = member
         self._is_leading = is_leading
         self._introduce = introduce
-        self._is_restoring = False
+        self._servers = servers
+        self._can_store = self._is_restoring = False
         self._expected = Expected(store, clock.monotonic, self._has_left)
         self._writing = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
@@ -90,6 +94,7 @@ class ProblemMonitor(Family):
             await sleep(INTERVAL_S)
             if self.raft.leader_id:
                 self._expected.tidy_up(is_leading=self.raft.is_leader)
+            self._can_store = self.raft.is_leader and not servers_without_metadata(self._servers())
             if self.is_leading():
                 try:
                     async with self._writing:
@@ -99,7 +104,7 @@ class ProblemMonitor(Family):
 
     def is_leading(self) -> bool:
         """Return whether this server may store losses and incidents, and send the stored ones."""
-        return self._is_leading() and not self._is_restoring
+        return self._is_leading() and self._can_store and not self._is_restoring
 
     @asynccontextmanager
     async def restoring(self, snapshot_index: int) -> AsyncIterator[None]:
@@ -115,6 +120,8 @@ class ProblemMonitor(Family):
 
     async def _write_back(self, previous: Tables, *, is_own: bool) -> None:
         """Undo a restore's effect on the problems. Only a snapshot of another cluster can add any."""
+        if servers_without_metadata(self._servers()):
+            return
         try:
             if is_own:
                 await self._expected.mark_revived(self.raft, previous, self.raft.applied_index)
@@ -162,6 +169,9 @@ class ProblemMonitor(Family):
 
     def _doubts(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
+        if servers_without_metadata(self._servers()):
+            summary = "Problems are neither remembered nor sent to receivers while a server runs Consul before 1.9."
+            yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace that server.")
         if self.raft.leader_id and self.raft.has_caught_up:
             return
         cause = "has not caught up with the leader" if self.raft.leader_id else "has no leader"
