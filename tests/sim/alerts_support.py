@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.raft import replication
+from pyconsul_agent.server.enrollment import service
 from tests.sim.enrollment_support import simulate
 from tests.sim.oracle_support import HEARTBEAT_S, SETTINGS
 from tests.support.acl_cluster import API
@@ -13,6 +14,8 @@ from tests.support.acl_cluster import API
 RECEIVER_IP = "10.0.9.9"
 URL = f"http://{RECEIVER_IP}/hook"
 HEARTBEAT_INTERVAL_S = 20
+TRUST_POLL_S = 1.0
+"""Nothing is rotated here, so the servers need not look for a new trust record five times a second."""
 
 
 class Office:
@@ -96,5 +99,5 @@ def in_office(scenario, seed=1, **receiver):
                 print(message["Status"], message["Severity"], message["Summary"], message["Details"])
         await listener.close()
 
-    with patch.object(replication, "HEARTBEAT_S", HEARTBEAT_S):
+    with patch.object(replication, "HEARTBEAT_S", HEARTBEAT_S), patch.object(service, "LOOK_S", TRUST_POLL_S):
         simulate(whole, seed=seed)

@@ -11,6 +11,7 @@ import re
 import pytest
 
 from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.server.evidence import links
 from pyconsul_agent.server.notifications.episodes import Episodes, Timer
 from pyconsul_agent.server.notifications.heartbeat import Heartbeat
 from pyconsul_agent.server.problems.expected import Expected
@@ -23,6 +24,13 @@ OUTAGE_S = 120
 FAULT_S = 170
 PROBE_S = 10
 SERVICES = ("db", "web")
+
+
+@pytest.fixture(autouse=True)
+def fewer_link_checks(monkeypatch):
+    """Check working links less often, to save TLS handshakes. This can only delay the report of an outage."""
+    monkeypatch.setattr(links, "INTERVAL_S", 30.0)
+    monkeypatch.setattr(links, "VALID_S", 40.0)
 
 
 class Unreported(AssertionError):
