@@ -67,11 +67,7 @@ def read_problems(api: API) -> list[Row]:
             return []
         if error.status == 404:
             summary = "Missing services and machines are not known: this agent or its servers cannot list them."
-            return [
-                _unknown_problem(
-                    summary, "Upgrade them to this pyconsul release, or run the command on an upgraded server."
-                )
-            ]
+            return [_unknown_problem(summary, "Upgrade them, or run the command on an upgraded server.")]
         return [_unknown_problem(f"The problems of services and machines could not be read: {error}", "")]
     problems: list[Row] = list(listed.get("Problems") or ())
     if hidden := listed.get("Hidden"):

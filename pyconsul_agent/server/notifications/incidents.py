@@ -78,7 +78,7 @@ class IncidentTable:
 class IncidentFile:
     """Keeps the incidents about a cluster that cannot write, because its repair often restarts the reporting server.
 
-    The disk may be what has failed. So no message waits for this file, it has its own thread, and errors are only logged.
+    The disk may be what has failed. So this file has its own thread, delays no message, and only logs its errors.
     """
 
     def __init__(self, env: Env, log: Log, data_dir: str) -> None:
