@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import LeadershipLost, RPCError
+from pyconsul_agent.errors import LeadershipLost, RestoredWhileCommitting, RPCError
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
@@ -201,6 +201,9 @@ class LeaderLoop:
             try:
                 with acting_as("leader:" + name.lower().replace(" ", "-")):
                     return await duty()
+            except RestoredWhileCommitting:
+                self._log.debug("a restore interrupted a leader duty", duty=name)
+                await sleep(RETRY_S)
             except Exception as error:
                 self._log.error("leader duty failed, trying again", duty=name, error=f"{type(error).__name__}: {error}")
                 await sleep(RETRY_S)
