@@ -319,3 +319,24 @@ def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
         assert await findings() == [("agent-silent", "n4")]
 
     in_office(scenario)
+
+
+def test_probe_that_fails_while_its_instance_is_being_stopped_is_no_problem():
+    async def scenario(site):
+        await site.serving(await site.found())
+        for name, kind, statuses, delay_s in (
+            ("stopped", "http", ("passing", "critical"), 0.3),
+            ("crashed", "http", ("passing", "critical"), 3),
+            ("never-healthy", "http", ("critical",), 0.3),
+            ("reported", "ttl", ("passing", "critical"), 0.3),
+        ):
+            node = {"Node": "external", "Address": "192.0.2.1"}
+            for status in statuses:
+                check = {"Name": name, "ServiceID": name, "Type": kind, "Status": status}
+                await site.ok("PUT /v1/catalog/register", {**node, "Service": {"Service": name}, "Check": check})
+            await asyncio.sleep(delay_s)
+            await site.ok("PUT /v1/catalog/deregister", {**node, "ServiceID": name})
+        problems = (await site.ok("GET /v1/status/problems"))["Problems"]
+        assert {problem["Name"] for problem in problems} == {"crashed", "never-healthy", "reported"}
+
+    simulate(scenario)

@@ -56,6 +56,8 @@ RESTART_PERIOD_S = 50.0
 """The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
 LATE_LEAVE_S = 3.0
 """How long gossip may report a member as failed because its intent to leave arrives after the news that it is gone."""
+STOPPING_S = 2.0
+"""How long a scheduler may take to deregister an instance after it has stopped its process."""
 REVIVED_S = 180.0
 """The time after a restore within which every agent has compared its services with the catalog."""
 CRASH_LOOP_RUNS = 3
@@ -137,7 +139,8 @@ class Expected:
         self._services = Losses(MISSING_SERVICES, store)
         self._machines = Losses(ABSENT_MACHINES, store)
         self._runs: BoundedCache[str, Run] = BoundedCache(LOSSES_MAX)
-        self._failed_at: BoundedCache[str, float] = BoundedCache(LOSSES_MAX)
+        self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
+        """When each check last turned critical, by its key."""
         self._revived = CachedReader(REVIVED_SERVICES, store)
         self._started_at = self._restored_at = now()
         self._generation = store.generation
@@ -233,10 +236,11 @@ class Expected:
                     added[row.service.service.lower()] += 1
                 elif old is not None and row is None:
                     removed.append(old)
-            elif table is tables.checks and old is not None and table.get(key) is None:
-                checks[old.node.lower(), old.service_id].append(old)
-            elif table is tables.checks and old is not None and old.check_id == SERF_HEALTH and old.status != CRITICAL:
-                self._failed_at.put(old.node.lower(), self._now())  # used only if the check is critical now
+            elif table is tables.checks and old is not None:
+                if (check := table.get(key)) is None:
+                    checks[old.node.lower(), old.service_id].append(old)
+                elif check.status == CRITICAL and old.status != CRITICAL:
+                    self._failed_at.put(key, self._now())
         for name, count in added.items():
             if tables.services.count_under("name", fold(name)) == count:
                 self._start_run(name)
@@ -261,9 +265,21 @@ class Expected:
             return 0
         return self._runs.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
 
+    def _failed_for_s(self, check: HealthCheck) -> float:
+        return self._now() - self._failed_at.get(check_key(check.node, check.check_id), -math.inf)
+
+    def _shows_failure(self, check: HealthCheck) -> bool:
+        """Return whether a removed instance's check shows that it had failed, and was not just being stopped.
+
+        Nomad stops a task and deregisters it concurrently, so a probe can fail in between. That does not apply to a
+        status that a program has reported itself.
+        """
+        is_probe = check.type not in ("", "ttl")
+        return check.status == CRITICAL and not (is_probe and self._failed_for_s(check) < STOPPING_S)
+
     def _machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
         gossip = next(check for check in checks if check.check_id == SERF_HEALTH)
-        failed_for_s = self._now() - self._failed_at.pop(gossip.node.lower(), -math.inf)
+        failed_for_s = self._failed_for_s(gossip)
         had_failed = gossip.status == CRITICAL and failed_for_s > LATE_LEAVE_S  # `force-leave` also makes it leave
         if not self._is_retired(gossip.node):
             machine = AbsentMachine(
@@ -291,7 +307,7 @@ class Expected:
         # A scheduler waits longer after each crash, so a loop continues until a run is stable.
         known = self._services.get(name.lower())
         is_looping |= short_runs > 0 and known is not None and known.cause == CRASH_LOOP
-        if is_with_machine or is_looping or failing is not None:
+        if is_with_machine or is_looping or any(map(self._shows_failure, checks)):
             service = MissingService(
                 name=name,
                 index=index,
