@@ -340,3 +340,18 @@ def test_probe_that_fails_while_its_instance_is_being_stopped_is_no_problem():
         assert {problem["Name"] for problem in problems} == {"crashed", "never-healthy", "reported"}
 
     simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_message_about_a_restarted_instance_has_the_reason_of_its_previous_run():
+    async def scenario(office):
+        await office.set(office.n4, "db", "fail")
+        await asyncio.sleep(2)
+        await office.deregister(office.n4, "db")
+        await asyncio.sleep(2)
+        await office.register(office.n4, "db", "critical")
+        await office.until_sent(1)
+        details = ["db on n4 is critical: (no output)", "An earlier check reported: disk full"]
+        assert office.messages[0]["Details"] == details
+
+    in_office(scenario, after="8s")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Set
 
 from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.server.notifications.problems import is_worse
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.structs.notifications import Key, Problem
@@ -82,7 +82,8 @@ class Episodes:
             episode = self._episodes.setdefault(key, Episode(detection, now))
             if not episode.instances:
                 episode.bad_since = now
-            episode.detection, episode.good_since = detection, None
+            earlier_output = episode.detection.output if episode.instances else ""
+            episode.detection, episode.good_since = _with_output(detection, earlier_output), None
         open_keys = set()
         for problem in reported:
             open_keys.add(problem.key)
@@ -155,3 +156,13 @@ class Episodes:
         is_remembered = episode.instances or (episode.incidents and good_s < FLAPPING_WINDOW_S)
         if not (episode.is_due or episode.has_incident or is_remembered):
             del self._episodes[key]
+
+
+def _with_output(detection: Detection, earlier: str) -> Detection:
+    """Keep the reason of a crash loop, whose message may be due before the newest instance has been checked."""
+    if detection.output or not earlier:
+        return detection
+    details = detection.problem.details
+    if not any(earlier in line for line in details):
+        details = (*details, f"An earlier check reported: {earlier}")
+    return replace(detection, output=earlier, problem=replace(detection.problem, details=details))

@@ -48,6 +48,8 @@ class Detection(Record):
     """The failing instances of a service. Each is timed separately, so that a rolling deployment does not add up."""
     nodes: tuple[str, ...] = ()
     """The nodes that the details name."""
+    output: str = ""
+    """The output of a service's failing check. A check that has not run yet has none."""
     explains: tuple[str, ...] = ()
     cause: str = ""
     """A problem is not sent to a receiver that hears of one whose `explains` includes this."""
@@ -177,6 +179,7 @@ class CatalogProblems:
                 problem,
                 instances=tuple(f"{instance.node}/{instance.service_id}" for instance, _ in failing),
                 nodes=tuple(instance.node for instance, _ in failing[:DETAILS_MAX]),
+                output=next((output_of(check) for _, check in failing if check.output.strip()), ""),
                 explains=(f"service {key}",) if severity == CRITICAL else (),
                 cause=self._proxied_service(failing[0][0]),
             )
@@ -231,8 +234,8 @@ def _missing_service(service: MissingService, failing: Detection | None) -> Dete
         down=(service.name,),
         missing=(service.name,),
     )
-    nodes = failing.nodes if failing else (service.node,)
-    return Detection(problem, nodes=nodes, explains=(f"service {service.name.lower()}",))
+    nodes, output = (failing.nodes, failing.output) if failing else ((service.node,), "")
+    return Detection(problem, nodes=nodes, output=output, explains=(f"service {service.name.lower()}",))
 
 
 def _listed_service(name: str) -> Detection:
