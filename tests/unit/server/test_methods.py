@@ -18,7 +18,9 @@ def endpoints(connect_enabled=True):
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
     found = offered(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
     found += (
-        ProblemMonitor("", core, core, core, core, member=bool, is_leading=bool).endpoints()
+        ProblemMonitor(
+            "", core, core, core, core, member=bool, servers=list, is_leading=bool, introduce=bool
+        ).endpoints()
         + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
     )
     return {endpoint.method.name: endpoint.method for endpoint in found}
