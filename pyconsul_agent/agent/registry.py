@@ -55,7 +55,7 @@ CHECKS_MAX = 16_384
 T = TypeVar("T")
 
 FIRST_REASON_S = 5.0
-"""How long the first output of a failing check is deferred. Consul defers it for minutes, like any other output."""
+"""How long the first output of a failing TTL or alias check is deferred. Consul defers it for minutes."""
 
 
 class NotTTL(ValueError):
@@ -526,7 +526,7 @@ class Registry:
         defer = self._settings.update_interval_s > 0 and not self.kept.is_unconfirmed(identity)
         check, row = self._definitions.get(identity), self.state.check(identity)
         is_urgent = row is not None and is_first_reason(status, row.output, output)
-        if is_urgent and check and check.expect:
+        if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
             defer = False
         self.kept.confirm(identity)
         now = self._tools.clock.boottime()
