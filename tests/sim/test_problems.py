@@ -355,3 +355,18 @@ def test_message_about_a_restarted_instance_has_the_reason_of_its_previous_run()
         assert office.messages[0]["Details"] == details
 
     in_office(scenario, after="8s")
+
+
+def test_instance_that_is_removed_right_after_its_first_probe_is_reported_with_the_reason():
+    async def scenario(site):
+        node = await site.found()
+        await site.serving(node)
+        await site.ok(
+            "PUT /v1/agent/service/register", {"Name": "db", "Check": {"TCP": f"{node.ip}:9", "Interval": "2s"}}
+        )
+        await asyncio.sleep(1.5)
+        await site.ok("PUT /v1/agent/service/deregister/db")
+        [problem] = (await site.ok("GET /v1/status/problems"))["Problems"]
+        assert "connection refused" in problem["Details"][0]
+
+    simulate(scenario)
