@@ -6,9 +6,10 @@ from itertools import pairwise
 import pytest
 
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.server.notifications.incidents import FILE_NAME
 from pyconsul_agent.server.notifications.last_message import STABLE_S
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
-from tests.sim.enrollment_support import ROUTES
+from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
 from tests.support.acl_cluster import API
 
 LEFT_WITH_DB = ("critical", "Node n4 has left the cluster. No healthy instance is left of db.")
@@ -213,3 +214,159 @@ def test_check_that_changes_while_its_agent_leaves_does_not_register_the_node_ag
         assert await office.site.ok("GET /v1/catalog/node/n4") is None
 
     in_office(scenario)
+
+
+@pytest.mark.heavy
+def test_restore_keeps_dismissals_missing_services_and_incidents():
+    async def scenario(office):
+        site = office.site
+        for name, status in (("gone", "critical"), ("failing", "critical"), ("lost", "passing")):
+            await office.register(office.n5, name, status)
+        await office.deregister(office.n5, "gone")
+        await office.until_sent(2)
+        archive = await site.snapshot()
+
+        await office.set(office.n5, "lost", "fail")
+        await office.n4.leave()
+        for name in ("failing", "lost"):
+            await office.deregister(office.n5, name)
+        await site.join(await site.token("client"))
+        await office.until_sent(4)
+        for name in ("gone", "failing", "db"):
+            await site.ok(f"PUT /v1/operator/notifications/dismiss?service={name}")
+        await office.until_sent(6)
+        problems = await office.problems()
+        assert [summary.split()[1] for _, summary in problems] == ["lost", "n4"]
+
+        await site.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(2)
+        for node in office.servers:
+            old_check_result = ("critical", "Service failing is failing on 1 of 1 instances.")
+            assert set(await office.problems(node)) - {old_check_result} == set(problems)
+        while "lost" in await site.ok("GET /v1/catalog/services"):
+            await asyncio.sleep(2)
+        await asyncio.sleep(15)
+        for node in office.servers:
+            assert await office.problems(node) == problems
+        assert {name for _, _, name in office.sent()[6:]} <= {"failing"}
+
+        await office.register(office.n5, "lost")
+        await asyncio.sleep(1)
+        assert await office.problems() == problems[1:]
+
+    in_office(scenario, after="5s")
+
+
+@pytest.mark.heavy
+def test_snapshot_of_another_cluster_brings_its_missing_services():
+    archives = []
+
+    async def original(site):
+        await site.serving(await site.found())
+        service = {"Name": "db", "Check": {"TTL": "1h"}}
+        await site.ok("PUT /v1/agent/service/register", service)
+        await site.ok("PUT /v1/agent/service/deregister/db")
+        await asyncio.sleep(2)
+        archives.append(await site.snapshot())
+
+    async def rebuilt(site):
+        await site.serving(await site.found())
+        for number in range(30):  # so that the snapshot has the lower index
+            await site.ok(f"PUT /v1/kv/{number}")
+        await site.ok("PUT /v1/snapshot", archives[0])
+        await asyncio.sleep(2)
+        assert [problem["Name"] for problem in (await site.ok("GET /v1/status/problems"))["Problems"]] == ["db"]
+
+    simulate(original, seed=1)
+    simulate(rebuilt, seed=2)
+
+
+@pytest.mark.heavy
+def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
+    async def scenario(office):
+        survivor, *others = office.servers
+        office.site.files(survivor).write_atomic(
+            f"{DATA_DIR}/{FILE_NAME}", b'{"Incid\xff'
+        )  # a damaged file is replaced
+        for node in office.servers:
+            node.kill()
+        survivor.start()
+        await office.until_sent(1)
+        await asyncio.sleep(3)
+        survivor.kill(power_loss=True)
+        survivor.start()
+        await asyncio.sleep(25)
+        assert office.sent() == [("firing", "finding", "no-leader")]
+        survivor.kill()
+        for node in (survivor, *others):
+            node.start()
+        await office.until_sent(2, within_s=30)
+        assert office.open_incidents() == []
+
+    in_office(scenario, after="15s")
+
+
+@pytest.mark.heavy
+def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
+    async def scenario(office):
+        async def findings():
+            diagnosis = await office.site.ok("GET /v1/status/diagnosis")
+            return [(finding["Kind"], finding["Node"]) for finding in diagnosis["Findings"]]
+
+        assert await findings() == []
+        await asyncio.sleep(2)
+        office.n4.kill(power_loss=True)
+        assert await findings() == [("agent-silent", "n4")]
+
+    in_office(scenario)
+
+
+def test_probe_that_fails_while_its_instance_is_being_stopped_is_no_problem():
+    async def scenario(site):
+        await site.serving(await site.found())
+        for name, kind, statuses, delay_s in (
+            ("stopped", "http", ("passing", "critical"), 0.3),
+            ("crashed", "http", ("passing", "critical"), 3),
+            ("never-healthy", "http", ("critical",), 0.3),
+            ("reported", "ttl", ("passing", "critical"), 0.3),
+        ):
+            node = {"Node": "external", "Address": "192.0.2.1"}
+            for status in statuses:
+                check = {"Name": name, "ServiceID": name, "Type": kind, "Status": status}
+                await site.ok("PUT /v1/catalog/register", {**node, "Service": {"Service": name}, "Check": check})
+            await asyncio.sleep(delay_s)
+            await site.ok("PUT /v1/catalog/deregister", {**node, "ServiceID": name})
+        problems = (await site.ok("GET /v1/status/problems"))["Problems"]
+        assert {problem["Name"] for problem in problems} == {"crashed", "never-healthy", "reported"}
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_message_about_a_restarted_instance_has_the_reason_of_its_previous_run():
+    async def scenario(office):
+        await office.set(office.n4, "db", "fail")
+        await asyncio.sleep(2)
+        await office.deregister(office.n4, "db")
+        await asyncio.sleep(2)
+        await office.register(office.n4, "db", "critical")
+        await office.until_sent(1)
+        details = ["db on n4 is critical: (no output)", "An earlier check reported: disk full"]
+        assert office.messages[0]["Details"] == details
+
+    in_office(scenario, after="8s")
+
+
+def test_instance_that_is_removed_right_after_its_first_probe_is_reported_with_the_reason():
+    async def scenario(site):
+        node = await site.found()
+        await site.serving(node)
+        await site.ok(
+            "PUT /v1/agent/service/register", {"Name": "db", "Check": {"TCP": f"{node.ip}:9", "Interval": "2s"}}
+        )
+        await asyncio.sleep(1.5)
+        await site.ok("PUT /v1/agent/service/deregister/db")
+        [problem] = (await site.ok("GET /v1/status/problems"))["Problems"]
+        assert "connection refused" in problem["Details"][0]
+
+    simulate(scenario)

@@ -177,6 +177,8 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
         )
     elif healthy <= quorum:
         summary = f"One more server failure will stop the cluster (healthy voters: {healthy}, required: {quorum})."
+        if joining := [each.name for each in server.judged if not (each.is_voter or each.silence or each.lag)]:
+            summary += f" These servers will vote once they are stable: {', '.join(joining)}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
     elif server.failure_tolerance == 0:
         summary = "One more server failure could stop the cluster: not all voters can connect to each other."
@@ -401,7 +403,7 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
     elif not peer.can_report:
         summary = "This node runs Consul or an older pyconsul, so its health cannot be checked."
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
-    elif peer.report is None:
+    elif peer.report is None or peer.has_gone_silent:
         yield Fault("agent-silent", UNKNOWN, peer.name, f"The agent is not reporting its findings to {observer}.")
     elif peer.report.omitted:
         summary = f"The agent has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."

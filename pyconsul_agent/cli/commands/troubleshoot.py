@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,6 +26,7 @@ from pyconsul_agent.capabilities import (
     is_pyconsul,
 )
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
+from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.overview import Row, problem_lines, read_problems
@@ -45,6 +47,8 @@ LIMITED_S = 3.0
 """How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
 SETTLE_S = 6.0
+PROMOTION_S = 25.0
+"""The time within which new servers become voters by default, and the leader reports it."""
 PASSING_KINDS = ("agent-silent", "not-observed")
 NO_CALLS = ("certificate-refused", "servers-unreachable")
 """The finding kinds which indicate that the agent would block each further request for several seconds."""
@@ -97,6 +101,7 @@ class Seen(Record):
     """The agent's findings, or None if it does not report any."""
     releases: Mapping[str, str] = field(default_factory=dict)
     """The release that each live member runs."""
+    live_servers: int = 0
 
 
 def faults_of(seen: Seen) -> list[str]:
@@ -192,6 +197,8 @@ def _one_line(error: str) -> str:
 def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
     """Query the agent. Raises APIError if it does not respond."""
     told = api.json(call(LocalAgent.info))
+    if not isinstance(told, dict) or "Config" not in told:  # Nomad has the same route
+        raise APIError(NOT_AN_AGENT)
     config, debug = told["Config"], told.get("DebugConfig") or {}
     name = config["NodeName"]
     listed = api.json(call(LocalAgent.members).with_query({"release": "1"}))
@@ -229,6 +236,7 @@ def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
         releases={one["Name"]: _release(one.get("Tags") or {}) for one in living},
+        live_servers=sum((one.get("Tags") or {}).get("role") == "consul" for one in living),
     )
 
 
@@ -383,18 +391,27 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
     return int(outcome.is_broken)
 
 
+def _settling_time_s(outcome: Outcome) -> float:
+    """Return how long an outcome's findings may take to clear by themselves."""
+    kinds = {each["Kind"] for each in outcome.findings}
+    if "no-failure-tolerance" in kinds and outcome.seen and outcome.seen.live_servers >= 3:
+        return PROMOTION_S
+    return SETTLE_S if kinds.intersection(PASSING_KINDS) else 0.0
+
+
 def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
     """Poll until there are no critical problems.
 
-    Then wait briefly for results that are still unknown because an agent has just started.
+    Then wait briefly for the findings that appear only because an agent has just started.
     """
-    deadline = time.monotonic() + wait_s
+    deadline, working_since = time.monotonic() + wait_s, math.inf
+    until = deadline
     while True:
         outcome = examine(apis(), dial_member)
         if not outcome.is_broken:
-            is_settling = any(each["Kind"] in PASSING_KINDS for each in outcome.findings)
-            deadline = min(deadline, time.monotonic() + (SETTLE_S if is_settling else 0.0))
-        if time.monotonic() >= deadline:
+            working_since = min(working_since, time.monotonic())
+            until = min(deadline, working_since + _settling_time_s(outcome))
+        if time.monotonic() >= until:
             return outcome
         time.sleep(PAUSE_S)
 

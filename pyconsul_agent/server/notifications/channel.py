@@ -63,13 +63,9 @@ class Channel:
         self._episodes = Episodes(receiver.after_s)
         self._writing = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
-        self._standstill: Incident | None = None
-        """The incident for a cluster that cannot write. It is kept in memory, because it cannot be stored."""
+        self.standstill: Incident | None = None
+        """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error = ""
-        self._generation = sender.store.generation
-        self._seen_as_leader: Sequence[Incident] = ()
-        self._lost: list[Incident] = []
-        """The incidents to store again after a restore."""
         self._detections: Sequence[Detection] = ()
         """The most recently observed problems, before the receiver's filters are applied."""
         self._paused_until = 0.0
@@ -91,40 +87,26 @@ class Channel:
     def observe(self, detections: Sequence[Detection], findings: Sequence[Finding]) -> None:
         """Update the notification timers with the current problems."""
         self._detections = detections
-        self._notice_restore()
-        reported = [incident.problem for incident in (*self._incidents(), *self._lost) if not incident.resolved_at]
+        reported = [incident.problem for incident in self._incidents() if not incident.resolved_at]
         doubted = unproven(self.receiver, reported, detections, findings, self._sender.store)
         self._episodes.update(problems_for(self.receiver, detections), reported, self._now(), doubted)
 
-    def _notice_restore(self) -> None:
-        """Preserve the incidents that a restore has removed, because the receiver still expects their resolution."""
-        generation = self._sender.store.generation
-        if not self._sender.is_leading():
-            self._seen_as_leader, self._lost = (), []
-            return
-        if generation != self._generation:
-            self._lost += [incident for incident in self._seen_as_leader if self._incident(incident.id) is None]
-        self._seen_as_leader, self._generation = self._incidents(), generation
-
     def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
-        incident = self._standstill
+        incident = self.standstill
         if problem is None:
             if incident is not None and not incident.resolved_at:
-                self._standstill = replace(
+                self.standstill = replace(
                     incident, resolved_at=self._time(), resolution="The cluster has a working leader again."
                 )
         elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, STANDSTILL_S_MIN):
-            self._standstill = self._new_incident(problem, lasted_s)
+            self.standstill = self._new_incident(problem, lasted_s)
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         async with self._writing:
-            for incident in list(self._lost):
-                await self._table.put(self.receiver, incident)
-                self._lost = [lost for lost in self._lost if lost is not incident]
             for incident in self._incidents():
-                owned = replace(incident, receiver_name=self.receiver.name, url_id=self.receiver.url_id)
+                owned = incident.owned_by(self.receiver)
                 if (updated := owned if incident.resolved_at else self._updated(owned)) != incident:
                     await self._table.put(self.receiver, updated)
             open_keys = {incident.problem.key for incident in self._incidents() if not incident.resolved_at}
@@ -192,7 +174,7 @@ class Channel:
         return self._incidents() if self._sender.is_leading() else ()
 
     def _in_memory(self) -> Sequence[Incident]:
-        return () if self._standstill is None else (self._standstill,)
+        return () if self.standstill is None else (self.standstill,)
 
     async def _deliver(self, outbox: Outbox, waiting: Sequence[Incident]) -> None:
         sender = self._sender
@@ -219,8 +201,8 @@ class Channel:
         def delivered(incident: Incident) -> Incident:
             return replace(incident, delivered_severity=sent.problem.severity, delivered_updates=sent.updates)
 
-        if self._standstill is not None and self._standstill.id == sent.id:
-            self._standstill = None if sent.waiting_status == RESOLVED else delivered(self._standstill)
+        if self.standstill is not None and self.standstill.id == sent.id:
+            self.standstill = None if sent.waiting_status == RESOLVED else delivered(self.standstill)
             return
         async with self._writing:
             if sent.waiting_status == RESOLVED:

@@ -2,6 +2,9 @@
 
 Every server sees how an instance was removed while it applies the commit, and the leader then stores the loss. Until
 that row arrives, each server keeps the loss in memory, so an election in between does not lose it.
+
+A restore rewinds the catalog, but not the machines. It revives instances that no longer exist, and their agents remove
+them again at the next full sync. Neither step says anything about a service, so both are ignored.
 """
 
 from __future__ import annotations
@@ -19,13 +22,14 @@ from pyconsul_agent.server.metadata_tables import (
     LOSSES_MAX,
     MACHINES,
     MISSING_SERVICES,
+    REVIVED_SERVICES,
     SERVER_COUNT,
 )
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, output_of, state_of
 from pyconsul_agent.state.recorder import Replaced
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import ServiceRow, Store, check_key, service_key
+from pyconsul_agent.state.store import ServiceRow, Store, Tables, check_key, service_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import (
@@ -35,6 +39,7 @@ from pyconsul_agent.structs.notifications import (
     WITH_MACHINE,
     AbsentMachine,
     MissingService,
+    RevivedServices,
 )
 from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 
@@ -51,6 +56,10 @@ RESTART_PERIOD_S = 50.0
 """The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
 LATE_LEAVE_S = 3.0
 """How long gossip may report a member as failed because its intent to leave arrives after the news that it is gone."""
+STOPPING_S = 2.0
+"""How long a scheduler may take to deregister an instance after it has stopped its process."""
+REVIVED_S = 180.0
+"""The time after a restore within which every agent has compared its services with the catalog."""
 CRASH_LOOP_RUNS = 3
 SERVERS_ADVISED = 3
 SERVERS_SERVICE = "consul"
@@ -91,6 +100,13 @@ class Losses(Generic[LossT]):
             if noted_at < before or (name in stored and stored[name].index == loss.index):
                 del self._unstored[name]
 
+    def discard(self, is_void: Callable[[LossT], bool]) -> list[str]:
+        """Drop the matching losses that have not been stored, and return their lowercase names."""
+        names = [name for name, (loss, _) in self._unstored.items() if is_void(loss)]
+        for name in names:
+            del self._unstored[name]
+        return names
+
     async def delete(self, proposer: Proposer, name: str) -> None:
         """Delete a loss. Raises RPCError."""
         self._unstored.pop(name, None)
@@ -123,8 +139,10 @@ class Expected:
         self._services = Losses(MISSING_SERVICES, store)
         self._machines = Losses(ABSENT_MACHINES, store)
         self._runs: BoundedCache[str, Run] = BoundedCache(LOSSES_MAX)
-        self._failed_at: BoundedCache[str, float] = BoundedCache(LOSSES_MAX)
-        self._started_at = now()
+        self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
+        """When each check last turned critical, by its key."""
+        self._revived = CachedReader(REVIVED_SERVICES, store)
+        self._started_at = self._restored_at = now()
         self._generation = store.generation
 
     def enrolled_machines(self) -> dict[str, Machine]:
@@ -151,11 +169,14 @@ class Expected:
         """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
         self._notice_restore()
         self._drop_unstored(-math.inf if is_leading else self._now() - UNSTORED_KEPT_S)
+        if not is_leading and (revived := self._revived.get()):  # the leader has decided about these losses
+            self._services.discard(lambda service: service.index <= revived.index)
+            self._machines.discard(lambda machine: machine.index <= revived.index)
 
     def _notice_restore(self) -> None:
         """Forget the losses from before a restore. Those after it stay: a start restores a snapshot too."""
         if self._generation != self._store.generation:
-            self._generation = self._store.generation
+            self._generation, self._restored_at = self._store.generation, self._now()
             self._drop_unstored(math.inf)
 
     def _drop_unstored(self, before: float) -> None:
@@ -169,6 +190,26 @@ class Expected:
         count = self._server_count()
         if count >= SERVERS_ADVISED and SERVER_COUNT.get(self._store.tables) != str(count):
             await SERVER_COUNT.put(proposer, str(count))
+        if self._now() - self._restored_at >= REVIVED_S and self._revived.get():
+            await REVIVED_SERVICES.delete(proposer)
+
+    async def mark_revived(self, proposer: Proposer, previous: Tables, index: int) -> None:
+        """As the leader, store which services exist only because a restore has replaced `previous`. Raises RPCError."""
+        self._notice_restore()
+        earlier = REVIVED_SERVICES.get(previous)
+
+        def was_gone(name: str) -> bool:
+            return all(_is_revived(row, earlier) for row in previous.services.each("name", fold(name)))
+
+        # The leader has already removed the revived machines that gossip knows to have left.
+        removed = self._machines.discard(lambda machine: previous.nodes.get(fold(machine.name)) is None)
+        removed += self._services.discard(lambda service: was_gone(service.name))
+        present = {
+            row.service.service.lower() for row in self._store.tables.services.scan() if self.has_agent(row.node)
+        }
+        names = sorted(filter(was_gone, present))[:LOSSES_MAX]
+        if names or removed or self._revived.get():
+            await REVIVED_SERVICES.put(proposer, RevivedServices(index=index, names=tuple(names)))
 
     async def dismiss_service(self, proposer: Proposer, name: str) -> None:
         """Stop expecting a service. Raises RPCError."""
@@ -195,10 +236,11 @@ class Expected:
                     added[row.service.service.lower()] += 1
                 elif old is not None and row is None:
                     removed.append(old)
-            elif table is tables.checks and old is not None and table.get(key) is None:
-                checks[old.node.lower(), old.service_id].append(old)
-            elif table is tables.checks and old is not None and old.check_id == SERF_HEALTH and old.status != CRITICAL:
-                self._failed_at.put(old.node.lower(), self._now())  # used only if the check is critical now
+            elif table is tables.checks and old is not None:
+                if (check := table.get(key)) is None:
+                    checks[old.node.lower(), old.service_id].append(old)
+                elif check.status == CRITICAL and old.status != CRITICAL:
+                    self._failed_at.put(key, self._now())
         for name, count in added.items():
             if tables.services.count_under("name", fold(name)) == count:
                 self._start_run(name)
@@ -223,9 +265,21 @@ class Expected:
             return 0
         return self._runs.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
 
+    def _failed_for_s(self, check: HealthCheck) -> float:
+        return self._now() - self._failed_at.get(check_key(check.node, check.check_id), -math.inf)
+
+    def _shows_failure(self, check: HealthCheck) -> bool:
+        """Return whether a removed instance's check shows that it had failed, and was not just being stopped.
+
+        Nomad stops a task and deregisters it concurrently, so a probe can fail in between. That does not apply to a
+        status that a program has reported itself.
+        """
+        is_probe = check.type not in ("", "ttl")
+        return check.status == CRITICAL and not (is_probe and self._failed_for_s(check) < STOPPING_S)
+
     def _machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
         gossip = next(check for check in checks if check.check_id == SERF_HEALTH)
-        failed_for_s = self._now() - self._failed_at.pop(gossip.node.lower(), -math.inf)
+        failed_for_s = self._failed_for_s(gossip)
         had_failed = gossip.status == CRITICAL and failed_for_s > LATE_LEAVE_S  # `force-leave` also makes it leave
         if not self._is_retired(gossip.node):
             machine = AbsentMachine(
@@ -241,6 +295,8 @@ class Expected:
         name = row.service.service
         if name == SERVERS_SERVICE or row.service.kind == "connect-proxy" or self._has_instance_in_use(name):
             return
+        if _is_revived(row, self._revived.get()):
+            return
         if state_of(checks) == MAINTENANCE:
             self._runs.pop(name.lower(), None)
             return
@@ -251,7 +307,7 @@ class Expected:
         # A scheduler waits longer after each crash, so a loop continues until a run is stable.
         known = self._services.get(name.lower())
         is_looping |= short_runs > 0 and known is not None and known.cause == CRASH_LOOP
-        if is_with_machine or is_looping or failing is not None:
+        if is_with_machine or is_looping or any(map(self._shows_failure, checks)):
             service = MissingService(
                 name=name,
                 index=index,
@@ -269,11 +325,12 @@ class Expected:
         return sum(machine.role == "server" for machine in self._enrolled.values())
 
     def _has_instance_in_use(self, name: str) -> bool:
-        checks = self._store.tables.checks
+        checks, revived = self._store.tables.checks, self._revived.get()
         return any(
             checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
             and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
             for row in self._store.tables.services.each("name", fold(name))
+            if not _is_revived(row, revived)
         )
 
     def _is_retired(self, node: str) -> bool:
@@ -287,7 +344,14 @@ class Expected:
             return True
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)
-        if self._store.tables.services.first("name", fold(service.name)) is None:
+        revived = self._revived.get()
+        if all(_is_revived(row, revived) for row in self._store.tables.services.each("name", fold(service.name))):
             return False
         run = self._runs.get(service.name.lower()) or Run(self._started_at)
         return self._now() - run.started_at >= STABLE_S or not self._has_instance_in_use(service.name)
+
+
+def _is_revived(row: ServiceRow, revived: RevivedServices | None) -> bool:
+    if revived is None:
+        return False
+    return row.service.modify_index <= revived.index and row.service.service.lower() in revived.names

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
+from pyconsul_agent.capabilities import Server
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
@@ -17,12 +19,14 @@ from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenie
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.metadata import servers_without_metadata
+from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, described
 from pyconsul_agent.server.problems.expected import Expected
 from pyconsul_agent.server.problems.gateways import gateway_problems
 from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
 from pyconsul_agent.state.recorder import Replaced
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.store import Store, Tables
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -47,7 +51,10 @@ INTERVAL_S = 1.0
 
 
 class ProblemMonitor(Family):
-    """The problems as one server sees them. `is_leading` is true once this server is a caught-up leader."""
+    """The problems as one server sees them.
+
+    `is_leading` is true once this server is a caught-up leader. `introduce` adds a live member to the catalog.
+    """
 
     def __init__(
         self,
@@ -58,7 +65,9 @@ class ProblemMonitor(Family):
         log: Log,
         *,
         member: Callable[[str], Member | None],
+        servers: Callable[[], Sequence[Server]],
         is_leading: Callable[[], bool],
+        introduce: Callable[[str], Awaitable[None]],
     ) -> None:
         self._name = name
         self.store = store
@@ -66,7 +75,10 @@ class ProblemMonitor(Family):
         self._clock = clock
         self._log = log
         self._member = member
-        self.is_leading = is_leading
+        self._is_leading = is_leading
+        self._introduce = introduce
+        self._servers = servers
+        self._can_store = self._is_restoring = False
         self._expected = Expected(store, clock.monotonic, self._has_left)
         self._writing = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
@@ -82,12 +94,44 @@ class ProblemMonitor(Family):
             await sleep(INTERVAL_S)
             if self.raft.leader_id:
                 self._expected.tidy_up(is_leading=self.raft.is_leader)
+            self._can_store = self.raft.is_leader and not servers_without_metadata(self._servers())
             if self.is_leading():
                 try:
                     async with self._writing:
                         await self._expected.store(self.raft)
                 except ConsulError as error:
                     self._log.debug("failed to store the missing services and machines", error=str(error))
+
+    def is_leading(self) -> bool:
+        """Return whether this server may store losses and incidents, and send the stored ones."""
+        return self._is_leading() and self._can_store and not self._is_restoring
+
+    @asynccontextmanager
+    async def restoring(self, snapshot_index: int) -> AsyncIterator[None]:
+        """Wrap a restore on the leader, so that it neither revives a problem that is over nor forgets a current one."""
+        async with self._writing:
+            previous, is_older = self.store.tables, snapshot_index <= self.raft.applied_index
+            self._is_restoring = True
+            try:
+                yield
+                await self._write_back(previous, is_own=is_older and _share_a_member(previous, self.store.tables))
+            finally:
+                self._is_restoring = False
+
+    async def _write_back(self, previous: Tables, *, is_own: bool) -> None:
+        """Undo a restore's effect on the problems. Only a snapshot of another cluster can add any."""
+        if servers_without_metadata(self._servers()):
+            return
+        try:
+            if is_own:
+                await self._expected.mark_revived(self.raft, previous, self.raft.applied_index)
+            for table in (MISSING_SERVICES, ABSENT_MACHINES, SERVER_COUNT, INCIDENTS):
+                await table.write_back(self.raft, previous, self.store.tables, prune=is_own)
+            for name in self._expected.enrolled_machines():
+                if not self._expected.has_agent(name):  # it may have joined after the snapshot
+                    await self._introduce(name)
+        except ConsulError as error:  # the restore itself is committed
+            self._log.warn("failed to keep the current problems and incidents after a restore", error=str(error))
 
     def detect(self) -> tuple[list[Detection], set[str]]:
         """Return the current problems, and the lowercase names of the machines that may be away."""
@@ -125,6 +169,9 @@ class ProblemMonitor(Family):
 
     def _doubts(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
+        if servers_without_metadata(self._servers()):
+            summary = "Problems are neither remembered nor sent to receivers while a server runs Consul before 1.9."
+            yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace that server.")
         if self.raft.leader_id and self.raft.has_caught_up:
             return
         cause = "has not caught up with the leader" if self.raft.leader_id else "has no leader"
@@ -162,6 +209,12 @@ class ProblemMonitor(Family):
     def _has_left(self, name: str) -> bool:
         member = self._member(name)
         return member is not None and member.status in (MemberStatus.LEAVING, MemberStatus.LEFT)
+
+
+def _share_a_member(first: Tables, second: Tables) -> bool:
+    """Return whether the same commit registered the same agent in both states, which shows a common history."""
+    known = {(node.id, node.create_index) for node in first.nodes.scan() if node.id}
+    return any((node.id, node.create_index) in known for node in second.nodes.scan())
 
 
 def _filtered(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:

@@ -7,6 +7,7 @@ import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -289,3 +290,41 @@ def test_the_agents_dns_is_asked_for_the_agent_itself():
         assert dns_fault(replace(seen, name="x" * 64)).endswith(
             f": a name that is not valid in DNS for {'x' * 64}.node.consul"
         )
+
+
+@pytest.mark.parametrize(("servers", "promoted_at", "waited_s"), [(3, 12, 12), (3, 99, 25), (2, 12, 0)])
+def test_wait_includes_the_promotion_of_new_servers(monkeypatch, servers, promoted_at, waited_s):
+    pauses = []
+    monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))
+    members = [{"Name": name, "Status": 1, "Tags": {"role": "consul"}} for name in "abc"[:servers]]
+    warning = with_finding("warning")[0] | {"Kind": "no-failure-tolerance"}
+
+    def answer(*request):
+        diagnosis = {"Release": VERSION, "Findings": [warning] if len(pauses) < promoted_at else []}
+        return agent(IN_CLUSTER | {"/v1/agent/members": members, "/v1/status/diagnosis": diagnosis})(*request)
+
+    code, out, _, _ = ask(["troubleshoot", "-wait=30s"], answer)
+    assert (code, len(pauses), "all is well" in out) == (0, waited_s, waited_s == promoted_at)
+
+
+def only_routes(answers):
+    """Respond like `agent`, but with 404 for other paths."""
+    return lambda method, target, *_: (200, answers[path]) if (path := target.split("?")[0]) in answers else (404, b"")
+
+
+def test_agent_that_cannot_list_problems_is_not_well():
+    older = only_routes(
+        {path: json.dumps(body).encode() for path, body in IN_CLUSTER.items() if "problems" not in path}
+    )
+    code, out, err, _ = ask(["troubleshoot"], older)
+    assert (code, "all is well" in out) == (0, False)
+    assert "unknown: Missing services and machines are not known" in out + err
+    code, _, err, _ = ask(["notify", "dismiss", "db"], older)
+    assert code == 1 and "upgraded pyconsul agent" in err
+
+
+@pytest.mark.parametrize("command", ["troubleshoot", "status"])
+def test_nomad_is_not_taken_for_an_agent(command):
+    nomad = only_routes({"/v1/agent/self": b'{"config": {}}', "/v1/status/leader": b'"127.0.0.1:4647"'})
+    code, out, err, _ = ask([command], nomad)
+    assert code == 1 and "not from a Consul agent" in out + err and "4647" not in out
