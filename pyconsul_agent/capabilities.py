@@ -56,6 +56,7 @@ class Capability(enum.Enum):
     """A feature that some agents in a cluster may lack."""
 
     PRE_VOTE = Support("Raft pre-votes", OLDEST_RELEASE, consul=(1, 21, 0))
+    SYSTEM_METADATA = Support("snapshots with system metadata", OLDEST_RELEASE, consul=(1, 9, 0))
     REPORTS = Support("responses to gossip probes, with findings and the clock", (0, 3, 0))
     ADMIN_ROTATION = Support("replacing admin.token", (0, 4, 0))
     EPHEMERAL_MACHINES = Support("an ephemeral token", (0, 4, 0))
@@ -69,6 +70,7 @@ class Capability(enum.Enum):
     HISTORY_PREFIXES = Support("the cluster-wide list of kept prefixes", (0, 4, 0), tag="prefixes")
     VIRTUAL_IPS = Support("virtual IPs", (0, 4, 0), tag="vips", consul=introduced_in("virtual_ips"))
     MESH_FIELDS = Support("the mesh fields of Consul 1.17 and later", (0, 4, 0), tag="meshfields")
+    PROBLEMS = Support("remembering missing services and machines", (0, 5, 0), tag="problems")
 
 
 ANNOUNCED = tuple(capability.value.tag for capability in Capability if capability.value.tag)

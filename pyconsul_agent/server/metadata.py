@@ -6,10 +6,9 @@ tables are declared in `metadata_tables.py`. This is the only module that propos
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from pyconsul_agent.capabilities import Server
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
@@ -154,11 +153,6 @@ class MetadataOperation(Record, kw_only=True):
         entry = SystemMetadataEntry(value=value, modify_index=index) if value or index else None
         request = SystemMetadataRequest(op=self.name, entry=entry)
         await propose(proposer, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
-
-
-def servers_without_metadata(servers: Iterable[Server]) -> list[str]:
-    """Return the names of the servers that run Consul before 1.9, which cannot load a snapshot with system metadata."""
-    return sorted(server.short_name for server in servers if server.build < (1, 9, 0))
 
 
 def metadata_version(store: Store) -> tuple[int, int]:

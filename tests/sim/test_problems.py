@@ -10,6 +10,7 @@ from pyconsul_agent.server.notifications.incidents import FILE_NAME
 from pyconsul_agent.server.notifications.last_message import STABLE_S
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
 from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
+from tests.support import acl_cluster
 from tests.support.acl_cluster import API
 
 LEFT_WITH_DB = ("critical", "Node n4 has left the cluster. No healthy instance is left of db.")
@@ -370,3 +371,13 @@ def test_instance_that_is_removed_right_after_its_first_probe_is_reported_with_t
         assert "connection refused" in problem["Details"][0]
 
     simulate(scenario)
+
+
+def test_server_that_cannot_remember_missing_services_is_named(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED", ())
+
+    async def scenario(site):
+        (problem,) = (await (await site.server("old")).ok("GET /v1/status/problems"))["Problems"]
+        assert problem["Severity"] == "unknown" and problem["Summary"].endswith("leads: old.")
+
+    acl_cluster.simulate(scenario)

@@ -19,7 +19,8 @@ TAGS_OF_0_4_0 = {"build": "1.10.11:", "pyconsul": "0.4.0", "pyconsul_can": "expi
     ],
 )
 def test_older_agent_has_only_its_own_capabilities(tags, expected):
-    assert capabilities_of(tags) == expected
+    assert capabilities_of(tags) - {Capability.SYSTEM_METADATA} == expected
+    assert (Capability.SYSTEM_METADATA in capabilities_of(tags)) == (tags["build"] != "1.8.7:abc")
 
 
 def test_enrolled_0_4_0_server_has_everything_up_to_its_release():

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.capabilities import Server
+from pyconsul_agent.capabilities import Capability, Server, servers_lacking
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
@@ -19,7 +19,6 @@ from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenie
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.metadata import servers_without_metadata
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, described
 from pyconsul_agent.server.problems.expected import Expected
@@ -94,7 +93,7 @@ class ProblemMonitor(Family):
             await sleep(INTERVAL_S)
             if self.raft.leader_id:
                 self._expected.tidy_up(is_leading=self.raft.is_leader)
-            self._can_store = self.raft.is_leader and not servers_without_metadata(self._servers())
+            self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
             if self.is_leading():
                 try:
                     async with self._writing:
@@ -120,7 +119,7 @@ class ProblemMonitor(Family):
 
     async def _write_back(self, previous: Tables, *, is_own: bool) -> None:
         """Undo a restore's effect on the problems. Only a snapshot of another cluster can add any."""
-        if servers_without_metadata(self._servers()):
+        if servers_lacking(self._servers(), Capability.SYSTEM_METADATA):
             return
         try:
             if is_own:
@@ -169,9 +168,12 @@ class ProblemMonitor(Family):
 
     def _doubts(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
-        if servers_without_metadata(self._servers()):
+        if servers_lacking(self._servers(), Capability.SYSTEM_METADATA):
             summary = "Problems are neither remembered nor sent to receivers while a server runs Consul before 1.9."
             yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace that server.")
+        elif older := servers_lacking(self._servers(), Capability.PROBLEMS):
+            summary = f"Missing services are not remembered while one of these servers leads: {', '.join(older)}."
+            yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace those servers.")
         if self.raft.leader_id and self.raft.has_caught_up:
             return
         cause = "has not caught up with the leader" if self.raft.leader_id else "has no leader"
