@@ -6,6 +6,7 @@ Afterwards the cluster either heals, or `cluster recover` brings it back and los
 import asyncio
 import copy
 import itertools
+import os
 
 import pytest
 
@@ -19,13 +20,30 @@ from pyconsul_agent.runtime.raft import recovery
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from tests.sim.enrollment_support import simulate
-from tests.sim.takeover_support import QUIET
+from tests.sim.takeover_support import QUIET, leading, restore
 from tests.support.tiers import seeds
 
-FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut")
+FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut", "fill_disk")
 DRAWS = list(itertools.product(FAULTS, (1, 2, 3)))
 HEAL_S = 20
+FULL_S = 12
 WRITES = 6
+
+
+@pytest.fixture(autouse=True)
+def no_system_authorities(monkeypatch):
+    """Spare each agent start from parsing the host's CA bundle, which no simulated peer uses."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+
+
+async def start_cluster(site):
+    """Return three voters that have saved their first backups, and a client."""
+    site.flags = QUIET
+    nodes = [await site.found()]
+    nodes += [await site.join(await site.token(role)) for role in ("server", "server", "client")]
+    await site.cluster.until("three backups", lambda: sum("backup saved" in line for line in site.log) >= 3, 30)
+    assert await site.voters() == ["n1", "n2", "n3"]
+    return nodes
 
 
 def operation_on(site, server):
@@ -39,6 +57,7 @@ class Outage:
         self.site, self.cluster, self.draw = site, site.cluster, site.world.draw("outage")
         self.servers, self.client = nodes[:3], nodes[3]
         self.written, self.images, self.lost = {}, {}, []
+        self.archive, self.archived_index = b"", 0
 
     def disk(self, server):
         return server.host.disk.store["raft"]
@@ -52,6 +71,8 @@ class Outage:
 
     async def strike(self, fault, count):
         await self.write()
+        if (fault, count) == ("lose", 3):
+            self.archive, self.archived_index = await self.site.snapshot(), max(self.written.values())
         self.images = {server: copy.deepcopy(self.disk(server)) for server in self.servers}
         await self.write()
         for server in self.servers:
@@ -76,13 +97,31 @@ class Outage:
     def power_cut(self, server):
         """Leave the disk as the power failure left it."""
 
+    def fill_disk(self, server):
+        """Fail the log after a few more operations, so that the server keeps exiting until `free_disks`."""
+        self.disk(server).fail_in = self.draw.randrange(4)
+
+    def free_disks(self):
+        for server in self.servers:
+            self.disk(server).repair()
+
     @property
     def survivors(self):
         return [server for server in self.servers if server not in self.lost]
 
+    def has_healed(self):
+        """Return whether there is a leader, and every surviving server has caught up with it."""
+        leader = self.cluster.leader
+        return leader is not None and all(
+            server.running and server.raft.has_caught_up and server.raft.last_term == leader.raft.term
+            for server in self.survivors
+        )
+
     async def supervise(self, seconds):
-        """Restart stopped servers. They start in random order, some of them late."""
+        """Restart stopped servers until the cluster has healed. They start in random order, some of them late."""
         for _ in range(seconds // 4):
+            if self.has_healed():
+                return
             stopped = [server for server in self.survivors if not server.process.running]
             for server in self.draw.sample(stopped, min(len(stopped), 2)):
                 server.start()
@@ -98,11 +137,23 @@ class Outage:
         plan = await operation.survey()
         assert plan.state is ClusterState.RECOVERABLE, plan
         await operation.begin(plan)
+        await self.complete(operation, plan)
+        return plan.source.index
+
+    async def restore(self):
+        """Restore the archive on a new server, and run `cluster recover` there."""
+        server = restore(self.site, self.site.add(), self.archive)
+        await leading(self.site, server)
+        operation = operation_on(self.site, server)
+        plan = await operation.survey()
+        assert plan.state is ClusterState.UNCONFIRMED, plan
+        await self.complete(operation, plan)
+
+    async def complete(self, operation, plan):
         await operation.confirm(plan)
         absent = await operation.wait_for_machines(plan, 120)
         assert sorted(machine.name for machine in absent) == sorted(server.name for server in self.lost)
         assert (await operation.survey()).state is ClusterState.HAS_LEADER
-        return plan.source.index
 
     def readable_index(self):
         """Return the highest index that any surviving disk can still provide. Backups are not counted."""
@@ -118,14 +169,20 @@ class Outage:
 
 def run(fault, count, seed):
     async def scenario(site):
-        outage = Outage(site, await site.whole(**QUIET))
+        outage = Outage(site, await start_cluster(site))
         await outage.strike(fault, count)
         if not outage.survivors:
-            return  # only a restore helps, which test_backups_restore.py covers
+            await outage.restore()
+            assert min((await outage.missing_keys()).values()) > outage.archived_index, "archived writes are lost"
+            return
         readable = outage.readable_index()
+        if fault == "fill_disk":
+            await outage.supervise(FULL_S)
+            outage.free_disks()
         await outage.supervise(HEAL_S)
         if site.cluster.leader is None:
             assert count > 1, "one faulty server stopped the cluster"
+            assert fault not in ("power_cut", "fill_disk"), "servers with intact logs elected no leader"
             kept = await outage.recover()
             assert kept >= readable, "the plan discards the best copy"
             assert all(index > kept for index in (await outage.missing_keys()).values()), "more is lost than planned"
@@ -133,6 +190,7 @@ def run(fault, count, seed):
             assert (fault, count) == ("revert", 2), f"writes are lost: {missing}"
             copies = [aside for server in outage.servers for aside in outage.disk(server).set_aside.values()]
             assert any(max(missing.values()) in aside.log for aside in copies), "the only copy was erased"
+        await site.cluster.until("all surviving servers have caught up", outage.has_healed, HEAL_S)
         site.cluster.complaints.clear()  # damage is logged as an error
 
     simulate(scenario, seed)
