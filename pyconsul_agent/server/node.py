@@ -113,6 +113,7 @@ class ServerNode(ServerDelegate):
         self._quota = quota = Quota(
             config, env, core.store, core.raft, log.named("quota"), server_states, self._note_resources
         )
+        autopilot.on_evaluated = quota.update_limit
         self._access = access = access_control(core, remote, web)
         methods = offered(
             core,

@@ -10,7 +10,7 @@ from functools import partial
 from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.errors import DecodeError, QuotaExceeded, RPCError
+from pyconsul_agent.errors import DecodeError, QuotaExceeded, Retryable, RPCError
 from pyconsul_agent.runtime.rpc.served_streams import ServePlain
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
@@ -98,7 +98,7 @@ class ServerWrites:
         if self._quota.is_tight:
             try:
                 self._quota.admit(KVS_APPLY.name, request, actor)
-            except QuotaExceeded:  # the general path reports it
+            except (QuotaExceeded, Retryable):  # the general path reports or retries it
                 return False
         self._proposed.remember(body, request)
         return self._raft.propose(_COMMAND + body, ended, extensions)

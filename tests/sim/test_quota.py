@@ -107,6 +107,34 @@ def test_lock_holder_can_publish_a_few_small_keys_near_its_lock(monkeypatch):
     simulate(scenario)
 
 
+def test_lock_whose_key_is_deleted_fails_over_while_another_program_leaks_lock_keys(monkeypatch):
+    monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 3)
+    monkeypatch.setattr(growth, "RESERVED_LOCKS", 3)
+    monkeypatch.setattr(growth, "RESERVED_LOCKS_PER_DIRECTORY", 2)
+
+    async def scenario(site):
+        api = await site.server()
+        for number in range(3):
+            await api.ok(f"PUT /v1/kv/data/{number}")
+        first, second = [(await api.ok("PUT /v1/session/create", {"LockDelay": "1ms"}))["ID"] for _ in range(2)]
+        assert await api.ok(f"PUT /v1/kv/db/leader?acquire={first}") is True
+        await set_free_space(api, 20 * MIB)
+
+        async def lock(key, value=None):
+            return await status_of(api, f"PUT /v1/kv/{key}?acquire={second}", value)
+
+        assert await lock("large", LARGE) == 507
+        assert [await lock(f"jobs/{number}/run/lock") for number in range(3)] == [200, 200, 507]
+        await api.ok("DELETE /v1/kv/db/leader")
+        await api.ok("PUT /v1/txn", [{"KV": {"Verb": "lock", "Key": "db/leader", "Session": second}}])
+        await asyncio.sleep(growth.PENDING_S)
+        assert await lock("other") == 507
+        await api.ok("DELETE /v1/kv/jobs/?recurse")
+        assert await lock("other") == 200
+
+    simulate(scenario)
+
+
 def test_denied_caller_learns_nothing_about_the_quota():
     async def scenario(site):
         api = await site.server()
@@ -142,14 +170,39 @@ def test_burst_between_two_measurements_cannot_exceed_the_headroom():
     simulate(scenario)
 
 
+async def start_three_servers(site):
+    """Return the leader and its two followers."""
+    flags = {"server": True, "bootstrap_expect": 3, "retry_join": ["10.0.0.11"]}
+    servers = [await site.agent(f"s{number}", **flags) for number in range(3)]
+    await asyncio.sleep(20)
+    return sorted(servers, key=lambda api: not api.node.is_leader)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("restarted", [1, 3])
+def test_new_leader_of_full_servers_refuses_its_first_write(restarted):
+    async def scenario(site):
+        servers = await start_three_servers(site)
+        for number in range(10):
+            await servers[0].ok(f"PUT /v1/kv/{number}", LARGE)
+        # The servers are full only if they count their data, which a restarted one has yet to load.
+        await asyncio.gather(*(set_free_space(api, 33 * MIB) for api in servers))
+        for api in servers[:restarted]:
+            api.node.kill()
+        await asyncio.sleep(0.1)
+        for api in servers[:restarted]:
+            api.node.start()
+        await site.cluster.until("the servers run", lambda: all(api.node.running for api in servers), 10)
+        statuses = await asyncio.gather(*(status_of(api, "PUT /v1/kv/new", LARGE) for api in servers))
+        assert statuses == [507] * 3
+
+    simulate(scenario)
+
+
 @pytest.mark.heavy
 def test_only_a_quorum_of_full_servers_causes_a_refusal():
     async def scenario(site):
-        flags = {"server": True, "bootstrap_expect": 3, "retry_join": ["10.0.0.11"]}
-        servers = [await site.agent(f"s{number}", **flags) for number in range(3)]
-        await asyncio.sleep(20)
-        leader_address = await servers[0].ok("GET /v1/status/leader")
-        leader, first, second = sorted(servers, key=lambda api: f"{api.node.ip}:8300" != leader_address)
+        leader, first, second = await start_three_servers(site)
         await set_free_space(first, 20 * MIB)
         assert await status_of(leader, "PUT /v1/kv/a", "1") == 200
         await set_free_space(second, 20 * MIB)

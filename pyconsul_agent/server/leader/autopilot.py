@@ -104,6 +104,8 @@ class Autopilot:
         self._errors: dict[str, str] = {}
         self._running_since = 0.0
         self._wake = asyncio.Event()
+        self.on_evaluated: Callable[[], None] = lambda: None
+        """Called when `server_states` has a new evaluation."""
 
     @property
     def server_states(self) -> Mapping[str, ServerState]:
@@ -145,6 +147,7 @@ class Autopilot:
         fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
         config, before = self._config(), self._server_states
         self._server_states = judge(configuration, known, fetched, leader, config, self._now(), before, self._errors)
+        self.on_evaluated()
         return {server_id: known[server_id] for server_id in fetched}
 
     def _now(self) -> Moment:

@@ -15,7 +15,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import together
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import QuotaExceeded, RaftError, StorageError
+from pyconsul_agent.errors import QuotaExceeded, RaftError, Retryable, StorageError
 from pyconsul_agent.raft.quorum import quorum_size
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
@@ -23,7 +23,7 @@ from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.protocols import Endpoint
-from pyconsul_agent.server.quota.growth import ESTIMATES
+from pyconsul_agent.server.quota.growth import ESTIMATES, LockReserve, lock_key
 from pyconsul_agent.server.quota.resources import MIB, HeadroomEstimate, read_memory
 from pyconsul_agent.server.quota.usage import Usage, size_text
 from pyconsul_agent.state.store import Store
@@ -69,13 +69,14 @@ class Quota:
         self._own: Headroom | None = None
         self._disk_free_bytes = 0
         self._limiting: tuple[str, Headroom] | None = None
-        """On the leader: the name and the headroom of the tightest server in the roomiest quorum."""
+        """The name and the headroom of the tightest server in the roomiest quorum, as far as this server knows."""
         self.is_tight = False
         """Whether writes have to pass `admit`."""
         self._admitted: deque[tuple[float, int, int]] = deque()
         """The time, the preceding log index and the size of each recent write that adds data."""
         self._admitted_bytes = 0
         self._refused_at = -REFUSAL_REMEMBERED_S
+        self._lock_reserve = LockReserve()
         self._usage = Usage()
         self._description = ""
 
@@ -93,14 +94,19 @@ class Quota:
         return replace(endpoint, run=checked)
 
     def admit(self, method_name: str, request: Any, actor: str) -> None:
-        """Count a write against the headroom. Raises QuotaExceeded if it does not fit."""
+        """Count a write against the headroom.
+
+        Raises QuotaExceeded if it does not fit, or Retryable if that is not known yet.
+        """
         size = 0
         for place, added in ESTIMATES[method_name](self._store.tables, request):
             self._usage.note(place, actor)
             size += added
         if not size or self._limiting is None:
             return
-        if size > self._remaining_bytes():
+        if self._own is None or not self._includes_state(self._own):
+            raise Retryable("the leader has just started, and has not measured its free disk space and memory yet")
+        if size > self._remaining_bytes() and not self._reserve_lock_key(request):
             if not self._is_refusing():
                 self._log.warn("refusing writes that add data", reason=self._cause())
             self._refused_at = self._now()
@@ -111,9 +117,22 @@ class Quota:
         self._admitted.append((self._now(), self._raft.last_index, size))
         self._admitted_bytes += size
 
+    def _includes_state(self, headroom: Headroom) -> bool:
+        """Return whether a server had loaded its snapshot and replayed its log when it measured this headroom.
+
+        A restarted server can be elected before that, and its memory and its log then still look empty.
+        """
+        return 0 < self._raft.caught_up_at <= headroom.index
+
+    def _reserve_lock_key(self, request: object) -> bool:
+        key = lock_key(request)
+        return key is not None and self._lock_reserve.take(self._store.tables, key, self._now())
+
     def status(self) -> QuotaStatus | None:
         """Return the state of the quota for the leader's findings, or None if there is enough room."""
-        if self._limiting is None or not (self._is_low(self._limiting[1]) or self._is_refusing()):
+        if self._limiting is None or not self._raft.is_leader:
+            return None
+        if not (self._is_low(self._limiting[1]) or self._is_refusing()):
             return None
         is_exceeded = self._limiting[1].growth_bytes <= 0 or self._is_refusing()
         return QuotaStatus(is_exceeded=is_exceeded, cause=self._cause(), usage=self._description)
@@ -155,7 +174,7 @@ class Quota:
                 self._own = replace(headroom, index=index)
                 self._disk_free_bytes = free_bytes
                 self._on_measured(self._own, free_bytes)
-                self._choose_limiting()
+                self.update_limit()
             await sleep(TIGHT_POLL_S if self._own and self._own.growth_bytes < TIGHT_BYTES else POLL_S)
 
     async def _describe_usage(self) -> None:
@@ -167,19 +186,24 @@ class Quota:
                 self._description = await paced(self._usage.describe(self._store.tables))
                 await sleep(DESCRIPTION_INTERVAL_S)
 
-    def _choose_limiting(self) -> None:
-        """Find the headroom that a quorum has. A voter that reports none counts as unlimited if it responds."""
-        assert self._own is not None
+    def update_limit(self) -> None:
+        """Find the headroom that a quorum has. A voter that reports none counts as unlimited if it responds.
+
+        A follower has no reports, and uses its own headroom. If it is elected, that limit applies from its first write
+        until the other servers have reported.
+        """
+        if self._own is None:
+            return
         reported, unlimited = [(self._config.node_name, self._own)], 0
         for state in self._server_states().values() if self._raft.is_leader else ():
             if state.has_vote and not state.silence and state.id != self._config.node_id:
                 if state.headroom is None:
                     unlimited += 1
-                else:
+                elif self._includes_state(state.headroom) or state.headroom.growth_bytes < self._own.growth_bytes:
                     reported.append((state.name, state.headroom))
         voters = sum(state.has_vote for state in self._server_states().values())
         needed = quorum_size(max(voters, 1)) - unlimited
-        if needed <= 0 or not self._raft.is_leader:
+        if needed <= 0:
             self._limiting, self.is_tight = None, False
             return
         self._limiting = sorted(reported, key=lambda server: -server[1].growth_bytes)[:needed][-1]

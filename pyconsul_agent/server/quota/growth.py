@@ -28,6 +28,10 @@ SMALL_VALUE_BYTES = 1024
 """An existing key may always grow to this size, so that a lock can change its holder."""
 SMALL_DIRECTORY_KEYS = 256
 """A directory with a held lock may always grow to this many small keys, so that an election can be completed."""
+RESERVED_LOCKS, RESERVED_LOCKS_PER_DIRECTORY = 1000, 250
+"""How many lock keys may be created beyond the quota: in total, and under one top-level directory."""
+PENDING_S = 10.0
+"""How long an admitted lock key keeps its place in the reserve without being in the state."""
 WRITING_VERBS = ("set", "cas", "lock", "unlock")
 
 Growth = Iterator[tuple[bytes | str, int]]
@@ -65,8 +69,50 @@ def _key(tables: Tables, verb: str, entry: DirEntry) -> Growth:
     if stored is not None:
         if size > max(len(stored.value or b""), SMALL_VALUE_BYTES):
             yield entry.key, size - len(stored.value or b"")
-    elif not (verb == "lock" and size <= SMALL_VALUE_BYTES and len(tables.kvs) < SMALL_TABLE_ROWS):
+    else:
         yield entry.key, len(entry.key) + size + ROW_BYTES
+
+
+def lock_key(request: object) -> bytes | None:
+    """Return the key if the only data that a request can add is one small key that it locks."""
+    if isinstance(request, KVSRequest):
+        writes = [(request.op, request.dir_ent)]
+    elif isinstance(request, TxnRequest) and not any(op.node or op.service or op.check for op in request.ops or ()):
+        writes = [(op.kv.verb, op.kv.dir_ent) for op in request.ops or () if op.kv and op.kv.verb in WRITING_VERBS]
+    else:
+        return None
+    match writes:
+        case [("lock", entry)] if len(entry.key) + len(entry.value or b"") <= SMALL_ROW_BYTES:
+            return entry.key
+    return None
+
+
+class LockReserve:
+    """Admits a limited number of lock keys beyond the quota.
+
+    Many programs delete a lock's key when they release it, or let their session delete it, so each failover creates the
+    key again. A key takes up its place until it is deleted, which stops a program that leaks lock keys.
+    """
+
+    def __init__(self) -> None:
+        self._admitted_at: dict[bytes, float] = {}
+
+    def take(self, tables: Tables, key: bytes, now: float) -> bool:
+        """Reserve a place for the key, and return whether there was one."""
+        others = {
+            other: admitted_at
+            for other, admitted_at in self._admitted_at.items()
+            if other != key and (now - admitted_at < PENDING_S or tables.kvs.get(other) is not None)
+        }
+        neighbors = sum(_top_directory(other) == _top_directory(key) for other in others)
+        if len(others) >= RESERVED_LOCKS or neighbors >= RESERVED_LOCKS_PER_DIRECTORY:
+            return False
+        self._admitted_at = others | {key: now}
+        return True
+
+
+def _top_directory(key: bytes) -> bytes:
+    return key[: key.find(b"/") + 1]
 
 
 def _node(tables: Tables, name: str, content: object) -> Growth:
