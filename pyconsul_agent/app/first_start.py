@@ -9,7 +9,6 @@ from functools import partial
 
 from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.app import reenrollment
-from pyconsul_agent.app.earlier_cluster import founded_already, refuse_living_servers
 from pyconsul_agent.app.joins import Find, finder
 from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import stored_identity
@@ -23,6 +22,7 @@ from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_
 from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recovered_start, restore
+from pyconsul_agent.recovery.earlier_cluster import founded_already, refuse_living_servers
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit

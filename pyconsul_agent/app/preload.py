@@ -24,7 +24,6 @@ ROOT = "pyconsul_agent"
 NOT_IN_AGENTS = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
 NOT_IN_PLAIN_CLIENTS = (
     "app.backups",
-    "app.earlier_cluster",
     "app.enrollment",
     "app.first_start",
     "app.leader_polls",
