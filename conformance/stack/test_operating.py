@@ -129,7 +129,7 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
         assert '"web/color"' in new.path("web.json").read_text()
         assert "web/" in restoring.run("-trial", new)
         restoring.run("install -init -restore", new)
-        assert "have not returned: s1, s2, s3." in restoring.run("cluster takeover", new)
+        assert "have not returned: s1, s2, s3." in restoring.run("cluster recover", new)
         wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client returns")
         restoring.run("cluster retire", new)
         assert "new backups cannot be decrypted without it" in page.run("rotate backup", new)

@@ -115,7 +115,7 @@ class Enrollment:
             recover=self._recover,
         )
         self._recovery = RecoveryService(
-            core, self._identity_store, self._backups, self._service.confirmation, self._stop
+            core, self._identity_store, self._backups, self._service.confirmation, self._awaited_names, self._stop
         )
         self._peers.is_client = self._service.is_client
         self._peers.is_enrolled = self._service.is_enrolled
@@ -199,6 +199,9 @@ class Enrollment:
 
     def _lacks_log(self) -> bool:
         return self._service is not None and self._service.lacks_log
+
+    def _awaited_names(self) -> tuple[str, ...]:
+        return () if self._reunion is None else self._reunion.awaited_names()
 
     def _earlier(self) -> RestoreRejoin:
         if self._reunion is None:

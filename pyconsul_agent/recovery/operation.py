@@ -18,6 +18,10 @@ from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, RecoveryRequest, Ser
 POLL_S = 0.5
 LEADER_S_MAX = 300.0
 """How long the chosen server may take to restart, replay its log and commit a write."""
+RESTORE = (
+    "If all servers are lost, check a backup with `backup verify FILE`, start a new server with "
+    "`agent -init -restore=FILE`, and run this command there"
+)
 
 
 class RecoveryFailed(ConsulError):
@@ -33,7 +37,7 @@ class Operation:
         identity = stored_identity(env.files, data_dir)
         if identity is None or identity.grant.role != SERVER:
             raise ConfigError(
-                f"{data_dir} is not the data directory of an enrolled server: run this command on a server"
+                f"{data_dir} is not the data directory of an enrolled server: run this command on a server. {RESTORE}"
             )
         self.identity = identity
         self._trust = trust = identity.grant.trust

@@ -60,7 +60,11 @@ def _with_leader(led: Sequence[ServerReport], reports: Sequence[ServerReport], m
     """Return the plan for a cluster with a leader. If two clusters have one, the earlier cluster counts."""
     server = min(led, key=lambda report: (report.restored, not report.machines))
     has_stragglers = any(report.restored < server.restored and not report.is_stopped for report in reports)
-    is_unconfirmed = server.restored and not server.is_confirmed and (has_stragglers or not server.is_authorized)
+    # A server that found its predecessors down needs no confirmation, but a machine that cannot tell still does.
+    awaited = {name for report in led if report.restored == server.restored for name in report.awaited}
+    has_absentees = any(machine.name.lower() in awaited and not machine.is_current for machine in server.machines)
+    is_incomplete = has_stragglers or has_absentees or not server.is_authorized
+    is_unconfirmed = server.restored and not server.is_confirmed and is_incomplete
     state = ClusterState.UNCONFIRMED if is_unconfirmed else ClusterState.HAS_LEADER
     return Plan(state=state, reports=reports, missing=missing, server=server)
 

@@ -116,6 +116,10 @@ class RestoreRejoin:
         """Whether any machine depends on this server."""
         return self._awaited.has_followers
 
+    def awaited_names(self) -> tuple[str, ...]:
+        """Return the machines that this server is still trying to bring back."""
+        return tuple(self._awaited.names) if self._own.now < self._awaited.until else ()
+
     def status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
         """Return the takeover status for findings. `is_client` returns whether a name belongs to an enrolled client."""
         is_recent = self._env.clock.monotonic() < self._removed_rival_until
@@ -148,7 +152,7 @@ class RestoreRejoin:
         """
         if not rules.is_authorized(self._own.trust.takeover):
             raise RPCError(
-                "this server was restored, and will not take over any machine until you run `cluster takeover`"
+                "this server was restored, and will not take over any machine until you run `cluster recover`"
             )
         if self._own.identity.is_recovering:
             raise RPCError("this server is recovering and has no leader yet; surviving 0.3.0 machines must be upgraded")

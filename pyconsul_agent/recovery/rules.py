@@ -19,7 +19,7 @@ ROUNDING_MS = 1000
 """The allowance for rounding, because servers report their time in whole seconds."""
 UNCONFIRMED = (
     "The earlier servers are unreachable, but may be running, so this server is not taking over any machine. "
-    "If they are lost, run `cluster takeover` on this server"
+    "If they are lost, run `cluster recover` on this server"
 )
 
 

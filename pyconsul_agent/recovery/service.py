@@ -32,6 +32,7 @@ class RecoveryService:
         identity_store: IdentityStore,
         backups: Backups,
         confirmation: Confirmation,
+        awaited_names: Callable[[], tuple[str, ...]],
         fatal: Callable[[BaseException], None],
     ) -> None:
         self._env, self._raft, self._config = core.env, core.raft, core.config
@@ -39,6 +40,7 @@ class RecoveryService:
         self._own = identity_store
         self._backups = backups
         self._confirmation = confirmation
+        self._awaited_names = awaited_names
         self._fatal = fatal
         self._examining = asyncio.Lock()
 
@@ -70,7 +72,8 @@ class RecoveryService:
             is_requested=recovered_start.is_requested(self._env.files, self._config.data_dir),
         )
         if report.has_leader:
-            return replace(report, machines=await self._confirmation.machines() if raft.is_leader else ())
+            machines = await self._confirmation.machines() if raft.is_leader else ()
+            return replace(report, machines=machines, awaited=self._awaited_names())
         found = await holdings.of_open_storage(raft.storage, raft.log_state)
         backup, problem = await self._env.blocking(self._newest_backup)
         return replace(

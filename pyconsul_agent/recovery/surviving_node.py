@@ -189,7 +189,7 @@ class Survivor:
                 self._waits_for, self._waits_until = server, self._env.clock.monotonic() + WAITING_S
             message = (
                 "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
-                "`cluster takeover`"
+                "`cluster recover` on the restored server"
             )
             self._throttled.say(self._log.warn, message, server=server)
         elif verdict is Verdict.OBJECT:

@@ -62,6 +62,8 @@ class ServerReport(GoStruct):
     """Why a newer backup than `backup` cannot be read."""
     machines: tuple[MachineProgress, ...] = wire("Machines", default=())
     """The enrolled machines, if the server is the leader."""
+    awaited: tuple[str, ...] = wire("Awaited", default=())
+    """The lowercase names of the machines that have not returned since this server was restored or recovered."""
 
 
 RECOVER = Method("Enrollment.Recover", RecoveryRequest, ServerReport)

@@ -18,9 +18,10 @@ from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.runtime.enrollment.identity_store import own_key
 from pyconsul_agent.runtime.raft import recovery
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.containers import IMAGE
 from pyconsul_agent.sim.env import make_env
 from tests.sim.enrollment_support import simulate
-from tests.sim.takeover_support import QUIET, leading, restore
+from tests.sim.takeover_support import QUIET, authority, leading, restore
 from tests.support.tiers import seeds
 
 FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut", "fill_disk")
@@ -36,9 +37,9 @@ def no_system_authorities(monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
 
 
-async def start_cluster(site):
+async def start_cluster(site, **flags):
     """Return three voters that have saved their first backups, and a client."""
-    site.flags = QUIET
+    site.flags = QUIET | flags
     nodes = [await site.found()]
     nodes += [await site.join(await site.token(role)) for role in ("server", "server", "client")]
     await site.cluster.until("three backups", lambda: sum("backup saved" in line for line in site.log) >= 3, 30)
@@ -236,6 +237,55 @@ def test_the_checker_catches_a_planted_fault(plant, fault, count, caught, monkey
 
 
 @pytest.mark.heavy
+def test_recovery_completes_a_restore_for_a_client_that_cannot_tell_that_the_old_server_is_down():
+    async def scenario(site):
+        site.flags = QUIET
+        old = await site.found()
+        client = await site.join(await site.token())
+        archive = await site.snapshot()
+        site.world.network.cut(client.host, old.host)
+        old.kill()
+        await asyncio.sleep(20)
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await asyncio.sleep(30)
+        assert authority(site, client) != authority(site, new)
+        operation = operation_on(site, new)
+        plan = await operation.survey()
+        assert (plan.state, plan.server.is_authorized) == (ClusterState.UNCONFIRMED, True)
+        await operation.confirm(plan)
+        assert [machine.name for machine in await operation.wait_for_machines(plan, 60)] == [old.name]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_servers_that_left_are_reported_and_vote_again_without_losing_a_write():
+    async def scenario(site):
+        last, *others = servers = (await start_cluster(site, **IMAGE))[:3]
+        for server in others:
+            assert await server.leave()
+        await asyncio.sleep(15)
+        assert await site.voters() == [last.name]
+        findings = (await site.ok("GET /v1/status/diagnosis"))["Findings"]
+        assert {"server-missing", "no-failure-tolerance"} <= {finding["Kind"] for finding in findings}
+        await site.ok("PUT /v1/kv/written-alone", "1")
+        await last.leave()
+
+        for server in others:
+            server.start()
+        await asyncio.sleep(15)
+        assert site.cluster.leader is None
+        last.start()
+        await site.serving(*servers)
+        await asyncio.sleep(15)
+        assert await site.voters() == [server.name for server in servers]
+        assert await site.ok("GET /v1/kv/written-alone?raw") == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
     async def scenario(site):
         server = await site.found(**QUIET)
@@ -258,7 +308,7 @@ def test_recovery_on_a_client_says_to_run_it_on_a_server():
         site.flags = QUIET
         await site.found()
         client = await site.join(await site.token("client"))
-        with pytest.raises(ConfigError, match="run this command on a server"):
+        with pytest.raises(ConfigError, match=r"run this command on a server\. If all servers are lost"):
             operation_on(site, client)
 
     simulate(scenario)

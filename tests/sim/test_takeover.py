@@ -66,7 +66,7 @@ def test_unreachable_servers_count_as_lost_only_after_the_operator_says_so():
         await leading(site, new)
         await asyncio.sleep(40)
         assert authority(site, client) == authority(site, server)
-        assert any("run `cluster takeover`" in line for line in site.log)
+        assert any("run `cluster recover`" in line for line in site.log)
         await site.ok(f"POST {ROUTES}takeover")
         await site.serving(client, within_s=20)
         assert not await has_later(site, client)

@@ -19,18 +19,13 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.recovery import stopped_server
-from pyconsul_agent.recovery.operation import Operation
+from pyconsul_agent.recovery.operation import RESTORE, Operation
 from pyconsul_agent.recovery.plan import Plan
 from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import CLIENT, MachineProgress
 from pyconsul_agent.structs.recovery import DataCopy, ServerReport
 from pyconsul_agent.wire.go.gotypes import parse_duration
-
-RESTORE = (
-    "If all servers are lost, check a backup with `backup verify FILE`, start a new server with "
-    "`agent -init -restore=FILE`, and run this command there"
-)
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -150,7 +145,7 @@ def _show_plan(context: Context, plan: Plan) -> None:
     else:
         context.say(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
         context.say(f"Kept: all writes up to {_extent(plan.source)}.")
-        context.say(f"Lost: any later writes. Later log entries that the reachable servers had: {plan.lost_entries}.")
+        context.say(_loss(plan))
     context.say(f"The other servers set their data aside and join {name}, and so do the clients.")
     context.say("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
     if plan.missing:
@@ -158,6 +153,13 @@ def _show_plan(context: Context, plan: Plan) -> None:
             "Servers that were not reached may have later writes. Continue only if they are permanently lost, and "
             "not just stopped or cut off."
         )
+
+
+def _loss(plan: Plan) -> str:
+    if not plan.lost_entries:
+        return "Lost: no write that a reachable server is known to have had."
+    entries = "entry" if plan.lost_entries == 1 else "entries"
+    return f"Lost: all later writes, at least {plan.lost_entries} log {entries}."
 
 
 def _show_absent(context: Context, absent: Sequence[MachineProgress] | None) -> None:

@@ -4,10 +4,12 @@ import pytest
 
 from pyconsul_agent.recovery.plan import make_plan
 from pyconsul_agent.recovery.states import ClusterState
+from pyconsul_agent.structs.enrollment import MachineProgress
 from pyconsul_agent.structs.raft import Server
 from pyconsul_agent.structs.recovery import DataCopy, ServerReport
 
 VOTERS = tuple(Server(id=name, address=name) for name in "abc")
+ABSENT = (MachineProgress(name="C1", is_current=False),)
 
 
 def intact(name, index, *, term=2, backup=0, **more):
@@ -71,6 +73,9 @@ def test_plan_lists_a_former_server_only_if_it_may_have_later_writes(reports, is
         ([leader("a", restored=7, is_authorized=False), leader("b")], ClusterState.HAS_LEADER),
         ([leader("a", restored=7, is_authorized=False)], ClusterState.UNCONFIRMED),
         ([leader("a", restored=7), intact("b", 9)], ClusterState.UNCONFIRMED),
+        ([leader("a", restored=7, machines=ABSENT, awaited=("c1",))], ClusterState.UNCONFIRMED),
+        ([leader("a", restored=7, machines=ABSENT, awaited=("c1",), is_confirmed=True)], ClusterState.HAS_LEADER),
+        ([leader("a", restored=7, machines=ABSENT, awaited=("retired",))], ClusterState.HAS_LEADER),
         ([intact("a", 90), intact("b", 80, is_stopped=True)], ClusterState.CAN_ELECT),
         ([damaged("a", 0), damaged("b", 0)], ClusterState.NO_DATA),
         ([], ClusterState.NO_DATA),
