@@ -280,7 +280,8 @@ class RestoreRejoin:
 
     async def _call_all(self, *, merges: bool) -> None:
         taken = {each.address for each in self._returned() if each.status is MemberStatus.ALIVE}
-        hosts = [each for each in self._awaited.hosts if each not in taken and each != self._options.resolved.advertise]
+        taken.add(self._options.resolved.advertise)
+        hosts = [each for each in self._awaited.hosts if each and each not in taken]
         merges = merges and rules.is_authorized(self._own.trust.takeover)
         for at in range(0, len(hosts), CALLS_AT_ONCE):
             await all_of([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])

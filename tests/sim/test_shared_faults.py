@@ -260,6 +260,29 @@ def test_recovery_completes_a_restore_for_a_client_that_cannot_tell_that_the_old
 
 
 @pytest.mark.heavy
+def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
+    async def scenario(site):
+        server, *others = await start_cluster(site)
+        for node in others:
+            node.kill()
+        await asyncio.sleep(20)
+        operation = operation_on(site, server)
+        await operation.begin(await operation.survey())
+        await asyncio.sleep(15)
+
+        operation = operation_on(site, server)
+        plan = await operation.survey()
+        assert plan.state is ClusterState.UNCONFIRMED
+        await operation.confirm(plan)
+        await asyncio.sleep(60)
+        assert (await operation.survey()).state is ClusterState.HAS_LEADER
+        findings = (await site.ok("GET /v1/status/diagnosis"))["Findings"]
+        assert [finding["Node"] for finding in findings if finding["Kind"] == "client-not-returned"] == ["n4"]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_servers_that_left_are_reported_and_vote_again_without_losing_a_write():
     async def scenario(site):
         last, *others = servers = (await start_cluster(site, **IMAGE))[:3]

@@ -145,11 +145,16 @@ class EnrollmentService:
         return [*map(for_trial, endpoints)] if self._identity_store.identity.is_trial else endpoints
 
     def hosts(self) -> dict[str, str]:
-        """Return each enrolled machine's catalog address, keyed by lowercase name. Empty if there is no leader."""
+        """Return each enrolled machine's catalog address, keyed by lowercase name. Empty if there is no leader.
+
+        The address is "" for a machine that is not in the catalog. A recovered leader deregisters the machines that
+        its gossip pool does not know as soon as it is elected, and those are the ones that have yet to return.
+        """
         if not (self._core.raft.leader_address and self._core.raft.settled):
             return {}
-        nodes = (self._core.store.tables.nodes.get(fold(each.name)) for each in self._rows.machines() if not each.ends)
-        return {node.node.lower(): node.address for node in nodes if node is not None}
+        catalog = self._core.store.tables.nodes
+        nodes = {each.name: catalog.get(fold(each.name)) for each in self._rows.machines() if not each.ends}
+        return {name.lower(): "" if node is None else node.address for name, node in nodes.items()}
 
     def lifetimes(self) -> Iterator[Lifetime]:
         """Return the lifetimes of the credentials that enrollment has issued."""
