@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.app.backups import make_backups
-from pyconsul_agent.app.earlier_cluster import give_way
 from pyconsul_agent.app.first_start import exchange_of, seeds_of
 from pyconsul_agent.app.joins import Find
 from pyconsul_agent.app.leader_polls import LeaderPolls
@@ -23,6 +22,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
 from pyconsul_agent.record import replace
+from pyconsul_agent.recovery.earlier_cluster import give_way
 from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restored_server import RestoreRejoin
 from pyconsul_agent.recovery.service import RecoveryService
@@ -115,7 +115,7 @@ class Enrollment:
             recover=self._recover,
         )
         self._recovery = RecoveryService(
-            core, self._identity_store, self._backups, self._service.confirmation, self._stop
+            core, self._identity_store, self._backups, self._service.confirmation, self._awaited_names, self._stop
         )
         self._peers.is_client = self._service.is_client
         self._peers.is_enrolled = self._service.is_enrolled
@@ -199,6 +199,9 @@ class Enrollment:
 
     def _lacks_log(self) -> bool:
         return self._service is not None and self._service.lacks_log
+
+    def _awaited_names(self) -> tuple[str, ...]:
+        return () if self._reunion is None else self._reunion.awaited_names()
 
     def _earlier(self) -> RestoreRejoin:
         if self._reunion is None:

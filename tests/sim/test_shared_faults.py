@@ -6,6 +6,7 @@ Afterwards the cluster either heals, or `cluster recover` brings it back and los
 import asyncio
 import copy
 import itertools
+import os
 
 import pytest
 
@@ -17,15 +18,33 @@ from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.runtime.enrollment.identity_store import own_key
 from pyconsul_agent.runtime.raft import recovery
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.containers import IMAGE
 from pyconsul_agent.sim.env import make_env
 from tests.sim.enrollment_support import simulate
-from tests.sim.takeover_support import QUIET
+from tests.sim.takeover_support import QUIET, authority, leading, restore
 from tests.support.tiers import seeds
 
-FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut")
+FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut", "fill_disk")
 DRAWS = list(itertools.product(FAULTS, (1, 2, 3)))
 HEAL_S = 20
+FULL_S = 12
 WRITES = 6
+
+
+@pytest.fixture(autouse=True)
+def no_system_authorities(monkeypatch):
+    """Spare each agent start from parsing the host's CA bundle, which no simulated peer uses."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+
+
+async def start_cluster(site, **flags):
+    """Return three voters that have saved their first backups, and a client."""
+    site.flags = QUIET | flags
+    nodes = [await site.found()]
+    nodes += [await site.join(await site.token(role)) for role in ("server", "server", "client")]
+    await site.cluster.until("three backups", lambda: sum("backup saved" in line for line in site.log) >= 3, 30)
+    assert await site.voters() == ["n1", "n2", "n3"]
+    return nodes
 
 
 def operation_on(site, server):
@@ -39,6 +58,7 @@ class Outage:
         self.site, self.cluster, self.draw = site, site.cluster, site.world.draw("outage")
         self.servers, self.client = nodes[:3], nodes[3]
         self.written, self.images, self.lost = {}, {}, []
+        self.archive, self.archived_index = b"", 0
 
     def disk(self, server):
         return server.host.disk.store["raft"]
@@ -52,6 +72,8 @@ class Outage:
 
     async def strike(self, fault, count):
         await self.write()
+        if (fault, count) == ("lose", 3):
+            self.archive, self.archived_index = await self.site.snapshot(), max(self.written.values())
         self.images = {server: copy.deepcopy(self.disk(server)) for server in self.servers}
         await self.write()
         for server in self.servers:
@@ -76,13 +98,31 @@ class Outage:
     def power_cut(self, server):
         """Leave the disk as the power failure left it."""
 
+    def fill_disk(self, server):
+        """Fail the log after a few more operations, so that the server keeps exiting until `free_disks`."""
+        self.disk(server).fail_in = self.draw.randrange(4)
+
+    def free_disks(self):
+        for server in self.servers:
+            self.disk(server).repair()
+
     @property
     def survivors(self):
         return [server for server in self.servers if server not in self.lost]
 
+    def has_healed(self):
+        """Return whether there is a leader, and every surviving server has caught up with it."""
+        leader = self.cluster.leader
+        return leader is not None and all(
+            server.running and server.raft.has_caught_up and server.raft.last_term == leader.raft.term
+            for server in self.survivors
+        )
+
     async def supervise(self, seconds):
-        """Restart stopped servers. They start in random order, some of them late."""
+        """Restart stopped servers until the cluster has healed. They start in random order, some of them late."""
         for _ in range(seconds // 4):
+            if self.has_healed():
+                return
             stopped = [server for server in self.survivors if not server.process.running]
             for server in self.draw.sample(stopped, min(len(stopped), 2)):
                 server.start()
@@ -98,11 +138,23 @@ class Outage:
         plan = await operation.survey()
         assert plan.state is ClusterState.RECOVERABLE, plan
         await operation.begin(plan)
+        await self.complete(operation, plan)
+        return plan.source.index
+
+    async def restore(self):
+        """Restore the archive on a new server, and run `cluster recover` there."""
+        server = restore(self.site, self.site.add(), self.archive)
+        await leading(self.site, server)
+        operation = operation_on(self.site, server)
+        plan = await operation.survey()
+        assert plan.state is ClusterState.UNCONFIRMED, plan
+        await self.complete(operation, plan)
+
+    async def complete(self, operation, plan):
         await operation.confirm(plan)
         absent = await operation.wait_for_machines(plan, 120)
         assert sorted(machine.name for machine in absent) == sorted(server.name for server in self.lost)
         assert (await operation.survey()).state is ClusterState.HAS_LEADER
-        return plan.source.index
 
     def readable_index(self):
         """Return the highest index that any surviving disk can still provide. Backups are not counted."""
@@ -118,14 +170,20 @@ class Outage:
 
 def run(fault, count, seed):
     async def scenario(site):
-        outage = Outage(site, await site.whole(**QUIET))
+        outage = Outage(site, await start_cluster(site))
         await outage.strike(fault, count)
         if not outage.survivors:
-            return  # only a restore helps, which test_backups_restore.py covers
+            await outage.restore()
+            assert min((await outage.missing_keys()).values()) > outage.archived_index, "archived writes are lost"
+            return
         readable = outage.readable_index()
+        if fault == "fill_disk":
+            await outage.supervise(FULL_S)
+            outage.free_disks()
         await outage.supervise(HEAL_S)
         if site.cluster.leader is None:
             assert count > 1, "one faulty server stopped the cluster"
+            assert fault not in ("power_cut", "fill_disk"), "servers with intact logs elected no leader"
             kept = await outage.recover()
             assert kept >= readable, "the plan discards the best copy"
             assert all(index > kept for index in (await outage.missing_keys()).values()), "more is lost than planned"
@@ -133,6 +191,7 @@ def run(fault, count, seed):
             assert (fault, count) == ("revert", 2), f"writes are lost: {missing}"
             copies = [aside for server in outage.servers for aside in outage.disk(server).set_aside.values()]
             assert any(max(missing.values()) in aside.log for aside in copies), "the only copy was erased"
+        await site.cluster.until("all surviving servers have caught up", outage.has_healed, HEAL_S)
         site.cluster.complaints.clear()  # damage is logged as an error
 
     simulate(scenario, seed)
@@ -178,6 +237,78 @@ def test_the_checker_catches_a_planted_fault(plant, fault, count, caught, monkey
 
 
 @pytest.mark.heavy
+def test_recovery_completes_a_restore_for_a_client_that_cannot_tell_that_the_old_server_is_down():
+    async def scenario(site):
+        site.flags = QUIET
+        old = await site.found()
+        client = await site.join(await site.token())
+        archive = await site.snapshot()
+        site.world.network.cut(client.host, old.host)
+        old.kill()
+        await asyncio.sleep(20)
+        new = restore(site, site.add(), archive)
+        await leading(site, new)
+        await asyncio.sleep(30)
+        assert authority(site, client) != authority(site, new)
+        operation = operation_on(site, new)
+        plan = await operation.survey()
+        assert (plan.state, plan.server.is_authorized) == (ClusterState.UNCONFIRMED, True)
+        await operation.confirm(plan)
+        assert [machine.name for machine in await operation.wait_for_machines(plan, 60)] == [old.name]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
+    async def scenario(site):
+        server, *others = await start_cluster(site)
+        for node in others:
+            node.kill()
+        await asyncio.sleep(20)
+        operation = operation_on(site, server)
+        await operation.begin(await operation.survey())
+        await asyncio.sleep(15)
+
+        operation = operation_on(site, server)
+        plan = await operation.survey()
+        assert plan.state is ClusterState.UNCONFIRMED
+        await operation.confirm(plan)
+        await asyncio.sleep(60)
+        assert (await operation.survey()).state is ClusterState.HAS_LEADER
+        findings = (await site.ok("GET /v1/status/diagnosis"))["Findings"]
+        assert [finding["Node"] for finding in findings if finding["Kind"] == "client-not-returned"] == ["n4"]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_servers_that_left_are_reported_and_vote_again_without_losing_a_write():
+    async def scenario(site):
+        last, *others = servers = (await start_cluster(site, **IMAGE))[:3]
+        for server in others:
+            assert await server.leave()
+        await asyncio.sleep(15)
+        assert await site.voters() == [last.name]
+        findings = (await site.ok("GET /v1/status/diagnosis"))["Findings"]
+        assert {"server-missing", "no-failure-tolerance"} <= {finding["Kind"] for finding in findings}
+        await site.ok("PUT /v1/kv/written-alone", "1")
+        await last.leave()
+
+        for server in others:
+            server.start()
+        await asyncio.sleep(15)
+        assert site.cluster.leader is None
+        last.start()
+        await site.serving(*servers)
+        await asyncio.sleep(15)
+        assert await site.voters() == [server.name for server in servers]
+        assert await site.ok("GET /v1/kv/written-alone?raw") == 1
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
     async def scenario(site):
         server = await site.found(**QUIET)
@@ -200,7 +331,7 @@ def test_recovery_on_a_client_says_to_run_it_on_a_server():
         site.flags = QUIET
         await site.found()
         client = await site.join(await site.token("client"))
-        with pytest.raises(ConfigError, match="run this command on a server"):
+        with pytest.raises(ConfigError, match=r"run this command on a server\. If all servers are lost"):
             operation_on(site, client)
 
     simulate(scenario)
