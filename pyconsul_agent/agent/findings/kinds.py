@@ -205,7 +205,7 @@ KINDS: Mapping[str, Kind] = {
         "Recover any data that you need from the directory (see the manual's page on restoring), then delete it."
     ),
     "client-not-returned": Kind(
-        "Start the client, or read its log. If the earlier servers are lost, run `cluster takeover`. If the client is "
+        "Start the client, or read its log. If the earlier servers are lost, run `cluster recover`. If the client is "
         "permanently gone, run `cluster retire` for it. If it followed a CA rotation, restore or recovery after the "
         "backup, it cannot return: stop it, retire it, and enroll it again with an empty data directory.",
         public=(
