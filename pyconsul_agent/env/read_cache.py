@@ -18,12 +18,14 @@ IDLE_S = 60.0
 """An entry expires when it has not been used for between one and two of these intervals."""
 ENTRY_BYTES = 1024
 """The approximate overhead of an entry, which is added to the size that its user reports."""
+TRIAL_ENTRY_BYTES_MAX = 256 * 1024
 
 
 class _Entry(Generic[ValueT]):
-    __slots__ = ("is_used", "size", "value")
+    __slots__ = ("is_on_trial", "is_used", "size", "value")
 
-    def __init__(self, value: ValueT, size: int) -> None:
+    def __init__(self, value: ValueT, size: int, is_on_trial: bool) -> None:
+        self.is_on_trial = is_on_trial
         self.value = value
         self.size = size
         self.is_used = True
@@ -32,17 +34,19 @@ class _Entry(Generic[ValueT]):
 class ReadCache(Generic[KeyT, ValueT]):
     """A least-recently-used cache that is bounded in bytes, and that releases idle entries.
 
-    Ask `admits` before adding a key, so that requests that never repeat do not evict those that do.
+    Ask `admits` before adding a key, so that requests that never repeat do not evict those that do. A key that was
+    requested only once is *on trial*. Such entries must be small, take at most `trial_bytes_max`, and evict nothing.
+    With `may_restart`, one request may ask twice in a row, as when a fast path falls back. That counts once.
     """
 
-    def __init__(self, bytes_max: int, *, may_restart: bool = False) -> None:
-        """With `may_restart`, one request may ask twice in a row, as when a fast path falls back. That counts once."""
-        self._may_restart = may_restart
-        self._just_seen: int | None = None
+    def __init__(self, bytes_max: int, *, trial_bytes_max: int = 0, may_restart: bool = False) -> None:
         self._bytes_max = bytes_max
+        self._trial_bytes_left = trial_bytes_max
+        self._may_restart = may_restart
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
-        self._seen: set[int] = set()
-        """The hashes of recent keys. It can hold as many as the cache could hold entries."""
+        self._is_repeated: dict[int, bool] = {}
+        """Whether each recent key was repeated, by its hash. It can hold as many as the cache could hold entries."""
+        self._just_seen: int | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.size = 0
 
@@ -54,47 +58,67 @@ class ReadCache(Generic[KeyT, ValueT]):
         entry = self._entries.get(key)
         if entry is None:
             return None
+        if entry.is_on_trial:
+            entry.is_on_trial = False
+            self._trial_bytes_left += entry.size
         entry.is_used = True
         self._entries.move_to_end(key)
         return entry.value
 
-    def admits(self, key: KeyT) -> bool:
+    def is_repeated(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
-        fingerprint = hash(key)
+        fingerprint, known = hash(key), self._is_repeated
         just_seen, self._just_seen = self._just_seen, None
-        if fingerprint in self._seen:
-            return not (self._may_restart and fingerprint == just_seen)
-        self._just_seen = fingerprint
-        if len(self._seen) * ENTRY_BYTES >= self._bytes_max:
-            self._seen.clear()
-        self._seen.add(fingerprint)
-        return False
+        if fingerprint not in known:
+            if len(known) * ENTRY_BYTES >= self._bytes_max:
+                known.clear()
+            known[fingerprint], self._just_seen = False, fingerprint
+        elif not (self._may_restart and fingerprint == just_seen):
+            known[fingerprint] = True
+        return known[fingerprint]
+
+    def admits(self, key: KeyT) -> bool:
+        """Record a request for a missing key, and return whether it is worth preparing an entry for it."""
+        room = min(self._trial_bytes_left, self._bytes_max - self.size)
+        return self.is_repeated(key) or room >= TRIAL_ENTRY_BYTES_MAX
 
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""
-        if (replaced := self._entries.pop(key, None)) is not None:
-            self.size -= replaced.size
+        is_on_trial = (
+            self._remove(key).is_on_trial if key in self._entries else self._is_repeated.get(hash(key)) is False
+        )
         size += ENTRY_BYTES
         if size > self._bytes_max // 2:
             return
-        self._entries[key] = _Entry(value, size)
+        if is_on_trial:
+            if size > min(TRIAL_ENTRY_BYTES_MAX, self._trial_bytes_left, self._bytes_max - self.size):
+                return
+            self._trial_bytes_left -= size
+        self._entries[key] = _Entry(value, size, is_on_trial)
         self.size += size
         while self.size > self._bytes_max:
-            self.size -= self._entries.popitem(last=False)[1].size
+            self._remove(next(iter(self._entries)))
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire)
 
     def clear(self) -> None:
         """Remove all entries, and cancel the timer."""
-        self._entries.clear()
-        self.size = 0
+        for key in list(self._entries):
+            self._remove(key)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
+    def _remove(self, key: KeyT) -> _Entry[ValueT]:
+        entry = self._entries.pop(key)
+        self.size -= entry.size
+        if entry.is_on_trial:
+            self._trial_bytes_left += entry.size
+        return entry
+
     def _expire(self) -> None:
         while self._entries and not next(iter(self._entries.values())).is_used:
-            self.size -= self._entries.popitem(last=False)[1].size
+            self._remove(next(iter(self._entries)))
         for entry in self._entries.values():
             entry.is_used = False
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire) if self._entries else None

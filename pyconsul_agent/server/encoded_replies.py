@@ -40,7 +40,7 @@ class EncodedReplies:
     """Encodes the replies of one server."""
 
     def __init__(self) -> None:
-        self._templates = ReadCache[Hashable, _Template](BYTES_MAX, may_restart=True)
+        self._templates = ReadCache[Hashable, _Template](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4, may_restart=True)
         self._packer = Packer(use_bin_type=False)
 
     def encode(self, method: Method[Any, Any], request: Any, reply: Any) -> Steps[bytes]:
@@ -49,8 +49,10 @@ class EncodedReplies:
         # takes its free-form values from other rows.
         key = None if getattr(request, "merge_central_config", False) else query_key(method, request)
         template = None if key is None else self._templates.get(key)
-        if template is None and (key is None or not self._templates.admits(key)):
-            return (yield from encode_in_steps(reply))
+        if template is None:
+            admits = self._templates.is_repeated if rows_in(reply) > LARGE else self._templates.admits
+            if key is None or not admits(key):
+                return (yield from encode_in_steps(reply))
         content = replace(reply, index=0, last_contact=0)
         if template is None or template.content != content:
             template = yield from self._build(content, {} if template is None else template.lists)
@@ -73,7 +75,7 @@ class EncodedReplies:
             if name in ("Index", "LastContact"):
                 template.gaps[name] = len(parts)
                 parts += b"", b""
-            elif value is None or isinstance(value, int):
+            elif value is None or value == "" or isinstance(value, int):
                 parts[-1] += packer.pack(value)
             elif is_long_list(value):
                 parts[-1] += packer.pack_array_header(len(value))

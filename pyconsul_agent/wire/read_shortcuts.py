@@ -14,7 +14,8 @@ import msgpack
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, encode, opened
+from pyconsul_agent.structs.requests import QueryOptions
+from pyconsul_agent.wire.msgpack import TEXT_ERRORS, encode
 from pyconsul_agent.wire.netrpc import UNSIGNED
 
 Answered = Callable[[bytes | RPCError | None], None]
@@ -23,6 +24,7 @@ Answered = Callable[[bytes | RPCError | None], None]
 NOT_BLOCKING = b"\xadMinQueryIndex\x00"
 """A byte sequence that appears in the encoded body of every non-blocking read."""
 
+_TOKEN = b"\xa5Token"
 _KEY = b"\xa3Key"
 _LAST_CONTACT = b"\xabLastContact"
 _DURATION = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[\x00-\x7f].{7}", re.DOTALL)
@@ -37,11 +39,11 @@ def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
     return getattr(request, "datacenter", None) == datacenter
 
 
-def split_at_token(request: object) -> tuple[bytes, bytes]:
+def split_at_token(request: QueryOptions) -> tuple[bytes, bytes]:
     """Return the bytes of an encoded request before and after the value of its `Token`."""
-    fields = opened(request)
-    following = b"".join(encode(name) + encode(value) for name, value in fields.items() if name > "Token")
-    return encode(request)[: -len(encode(fields["Token"]) + following)], following
+    encoded, token = encode(request), encode(request.token)
+    end = encoded.rindex(_TOKEN + token) + len(_TOKEN)  # only boolean fields follow it
+    return encoded[:end], encoded[end + len(token) :]
 
 
 class KeptReply:

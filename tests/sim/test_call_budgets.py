@@ -21,8 +21,8 @@ BUDGETS = {
     "health": 152,
     "catalog": 170,
     "tree": 142,
-    "uncached health": 525,
-    "uncached tree": 372,
+    "uncached health": 610,
+    "uncached tree": 455,
     "cached health": 26,
     "dns": 200,
 }

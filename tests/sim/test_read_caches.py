@@ -70,7 +70,7 @@ class ConstantRandom(random.Random):
 @contextmanager
 def without_caches(node):
     """Bypass the caches of all agents, without changing their contents."""
-    bypassed = [(ReadCache, name, None) for name in ("get", "put", "admits")]
+    bypassed = [(ReadCache, name, None) for name in ("get", "put", "admits", "is_repeated")]
     bypassed += [(Shortcuts, "try_handle", forwarded.DECLINED), (DNSShortcuts, "take", False)]
     with ExitStack() as patches:
         for owner, name, result in bypassed:
@@ -312,7 +312,9 @@ def test_response_that_is_too_long_to_compress_at_once_is_not_rendered_twice(pla
     example(scenario)
 
 
-def test_unique_requests_are_not_cached():
+def test_unique_requests_are_not_cached_without_room_for_trials(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.env.read_cache.TRIAL_ENTRY_BYTES_MAX", 2**40)
+
     async def scenario(site):
         line, server = await site.line(site.follower), site.leader.server
         await line.warm("/v1/kv/a")

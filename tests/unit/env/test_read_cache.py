@@ -2,7 +2,7 @@
 
 import asyncio
 
-from pyconsul_agent.env.read_cache import ENTRY_BYTES, IDLE_S, ReadCache
+from pyconsul_agent.env.read_cache import ENTRY_BYTES, IDLE_S, MIB, ReadCache
 from pyconsul_agent.sim.world import World
 
 
@@ -34,6 +34,18 @@ def test_only_recently_repeated_keys_are_admitted():
 def test_restarted_request_is_not_a_repeated_one():
     cache = ReadCache(10 * ENTRY_BYTES, may_restart=True)
     assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
+
+
+async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
+    cache = ReadCache(4 * MIB, trial_bytes_max=MIB)
+    cache.put("useful", "useful", MIB)
+    for number in range(100):
+        if cache.admits(number):
+            cache.put(number, "unique", MIB // 8)
+    assert cache.get("useful") and MIB * 1.5 < cache.size <= 2 * MIB
+    assert not cache.admits("new")
+    assert cache.get(0) and cache.admits("newer")
+    cache.clear()
 
 
 def test_idle_entries_expire():

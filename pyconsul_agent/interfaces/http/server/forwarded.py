@@ -130,7 +130,7 @@ class ForwardedReads:
         self._cache = cache
         self._date = date
         self._clients = BoundedCache[bytes, _Client](HEADER_BLOCKS_MAX)
-        self._queries = ReadCache[Hashable, _Query](BYTES_MAX)
+        self._queries = ReadCache[Hashable, _Query](BYTES_MAX, trial_bytes_max=BYTES_MAX // 4)
 
     def clear(self) -> None:
         """Release all cached responses."""
