@@ -288,6 +288,11 @@ class Session:
         """Whether `take_output` would return something."""
         return bool(self._framed or self._control or self._pings.answers or self._updates or self._ready)
 
+    @property
+    def framed_bytes(self) -> int:
+        """The size of the frames that `send_short` has built since the last `take_output`."""
+        return len(self._framed)
+
     def take_output(self, now: float, limit: int = OUTPUT_BYTES) -> bytes:
         """Return up to roughly `limit` bytes for the peer. Call it until it returns empty bytes."""
         out, self._framed = self._framed, bytearray()

@@ -22,6 +22,8 @@ WRITE_TIMEOUT_S = 10.0
 CLOSE_TIMEOUT_S = 10.0
 BUFFERED_BYTES_MAX = 1024 * 1024
 """An upper bound on the data buffered by a reader whose limit is STREAM_BUFFER_BYTES."""
+EARLY_SEND_BYTES = 16_000
+"""Responses of this total size are sent without waiting for the rest of their batch, so that the peer can start."""
 UNSENT_BYTES_MAX = 32 * 1024
 """Writes are deferred while the transport buffers more than this. It is below the level at which `drain` blocks."""
 
@@ -87,6 +89,8 @@ class MuxStream:
         """Queue a response, and return whether the stream is ready for the next request without a `drain`."""
         session = self._connection.session
         has_room = session.send_short(self.number, data) or not session.congested(self.number)
+        if session.framed_bytes >= EARLY_SEND_BYTES:
+            self._connection.flush()
         self._connection.wake()
         return has_room and self.idle
 
