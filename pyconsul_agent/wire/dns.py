@@ -417,8 +417,9 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
         _write_name(out, name, known, point=True)
         out += _QUESTION.pack(type_, cls)
     for section in (message.answers, message.authority, message.additional):
-        for record in section:
-            _write_record(out, record, known)
+        for name, type_, ttl, data, cls in section:
+            _write_name(out, name, known, point=True)
+            _write_body(out, type_, cls, ttl, data, known)
     return bytes(out)
 
 
@@ -427,15 +428,23 @@ def pack_reply(
 ) -> bytes:
     """Encode a compressed reply to a fast-path query, copying its question section. Raises CannotPack."""
     out = bytearray(_HEADER.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question)
-    known = None
-    for record in (*answers, *authority, *additional):
-        name, type_, ttl, data, cls = record
-        if name == query.name and type_ in (A, AAAA, TXT) and len(data) == 1 and isinstance(data[0], bytes):
-            out += owned_record(type_, ttl, data[0], cls)
-            continue
-        if known is None and type_ != OPT:
-            known = _suffixes(query)
-        _write_record(out, record, known)
+    known: dict[str, int] | None = None
+    for name, type_, ttl, data, cls in (*answers, *authority, *additional):
+        if name == query.name:
+            out += _TO_QUESTION
+        elif name == ".":
+            out.append(0)
+        elif known is not None and name in known:
+            out += _SHORT.pack(0xC000 | known[name])
+        else:
+            known = known or _suffixes(query)
+            _write_name(out, name, known, point=True)
+        content = data[0] if data else b""
+        if len(data) <= 1 and isinstance(content, bytes) and len(content) <= 0xFFFF:
+            out += _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
+        else:
+            known = known or _suffixes(query)
+            _write_body(out, type_, cls, ttl, data, known)
     return bytes(out)
 
 
@@ -453,9 +462,10 @@ def _suffixes(query: Query) -> dict[str, int]:
     return known
 
 
-def _write_record(out: bytearray, record: Record, known: dict[str, int] | None) -> None:
-    name, type_, ttl, data, cls = record
-    _write_name(out, name, known, point=True)
+def _write_body(
+    out: bytearray, type_: int, cls: int, ttl: int, data: Sequence[bytes | str], known: dict[str, int] | None
+) -> None:
+    """Write the part of a record that follows its owner's name."""
     start = len(out) + _FIXED.size
     out += _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, 0)
     for part in data:
@@ -489,11 +499,24 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
             elif point:
                 out += _SHORT.pack(0xC000 | at)
                 return
+            else:  # the shorter suffixes were recorded with this one
+                out += _packed_labels(rest)
+                break
         label, rest = _packed_label(rest)
         out += label
     out.append(0)
     if len(out) - begin > NAME_BYTES_MAX:
         raise CannotPack("DNS name exceeds 255 octets")
+
+
+@lru_cache(maxsize=LABELS_CACHED)
+def _packed_labels(name: str) -> bytes:
+    """Return all labels of a name with their lengths. Raises CannotPack."""
+    packed = b""
+    while name:
+        label, name = _packed_label(name)
+        packed += label
+    return packed
 
 
 @lru_cache(maxsize=LABELS_CACHED)

@@ -107,9 +107,11 @@ def trim_udp_in_steps(message: Message, edns: Edns | None, *, answer_limit: int,
     return len(message.answers) < before
 
 
-def fits_udp(answers: int, size: int, answer_limit: int) -> bool:
-    """Return whether a message with this answer count and size needs no UDP truncation for any client."""
-    return answers <= answer_limit and answers <= UDP_ANSWERS_MAX and size <= UDP_BYTES - UDP_HEADROOM
+def untrimmed_bytes_max(answers: int, edns: Edns | None, answer_limit: int) -> int:
+    """Return the size up to which a UDP message with this many answers needs no truncation, or 0 if it has too many."""
+    if edns is not None and edns.udp_size > UDP_BYTES:
+        return edns.udp_size - UDP_HEADROOM
+    return UDP_BYTES - UDP_HEADROOM if answers <= min(answer_limit, UDP_ANSWERS_MAX) else 0
 
 
 def trim_tcp_in_steps(message: Message, *, compress: bool) -> Steps[bool]:

@@ -31,9 +31,11 @@ from pyconsul_agent.wire.dns import (
     pack,
     pack_reply,
 )
-from pyconsul_agent.wire.dns_trim import fits_udp, trim_tcp_in_steps, trim_udp_in_steps
+from pyconsul_agent.wire.dns_trim import trim_tcp_in_steps, trim_udp_in_steps, untrimmed_bytes_max
 
 COPIED = RD | CD
+ANSWER_BYTES_MIN = 16
+"""The size of a compressed A record."""
 _WITHOUT_SCOPE = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
 
 
@@ -114,11 +116,12 @@ def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequen
 
     Raises CannotPack.
     """
-    count, limit = len(built.answers), config.udp_answer_limit
-    if query.question and fits_udp(count, 0, limit) and not config.disable_compression:
+    count = len(built.answers)
+    bytes_max = untrimmed_bytes_max(count, query.edns, config.udp_answer_limit)
+    if query.question and count * ANSWER_BYTES_MIN < bytes_max and not config.disable_compression:
         additional = built.additional if query.edns is None else [*built.additional, opt_record(query.edns)]
         reply = pack_reply(query, own_flags(config) | _copied(query) | rcode, built.answers, authority, additional)
-        if fits_udp(count, len(reply), limit):
+        if len(reply) <= bytes_max:
             return reply
     outcome = Outcome(rcode, built)
     outcome.authority = list(authority)
