@@ -45,6 +45,8 @@ from pyconsul_agent.wire.read_shortcuts import KeptReply
 BYTES_MAX = 64 * MIB
 QUESTIONS_MAX = 16
 """The limit on prepared replies for one lookup. Questions differ in their type, flags, EDNS and letter case."""
+EAGER_QUESTIONS = 4
+"""This many are prepared without waiting for a repeat. Resolvers that randomize letter case cannot use up the rest."""
 REPLY_BYTES_MAX = 512 * 1024
 """The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
 INSTANCE_BYTES = 2048
@@ -296,10 +298,12 @@ class DNSShortcuts:
         return self._known.get(key) or _KnownLookup(*key, is_repeated=self._known.admits(key))
 
     def _prepare(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
-        """Keep a repeated lookup, and prepare the further replies to a repeated question. Raises CannotPack."""
+        """Keep a repeated lookup, and prepare the further replies to its question. Raises CannotPack."""
         self._keep(lookup)
         question = _question_key(query)
-        if source is None or len(lookup.replies) >= QUESTIONS_MAX or not self._known.admits(question):
+        if source is None or len(lookup.replies) >= QUESTIONS_MAX:
+            return None
+        if not (self._known.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
             return None
         grown = partial(self._grow, (lookup.plan, lookup.is_direct))  # the lookup itself would form a reference cycle
         reply = lookup.replies[question] = prepare(source, query, self._draw, self._clock, grown)
