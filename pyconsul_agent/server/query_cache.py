@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.env.read_cache import MIB, ReadCache
-from pyconsul_agent.server.acl.view import View, filtered_tables, on_frozen_view, view_of
+from pyconsul_agent.server.acl.view import View, filtered_tables, on_frozen_view, sees_same_results
 from pyconsul_agent.state.read_log import ReadLog, RecordingStore
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -107,9 +107,10 @@ class QueryCache:
             return True
         sees_all = result.viewers.get(rights)
         if sees_all is None:
-            tables = view_of(self._store, rights, view).tables
             sees_all = all(
-                reads.match(getattr(tables, name)) for name, reads in result.log.tables.items() if name in filtered
+                sees_same_results(self._store, rights, view, name, reads)
+                for name, reads in result.log.tables.items()
+                if name in filtered
             )
             if len(result.viewers) >= VIEWERS_MAX:
                 result.viewers.clear()

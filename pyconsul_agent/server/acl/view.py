@@ -16,6 +16,7 @@ from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.record import fill
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.peer_catalog import has_imports, peer_catalog, watch_at_peer
+from pyconsul_agent.state.read_log import TableReads
 from pyconsul_agent.state.store import ServiceRow, Store, Tables
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import WatchSet
@@ -87,9 +88,13 @@ class VisibleRows(Generic[RowT]):
         return kept
 
 
+def _reads_whole_tree(rights: Authorizer, prefix: bytes) -> bool:
+    return rights.keys.lowest_below(prefix) >= READ
+
+
 class _Keys(VisibleRows[Any]):
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[Any]]:
-        if self._view.rights.keys.lowest_below(prefix) >= READ:
+        if _reads_whole_tree(self._view.rights, prefix):
             return self._table.scan_in_steps(prefix)
         return super().scan_in_steps(prefix)
 
@@ -264,6 +269,15 @@ def filtered_tables(rights: Authorizer, form: type[View]) -> frozenset[str]:
     """Return the attribute names of the tables from which a view with these permissions may omit rows."""
     view = form(_NO_ROWS, rights)
     return frozenset(name for name, table in vars(_NO_ROWS).items() if getattr(view, name) is not table)
+
+
+def sees_same_results(store: Store, rights: Authorizer, form: type[View], table: str, recorded: TableReads) -> bool:
+    """Return whether the recorded reads of a table, which must be current, have the same results in a caller's view."""
+    if table in ("kvs", "tombstones") and recorded.reads is not None and len(recorded.reads) == 1:
+        method, arguments, _ = recorded.reads[0]
+        if method == "scan" and _reads_whole_tree(rights, *arguments):
+            return True
+    return recorded.match(getattr(view_of(store, rights, form).tables, table))
 
 
 def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]) -> Callable[..., Steps[Any]]:
