@@ -148,14 +148,20 @@ def test_a_write_that_cannot_be_sent_takes_the_general_path_with_its_value():
 def test_each_server_decodes_a_write_once(line, body):
     async def scenario(site):
         site.place("client before leader")
-        decodes, real = Counter(), msgpack.msgpack.unpackb
+        decodes, typed_decoder = Counter(), msgpack.typed_decoder
 
-        def unpackb(data, **options):
-            is_request = b"marked" in data and b"Entries" not in data
-            decodes[OWNER.get().name.partition("#")[0]] += is_request
-            return real(data, **options)
+        def counted(decode):
+            def count_and_decode(data, **options):
+                is_request = b"marked" in data and b"Entries" not in data
+                decodes[OWNER.get().name.partition("#")[0]] += is_request
+                return decode(data, **options)
 
-        with patch.object(msgpack.msgpack, "unpackb", unpackb):
+            return decode and count_and_decode
+
+        with (
+            patch.object(msgpack.msgpack, "unpackb", counted(msgpack.msgpack.unpackb)),
+            patch.object(msgpack, "typed_decoder", lambda form: counted(typed_decoder(form))),
+        ):
             await site.at(site.client).ok(line, body)
             await asyncio.sleep(1)
         assert +decodes == {server.name: 1 for server in site.site.cluster.servers}
