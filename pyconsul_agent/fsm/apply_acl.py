@@ -9,7 +9,8 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.unknown import read
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.acl import TokenRules
-from pyconsul_agent.state.store import Txn, raw
+from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.structs.acl_commands import (
     ACLAuthMethodBatchDeleteRequest,

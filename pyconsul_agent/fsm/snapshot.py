@@ -18,22 +18,10 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
 from pyconsul_agent.state.imports import checks_of
 from pyconsul_agent.state.key_expiry import Expiry
+from pyconsul_agent.state.keys import SINGLETON, check_key, peer_index, peer_key, row_id, service_index, service_key
 from pyconsul_agent.state.registration import node_of
-from pyconsul_agent.state.store import (
-    INDEX_TABLE,
-    SINGLETON,
-    Image,
-    OpaqueRecord,
-    ServiceRow,
-    Store,
-    Tombstone,
-    check_key,
-    peer_index,
-    peer_key,
-    row_id,
-    service_index,
-    service_key,
-)
+from pyconsul_agent.state.schema import INDEX_TABLE, OpaqueRecord, ServiceRow, Tombstone
+from pyconsul_agent.state.store import Image, Store
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import IMPORTED
 from pyconsul_agent.structs.base import converted, wire

@@ -7,7 +7,8 @@ from typing import Any
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import acl
-from pyconsul_agent.state.store import SINGLETON, Tables, raw, row_id
+from pyconsul_agent.state.keys import SINGLETON, raw, row_id
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.acl import ACL, ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
 from pyconsul_agent.structs.commands import CommandType

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import dropped_data
-from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, name_of
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, later_header_field

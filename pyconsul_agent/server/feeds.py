@@ -21,8 +21,9 @@ from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.state import acl, health
 from pyconsul_agent.state.catalog import connect_index
 from pyconsul_agent.state.changed_nodes import node_of
+from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.peer_catalog import peer_catalog, watch_at_peer
-from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY

@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata, UnaryMethod
 from pyconsul_agent.server.peering.acceptor import exchange_secret
 from pyconsul_agent.server.protocols import Remote
-from pyconsul_agent.state.store import raw
+from pyconsul_agent.state.keys import raw
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.peering import IndexedMessages, PeeringRequest

@@ -12,7 +12,8 @@ from typing import Generic, TypeVar
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.state.store import Store, Tables
+from pyconsul_agent.state.schema import Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType

@@ -13,7 +13,8 @@ from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
-from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.keys import check_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.observations import BrokenLink, JudgedServer, Lifetime, QuotaStatus, ServerObservations

@@ -11,8 +11,9 @@ from collections.abc import Iterable
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
+from pyconsul_agent.state.keys import raw, row_id
 from pyconsul_agent.state.rows import delete_known, put_indexed
-from pyconsul_agent.state.store import Txn, raw, row_id
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import (
     ACL,

@@ -12,7 +12,8 @@ from typing import TypeVar
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.acl import AUTH_METHODS, BINDING_RULES, BOOTSTRAP, POLICIES, ROLES, TOKENS
-from pyconsul_agent.state.store import Store, raw, row_id, uuid_key
+from pyconsul_agent.state.keys import raw, row_id, uuid_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import (

@@ -13,7 +13,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.discovery_chain import Evaluation, compile_chain
-from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.api_gateway_rules import hosts_of, names_listener, services_of
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_api_gateway import (

@@ -9,7 +9,9 @@ from typing import TypeVar
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, protocol_of
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
-from pyconsul_agent.state.store import ServiceRow, Store, Tables, node_prefix, raw
+from pyconsul_agent.state.keys import node_prefix, raw
+from pyconsul_agent.state.schema import ServiceRow, Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet

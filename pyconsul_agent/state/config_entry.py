@@ -18,7 +18,8 @@ from pyconsul_agent.state.discovery_chain import (
     key,
     proxy_protocol,
 )
-from pyconsul_agent.state.store import Store, Tables, Txn, unserved_parts
+from pyconsul_agent.state.schema import Tables, unserved_parts
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import WatchSet

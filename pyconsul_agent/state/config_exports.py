@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state.discovery_chain import ChainEntries, is_http_like
-from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry

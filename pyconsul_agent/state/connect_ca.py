@@ -9,8 +9,9 @@ from collections.abc import Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.state.keys import SINGLETON, raw
 from pyconsul_agent.state.rows import delete_known, put_indexed
-from pyconsul_agent.state.store import SINGLETON, Store, Txn, raw
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARoot
 

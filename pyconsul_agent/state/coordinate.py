@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from pyconsul_agent.state.store import Store, Txn, node_prefix
+from pyconsul_agent.state.keys import node_prefix
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.coordinate import Coordinate, VivaldiCoordinate

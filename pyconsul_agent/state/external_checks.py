@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.state.keys import check_key, node_prefix
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import Store, check_key, node_prefix
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.catalog import Node

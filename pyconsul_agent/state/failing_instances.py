@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE

@@ -12,7 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.store import MeshLink, ServiceRow, Tables, Txn, service_key
+from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.schema import MeshLink, ServiceRow, Tables
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs.catalog import GatewayService, NodeService, ServiceName

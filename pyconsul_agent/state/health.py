@@ -8,7 +8,9 @@ from itertools import groupby
 from operator import attrgetter
 
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, UNLINKED, behind_gateways, instances, on_nodes
-from pyconsul_agent.state.store import ServiceRow, Store, node_prefix, raw, service_key
+from pyconsul_agent.state.keys import node_prefix, raw, service_key
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import SEPARATOR, fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import converted

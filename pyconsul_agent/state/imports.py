@@ -11,8 +11,10 @@ from typing import TypeVar
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import node_index, registration, virtual_ip
+from pyconsul_agent.state.keys import kind_index, peer_index, peer_key, service_index
 from pyconsul_agent.state.registration import CHECKS, CRITICAL, EXTINCTION, NODES, SERVICES
-from pyconsul_agent.state.store import ServiceRow, Txn, kind_index, peer_index, peer_key, service_index
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.base import equal_but_for_indexes
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck

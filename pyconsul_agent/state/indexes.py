@@ -15,7 +15,9 @@ from pyconsul_agent.state import catalog, connect_ca, intention, node_index, reg
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, has_destination
 from pyconsul_agent.state.coordinate import COORDINATES
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES
-from pyconsul_agent.state.store import ServiceRow, Txn, connect_names, kind_index, service_index, service_key
+from pyconsul_agent.state.keys import kind_index, service_index, service_key
+from pyconsul_agent.state.schema import ServiceRow, connect_names
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import GatewayService, Node

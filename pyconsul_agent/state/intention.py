@@ -18,7 +18,9 @@ from pyconsul_agent.state.intention_rules import (
     normalized_intentions,
     validate_intentions,
 )
-from pyconsul_agent.state.store import Store, Tables, Txn, intention_names, row_id, uuid_key
+from pyconsul_agent.state.keys import row_id, uuid_key
+from pyconsul_agent.state.schema import Tables, intention_names
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, WILDCARD

@@ -6,7 +6,9 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.store import Store, Tombstone, Txn, uuid_key
+from pyconsul_agent.state.keys import uuid_key
+from pyconsul_agent.state.schema import Tombstone
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import prefix_end
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest

@@ -10,7 +10,8 @@ from typing import Any
 from pyconsul_agent.state import api_gateway, dropped_data, intention
 from pyconsul_agent.state.config_entry import protocol_of
 from pyconsul_agent.state.discovery_chain import is_http_like
-from pyconsul_agent.state.store import Store, Tables, is_template
+from pyconsul_agent.state.schema import Tables, is_template
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import unsupported

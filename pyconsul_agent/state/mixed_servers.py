@@ -7,7 +7,9 @@ The records are not part of the replicated state. A restore clears them, because
 
 from __future__ import annotations
 
-from pyconsul_agent.state.store import ServiceRow, Tables, Txn, service_key
+from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.schema import ServiceRow, Tables
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.virtual_ip import ENTRY_KINDS
 from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry, kind_of, name_of, related_services

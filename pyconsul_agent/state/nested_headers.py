@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs.config_kinds import SERVICE_SPLITTER
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 
-from pyconsul_agent.state.store import ServiceRow, Store, service_key
+from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.slices import Steps, mapped
 from pyconsul_agent.structs.usage import CatalogSummary, HealthSummary

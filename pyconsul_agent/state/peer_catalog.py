@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar, cast
 
-from pyconsul_agent.state.store import INDEX_TABLE, Store, Tables, peer_index, peer_key, raw
+from pyconsul_agent.state.keys import peer_index, peer_key, raw
+from pyconsul_agent.state.schema import INDEX_TABLE, Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import IMPORTED, WatchSet
 from pyconsul_agent.structs.slices import Steps

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.state.keys import row_id, uuid_key
 from pyconsul_agent.state.kv import find_session
 from pyconsul_agent.state.rows import delete_known, put_indexed
-from pyconsul_agent.state.store import Store, Txn, is_template, row_id, uuid_key
+from pyconsul_agent.state.schema import is_template
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.prepared_query import PreparedQuery

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.state.store import Store, Tables, raw
+from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.schema import Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.slices import LARGE, ROW_BYTES, Steps, weight_of
 

@@ -6,7 +6,9 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
-from pyconsul_agent.state.store import ServiceRow, Txn, check_key, kind_index, node_prefix, service_index, service_key
+from pyconsul_agent.state.keys import check_key, kind_index, node_prefix, service_index, service_key
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.base import converted, equal_but_for_indexes
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights

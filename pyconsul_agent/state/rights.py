@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from pyconsul_agent.state.store import Store, raw, row_id
+from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 
 

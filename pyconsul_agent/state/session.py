@@ -8,7 +8,9 @@ from __future__ import annotations
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import kv
-from pyconsul_agent.state.store import Store, Txn, check_key, row_id, session_checks, uuid_key
+from pyconsul_agent.state.keys import check_key, row_id, uuid_key
+from pyconsul_agent.state.schema import session_checks
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.health import HealthCheck

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.state.keys import SINGLETON
 from pyconsul_agent.state.rows import delete_known, put_indexed
-from pyconsul_agent.state.store import SINGLETON, Store, Tables, Txn
+from pyconsul_agent.state.schema import Tables
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.federation import FederationState

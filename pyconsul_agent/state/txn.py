@@ -12,7 +12,8 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import intention, kv, mixed_servers, registration
 from pyconsul_agent.state import session as sessions
-from pyconsul_agent.state.store import Txn, check_key, row_id, service_key
+from pyconsul_agent.state.keys import check_key, row_id, service_key
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.kv import DirEntry

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.store import ServiceRow, Store, Tables, Txn, kind_index, service_index, service_key
+from pyconsul_agent.state.keys import kind_index, service_index, service_key
+from pyconsul_agent.state.schema import ServiceRow, Tables
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import WatchSet

@@ -8,7 +8,8 @@ from typing import Any
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.opaque import peering, resources
 from pyconsul_agent.fsm.unknown import NotApplied, type_name
-from pyconsul_agent.state.store import OpaqueRecord, Txn
+from pyconsul_agent.state.schema import OpaqueRecord
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.msgpack import build
 from pyconsul_agent.wire.raw_message import RawMessage

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.opaque.rows import MessageTable
-from pyconsul_agent.state.store import PEERING_INDEX, Store, Txn, row_id, uuid_key
+from pyconsul_agent.state.keys import PEERING_INDEX, row_id, uuid_key
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.opaque.rows import MessageTable
-from pyconsul_agent.state.store import Txn, raw
+from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import join
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.state.store import OpaqueRecord, Store, Tables, Txn
+from pyconsul_agent.state.schema import OpaqueRecord, Tables
+from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import join
 from pyconsul_agent.wire.msgpack import pack, unpack
 from pyconsul_agent.wire.raw_message import RawMessage

@@ -12,8 +12,10 @@ from pyconsul_agent.acl.envoy_json import require_mesh_write
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.merged_config import merged
-from pyconsul_agent.state.store import ServiceRow, Store, check_key, service_key
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node, NodeService

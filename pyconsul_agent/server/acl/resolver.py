@@ -30,8 +30,9 @@ from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.server.metadata_tables import SERVER_TOKEN
 from pyconsul_agent.state import acl, acl_reads
+from pyconsul_agent.state.keys import raw, row_id
 from pyconsul_agent.state.rights import NO_BASIS, RightsBasis, basis_of
-from pyconsul_agent.state.store import Store, raw, row_id
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 

@@ -10,7 +10,8 @@ from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.server.acl.catalog import allow_stored, judge_check, judge_node, judge_service
-from pyconsul_agent.state.store import Store, check_key, service_key
+from pyconsul_agent.state.keys import check_key, service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp, TxnServiceOp

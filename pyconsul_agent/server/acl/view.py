@@ -16,7 +16,8 @@ from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.record import fill
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.peer_catalog import has_imports, peer_catalog, watch_at_peer
-from pyconsul_agent.state.store import ServiceRow, Store, Tables
+from pyconsul_agent.state.schema import ServiceRow, Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import GatewayService

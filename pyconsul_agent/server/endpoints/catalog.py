@@ -19,8 +19,10 @@ from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, check_filter, filtered, node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import catalog, gateway, imports, mixed_servers, node_index, virtual_ip
+from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.merged_config import merged, merged_index
-from pyconsul_agent.state.store import ServiceRow, Store, service_key
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods

@@ -10,8 +10,9 @@ from collections.abc import Iterable, Mapping
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 from pyconsul_agent.structs.later_fields import THRESHOLDS, unavailable

@@ -27,7 +27,8 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.acl.catalog import allow_stored
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.state.store import Store, check_key, service_key
+from pyconsul_agent.state.keys import check_key, service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.member import Member, MemberStatus

@@ -7,7 +7,9 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily, queries
 from pyconsul_agent.state import virtual_ip
-from pyconsul_agent.state.store import INDEX_TABLE, PEERING_INDEX, Store, raw
+from pyconsul_agent.state.keys import PEERING_INDEX, raw
+from pyconsul_agent.state.schema import INDEX_TABLE
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import ServiceName

@@ -21,8 +21,10 @@ from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, propose
 from pyconsul_agent.server.protocols import Proposer, Remote
 from pyconsul_agent.state import health, prepared_query
+from pyconsul_agent.state.keys import row_id, uuid_key
 from pyconsul_agent.state.kv import find_session
-from pyconsul_agent.state.store import Store, is_template, row_id, uuid_key
+from pyconsul_agent.state.schema import is_template
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import converted

@@ -12,7 +12,8 @@ from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.query.near import CoordinateSet, sort_near
 from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.state.store import Store, node_prefix
+from pyconsul_agent.state.keys import node_prefix
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import QuerySource
 from pyconsul_agent.structs.slices import Steps

@@ -29,7 +29,8 @@ from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import txn as transactions
-from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.keys import check_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.later_fields import as_presented

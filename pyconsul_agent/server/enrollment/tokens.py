@@ -11,7 +11,8 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.acl import BATCH_ROWS
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.store import Store, raw
+from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLNodeIdentity, ACLPolicy, ACLToken, ACLTokenPolicyLink
 from pyconsul_agent.structs.acl_commands import (

@@ -25,7 +25,7 @@ from pyconsul_agent.server.history.row_types import (
     as_named,
 )
 from pyconsul_agent.server.history.rows import value_bytes_of
-from pyconsul_agent.state.store import raw
+from pyconsul_agent.state.keys import raw
 from pyconsul_agent.state.table import fold, prefix_end
 
 KEY, ACTOR, FORM, TIME, DELETION = b"k", b"a", b"f", b"t", b"d"

@@ -40,8 +40,9 @@ from pyconsul_agent.server.history.row_types import (
     as_named,
     with_temporary,
 )
+from pyconsul_agent.state.keys import node_prefix
 from pyconsul_agent.state.recorder import Cleared, Replaced
-from pyconsul_agent.state.store import Tables, node_prefix
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.external_checks import REPORTS

@@ -47,7 +47,7 @@ from pyconsul_agent.server.history.row_types import (
     temporary_keys,
 )
 from pyconsul_agent.server.history.rows import deleted_version, key_action
-from pyconsul_agent.state.store import node_prefix, raw
+from pyconsul_agent.state.keys import node_prefix, raw
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesRequest

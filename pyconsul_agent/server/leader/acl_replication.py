@@ -17,7 +17,8 @@ from pyconsul_agent.errors import ConsulError, RPCError, bounded
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, Remote
-from pyconsul_agent.state.store import Store, row_id
+from pyconsul_agent.state.keys import row_id
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLToken

@@ -16,8 +16,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
+from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.registration import CRITICAL
-from pyconsul_agent.state.store import Store, check_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import ExternalCheck

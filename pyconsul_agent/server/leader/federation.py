@@ -24,8 +24,10 @@ from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, Remote
 from pyconsul_agent.state import health, system
+from pyconsul_agent.state.keys import kind_index
 from pyconsul_agent.state.registration import same_check
-from pyconsul_agent.state.store import INDEX_TABLE, Store, kind_index
+from pyconsul_agent.state.schema import INDEX_TABLE
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import equal_but_for_indexes, instant

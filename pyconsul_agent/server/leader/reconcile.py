@@ -16,7 +16,8 @@ from pyconsul_agent.server.directory import ALIVE, address_of, servers_of
 from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
 from pyconsul_agent.server.leader.session_ttl import patience_s
 from pyconsul_agent.server.protocols import Measure, Membership, Proposer, unmeasured
-from pyconsul_agent.state.store import Store, check_key, service_key
+from pyconsul_agent.state.keys import check_key, service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.commands import CommandType

@@ -18,7 +18,9 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
-from pyconsul_agent.state.store import Store, row_id, session_checks
+from pyconsul_agent.state.keys import row_id
+from pyconsul_agent.state.schema import session_checks
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.commands import CommandType

@@ -13,7 +13,8 @@ from pyconsul_agent.server.leader.features import LOOK_INTERVAL_S, Features
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry, virtual_ip
 from pyconsul_agent.state.catalog import SERVICES
-from pyconsul_agent.state.store import ServiceRow, Store
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import kind_of, name_of

@@ -7,7 +7,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state import catalog, config_entry, health, mesh_exports
 from pyconsul_agent.state.config_exports import CHAIN_KINDS
 from pyconsul_agent.state.discovery_chain import is_http_like
-from pyconsul_agent.state.store import INDEX_TABLE, Store, kind_index, raw
+from pyconsul_agent.state.keys import kind_index, raw
+from pyconsul_agent.state.schema import INDEX_TABLE
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, PeeringServiceMeta, ServiceConnect
 from pyconsul_agent.structs.config_entry import MeshConfigEntry

@@ -11,7 +11,8 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.state import connect_ca
-from pyconsul_agent.state.store import SINGLETON, Store
+from pyconsul_agent.state.keys import SINGLETON
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import trust_domain
 from pyconsul_agent.structs.peering import PORT_TAG, Peering, TrustBundle

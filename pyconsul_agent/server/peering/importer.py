@@ -20,7 +20,9 @@ from pyconsul_agent.server.peering.identity import address_problem, own_bundle, 
 from pyconsul_agent.server.peering.instances import Command, Instance, commands_for, imported_form, without_oversized
 from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
-from pyconsul_agent.state.store import ServiceRow, Store, peer_key
+from pyconsul_agent.state.keys import peer_key
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.later_fields import as_presented

@@ -8,8 +8,9 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import node_id_problem
 from pyconsul_agent.server.peering.stream import StreamError
+from pyconsul_agent.state.keys import peer_key
 from pyconsul_agent.state.registration import stored_form
-from pyconsul_agent.state.store import Tables, peer_key
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.virtual_ip import lacks_address
 from pyconsul_agent.structs.base import converted, equal_but_for_indexes
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService, ServiceAddress, ServiceConnect

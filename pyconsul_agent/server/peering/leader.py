@@ -25,8 +25,9 @@ from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
 from pyconsul_agent.server.peering.status import Link
 from pyconsul_agent.server.peering.stream import StreamError
+from pyconsul_agent.state.keys import peer_key
 from pyconsul_agent.state.peer_catalog import has_imports
-from pyconsul_agent.state.store import Store, peer_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.peering import Farewell, Peering, PeeringState
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMessage

@@ -15,7 +15,8 @@ from pyconsul_agent.server.metadata_tables import (
     SERVER_TOKEN,
 )
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.state.store import Store, raw, row_id
+from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.peering import Farewell, Peering, TokenExpiry, TrustBundle

@@ -15,7 +15,8 @@ from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.protocols import Remote
-from pyconsul_agent.state.store import INDEX_TABLE, PEERING_INDEX, raw
+from pyconsul_agent.state.keys import PEERING_INDEX, raw
+from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import IssuedCert

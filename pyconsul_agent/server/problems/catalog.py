@@ -17,8 +17,9 @@ from pyconsul_agent.state.failing_instances import (
     output_of,
     state_of,
 )
+from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import (

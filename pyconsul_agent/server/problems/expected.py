@@ -27,9 +27,11 @@ from pyconsul_agent.server.metadata_tables import (
 )
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, output_of, state_of
+from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.recorder import Replaced
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import ServiceRow, Store, Tables, check_key, service_key
+from pyconsul_agent.state.schema import ServiceRow, Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import (

@@ -10,7 +10,7 @@ from pyconsul_agent.env.certificates import Certificate, read_certificate
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.server.problems.catalog import Detection, limited
 from pyconsul_agent.state.config_entry import entry_key
-from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.api_gateway_rules import services_of
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_api_gateway import (

@@ -25,7 +25,8 @@ from pyconsul_agent.server.problems.expected import Expected
 from pyconsul_agent.server.problems.gateways import gateway_problems
 from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
 from pyconsul_agent.state.recorder import Replaced
-from pyconsul_agent.state.store import Store, Tables
+from pyconsul_agent.state.schema import Tables
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN
 from pyconsul_agent.structs.member import Member, MemberStatus

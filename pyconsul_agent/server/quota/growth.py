@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from pyconsul_agent.state.config_entry import entry_key
-from pyconsul_agent.state.store import Tables, check_key, service_key
+from pyconsul_agent.state.keys import check_key, service_key
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.config_kinds import kind_of, name_of

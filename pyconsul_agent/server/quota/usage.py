@@ -6,7 +6,7 @@ from collections import Counter
 
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.server.quota.growth import ROW_BYTES, SMALL_TABLE_ROWS
-from pyconsul_agent.state.store import Tables
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.slices import SLICE, Steps
 
 PREFIX_SEGMENTS = 2

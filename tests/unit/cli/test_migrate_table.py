@@ -15,7 +15,8 @@ from pyconsul_agent.state.migration import (
     unknowns,
     unsupported_features,
 )
-from pyconsul_agent.state.store import ServiceRow, Store
+from pyconsul_agent.state.schema import ServiceRow
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.config_api_gateway import HTTPRouteConfigEntry

@@ -330,7 +330,7 @@ def test_a_watch_of_whole_tables_is_told_of_each_commit_again_and_again(table):
 
 
 def _row(table):
-    from pyconsul_agent.state.store import ServiceRow
+    from pyconsul_agent.state.schema import ServiceRow
     from pyconsul_agent.structs.catalog import Node, NodeService
     from pyconsul_agent.structs.health import HealthCheck as Check
 

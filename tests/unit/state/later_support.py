@@ -2,7 +2,8 @@
 
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.state import system, virtual_ip
-from pyconsul_agent.state.store import Store, service_key
+from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.msgpack import pack

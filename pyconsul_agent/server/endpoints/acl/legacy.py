@@ -21,7 +21,8 @@ from pyconsul_agent.server.endpoints.acl.shared import ACLFamily
 from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.store import Store, raw
+from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACL, ACLToken

@@ -12,7 +12,8 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import StoreFamily
 from pyconsul_agent.server.protocols import Proposer, Remote
-from pyconsul_agent.state.store import Store, row_id
+from pyconsul_agent.state.keys import row_id
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLRolePolicyLink, ACLTokenPolicyLink, ACLTokenRoleLink
 from pyconsul_agent.structs.base import Duration, duration

@@ -23,7 +23,8 @@ from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.store import Store, raw, row_id
+from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub, ACLTokenPolicyLink
