@@ -211,7 +211,7 @@ class ServerNode(ServerDelegate):
         core.evidence.headroom = headroom
         core.raft.note_free_space(disk_free_bytes)
         if core.history.journal is not None:
-            core.history.journal.disk_free_bytes = disk_free_bytes
+            core.history.journal.segments.disk_free_bytes = disk_free_bytes
 
     def _make_problem_monitor(self, core: Core) -> ProblemMonitor:
         return ProblemMonitor(

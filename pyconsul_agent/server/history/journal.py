@@ -24,34 +24,20 @@ from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES
 from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
 from pyconsul_agent.server.history.lookup import Wanted
-from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms, busiest_owner
+from pyconsul_agent.server.history.metadata import KeptValues, Terms
 from pyconsul_agent.server.history.row_types import (
     INDEX,
     TIME_NS,
     Row,
-    with_temporary,
 )
 from pyconsul_agent.server.history.rows import (
-    FORGET_TREE_NOTE,
-    RESTORE_NOTE,
     ROW_BYTES,
-    Commit,
-    forgot,
-    key_set,
-    read_forget_tree_note,
-    restored,
     size_of,
     without_values,
 )
-from pyconsul_agent.server.metadata_tables import KEPT_VALUES
-from pyconsul_agent.state.recorder import Cleared, Replaced
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.server.history.segments import MIB, Segments
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
-from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.raft import EntryType, LogEntry
-from pyconsul_agent.wire.external_checks import REPORTS
 
-MIB = 1024 * 1024
 WRITE_AFTER_S = 1.0
 WRITE_AFTER_BYTES = BLOCK_BYTES
 UNWRITTEN_BYTES_MAX = 64 * MIB
@@ -69,16 +55,10 @@ FORGOTTEN_MAX = 4096
 FORGOTTEN_PREFIXES_MAX = 64
 """The limit on prefixes whose values wait to be erased. Beyond it, the values of all keys are erased."""
 UNWRITTEN_GAPS_MAX = 16
-COMMIT_VALUE_BYTES_MAX = 16 * MIB
 SEGMENT_BYTES = MIB
-DISK_PARTS, VALUE_BYTES_MIN = 4, 8 * MIB
-"""Values take at most a quarter of the disk space that is available to them, if that is more than the minimum."""
 PARTS = 16
 """A segment takes at most 1/PARTS of each size limit and of `max_age`."""
-FILE_BYTES_MIN = 4096
 IDLE_S = 60.0
-SECONDS_MAX = 2**33
-"""Entry timestamps beyond this (the year 2242) are treated as missing."""
 
 AGED = "the changes are older than history.max_age"
 FULL = "the journal exceeded history.max_bytes"
@@ -93,44 +73,25 @@ EARLIER = "the changes were removed from the journal before the server's last st
 _INDEX = itemgetter(INDEX)
 
 
-def _row_bytes(segment: Segment) -> int:
-    """Return how much of `max_bytes` a segment uses.
-
-    Indexes of first-format segments do not count. That format had none, and an upgrade must not drop part of a full
-    journal.
-    """
-    return max(segment.size - segment.value_bytes + (segment.index_bytes if segment.format > 1 else 0), FILE_BYTES_MIN)
-
-
-def _time_of(entry: LogEntry) -> int:
-    """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
-    at = entry.appended_at
-    return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < SECONDS_MAX else 0
-
-
 class Journal:
-    """Records each commit as rows. Implements `fsm.machine.Observer`.
+    """Stores the rows that a `JournalRecorder` adds, and reads them back.
 
     The journal has rows after index `since`, and every change after `complete_after`, up to `head`.
 
-    `applied` returns the index of the last applied entry. `met_at` returns where the cluster's log ended when this
-    server caught up after starting, or None until that is known. Rows expire only by the `agreed` time of the servers.
+    `applied` returns the index of the last applied entry. Rows expire only by the `agreed` time of the servers.
     """
 
     def __init__(
         self,
         config: HistoryConfig,
         folder: Folder,
-        store: Store,
         log: Log,
         *,
         applied: Callable[[], int],
-        met_at: Callable[[], int | None],
         wall_ns: Callable[[], int],
         agreed: AgreedTime | None = None,
     ) -> None:
         self.values = KeptValues(config.kv_prefixes)
-        self.disk_free_bytes: int | None = None
         self.setting: setting.Setting | None = None
         """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
@@ -151,15 +112,7 @@ class Journal:
         self._log = log
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
-        self._store = store
-        self._met_at = met_at
-        self._entry, self._actor = LogEntry(), ""
-        self._replays = True
-        """Whether the current entry may predate this server's start."""
-        self._recorded: tuple[bytes, ...] = ()
-        """The prefixes whose values are kept for the current entry."""
-        self._is_aged = self._lacks_term = False
-        self._known = 0
+        self.known = 0
         """Entries up to this index are already in the journal, and are skipped when raft replays them."""
         self._tail: list[Row] = []
         self._tail_after = 0
@@ -174,10 +127,7 @@ class Journal:
         self._unwritten_bytes = 0
         self._tail_sizes: list[tuple[int, int]] = []
         """Index and bytes of each write whose rows are still in the tail."""
-        self._segments: list[Segment] = []
-        self._open: Segment | None = None
-        self._dropped: list[Segment] = []
-        """Segments whose files still have to be removed."""
+        self.segments = Segments(config, folder)
         self._resets = 0
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
@@ -188,7 +138,7 @@ class Journal:
     async def load(self) -> None:
         """Load the journal from disk. Call this before raft starts."""
         try:
-            self._segments, terms, floors = await self._folder.load()
+            self.segments.live, terms, floors = await self._folder.load()
             self.terms = Terms(terms)
             if saved := await self._folder.load_setting():
                 changed_at, text = saved
@@ -198,21 +148,21 @@ class Journal:
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
             self.why, self._unreadable = DAMAGED, True
-        if self._segments:
-            first, last = self._segments[0], self._segments[-1]
+        if self.segments.live:
+            first, last = self.segments.live[0], self.segments.live[-1]
             self.since, self._since_ns = first.after, first.began_ns
-            self._known = self._written = self._tail_after = last.through
+            self.known = self._written = self._tail_after = last.through
             self._last_run_ns = last.began_ns
-            for segment, following in pairwise(self._segments):
+            for segment, following in pairwise(self.segments.live):
                 if segment.ends_at_gap:
                     self._gap, self._gap_ns = following.after, following.began_ns
             if last.through == last.after:
-                self._dropped.append(self._segments.pop())
+                self.segments.dropped.append(self.segments.live.pop())
 
     def start(self, last_index: int) -> None:
         """Start the writer task. Raft has loaded a log that ends at `last_index`, and has applied nothing yet."""
-        if self._known > last_index:
-            self._begin_anew(0, OTHER_LOG)
+        if self.known > last_index:
+            self.begin_anew(0, OTHER_LOG)
             self.terms.unknown_from(0)
             self.values.take_up({})
         if self.values.changed_at > last_index:  # the setting is from another log
@@ -226,182 +176,75 @@ class Journal:
     async def stop(self) -> None:
         """Write the remaining rows and stop. Raft must have stopped already."""
         self._running = False
-        self._write_now(sync=True)
+        self.write_now(sync=True)
         await self._tasks.ended()
 
-    # --- calls from the state machine and raft ------------------------------------------------------------------------
+    # --- calls from the recorder --------------------------------------------------------------------------------------
 
-    def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
-        """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
-        self._entry, self._actor = entry, actor
-        if self._replays:
-            self._prepare_replayed(entry.index)
-        if forgets:
-            self._forget(forgets, entry.index)
-            self._add_row(forgot(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
-        if actor.startswith((RESTORE_NOTE, FORGET_TREE_NOTE)):
-            self._apply_note(entry.index, actor)
+    def add(self, rows: Sequence[Row], size: int, index: int) -> None:
+        """Append the rows of the entry at `index`, which take `size` bytes, and schedule a write."""
+        self._tail += rows
+        before = self._unwritten_bytes
+        self._unwritten_bytes += size
+        if before > UNWRITTEN_BYTES_MAX:
+            self.begin_anew(index, UNWRITTEN)
+        elif before + size > WRITE_AFTER_BYTES and not self.trouble:
+            self._due.set()
+        elif not before:
+            self._write_in(WRITE_AFTER_S)
 
-    def _apply_note(self, index: int, note: str) -> None:
-        if note.startswith(RESTORE_NOTE):
-            self._add_row(restored(index, self._time_ns(), note))
-            return
-        actor, prefix = read_forget_tree_note(note)
-        self.values.forgotten_prefixes[prefix] = index
-        if len(self.values.forgotten_prefixes) > FORGOTTEN_PREFIXES_MAX:
-            self.values.forgotten_prefixes, self.values.forgotten_through = {}, index
-        self._tail = without_values(self._tail, self.values.allows)
-        self._add_row(forgot(index, self._time_ns(), prefix, actor, is_prefix=True))
-        self._write_now()
-
-    def _add_row(self, row: Row) -> None:
-        if row[INDEX] > self._known:
-            self._tail.append(row)
-            self._grew(size_of(row))
-
-    def _follow_setting(self, index: int, text: str) -> None:
+    def change_setting(self, index: int, text: str) -> None:
         """Apply the cluster's kept-prefix setting to changes after `index`, and erase values outside those prefixes."""
         self.setting = setting.decode(text)
         self._unsaved_settings.append((index, self.setting))
         self.values.change(self.setting.effective(self._config).prefixes, index)
         self._tail = without_values(self._tail, self.values.allows)
-        self._replays = True  # the next entry works out which prefixes are recorded
-        self._write_now()
+        self.write_now()
 
-    def _prepare_replayed(self, index: int) -> None:
-        """Decide which values to record for an entry that raft may be replaying.
-
-        The raft log still contains values that no journal kept, or that every journal has forgotten. Replaying it must
-        not bring them back.
-        """
-        if (met_at := self._met_at()) is not None:
-            self.values.begin_behind(met_at)
-            self._replays = index <= max([met_at, *self.values.floors.values()])
-        self._is_aged = self._replays and self._time_ns() < self.oldest_ns
-        self._recorded = () if self._is_aged else self.values.recorded_at(index)
-        if self._is_aged and index > self._known and not self._has_rows():
-            self._begin_anew(index, AGED)
-
-    def _forget(self, key: bytes, index: int) -> None:
+    def forget(self, key: bytes, index: int) -> None:
         """Erase the values of `key` up to `index`: from memory now, and from the files with the next write."""
         self.values.forgotten[key] = index
         self._tail = without_values(self._tail, self.values.allows)
         if len(self.values.forgotten) > FORGOTTEN_MAX:
-            self._begin_anew(max(index, self._known), UNWRITTEN)
+            self.begin_anew(max(index, self.known), UNWRITTEN)
             # This entry stands for all the others, so `has_erased` stays false until the files are removed.
             self.values.forgotten = {key: index}
-        self._write_now()
+        self.write_now()
 
-    def applied_empty(self, entry: LogEntry) -> None:
-        """Record the start of a term at a no-op, which follows an election or a restore.
+    def forget_prefix(self, prefix: bytes, index: int) -> None:
+        """Erase the values of all keys under `prefix` up to `index`, as `forget` does for one key."""
+        self.values.forgotten_prefixes[prefix] = index
+        if len(self.values.forgotten_prefixes) > FORGOTTEN_PREFIXES_MAX:
+            self.values.forgotten_prefixes, self.values.forgotten_through = {}, index
+        self._tail = without_values(self._tail, self.values.allows)
+        self.write_now()
 
-        If the no-op has no timestamp, the leader's first barrier is used instead.
-        """
-        is_noop = entry.type == EntryType.NOOP
-        if is_noop or self._lacks_term:
-            self._lacks_term = is_noop and not _time_of(entry)
-            self.terms.began((entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _time_of(entry)))))
-            self._write_now()
-
-    def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
-        """Record a commit that wrote a single key. This is the fast path."""
-        if new.modify_index > self._known:
-            key = new.key
-            if old is not None and key.startswith(REPORTS):
-                return
-            kept = key.startswith(self._recorded)
-            row = key_set(self._time_ns(), old, new, kept, self._actor)
-            if key in self._store.expiries.rows:
-                row = with_temporary(row, (key,))
-            self._tail.append(row)
-            size = size_of(row) if kept else ROW_BYTES + len(key)
-            # The common case: a write is already scheduled and no limit is reached, so skip the call to `_grew`.
-            if 0 < self._unwritten_bytes < WRITE_AFTER_BYTES - size:
-                self._unwritten_bytes += size
-            else:
-                self._grew(size)
-
-    def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
-        """Record any commit that `key_committed` does not cover."""
-        row = KEPT_VALUES.entry(self._store.tables)
-        if row is not None and row.modify_index == index > self.values.changed_at:
-            self._follow_setting(index, row.value)
-        if index > self._known:
-            room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
-            try:
-                commit = Commit(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
-                rows = commit.derive(replaced, cleared, self._store.expiries.rows)
-            # An exception here would reach the state machine, and stop every server again at each replay.
-            except Exception as error:
-                self._log.error(
-                    "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
-                )
-                self._begin_anew(index, DEFECT)
-                return
-            if rows:
-                self._tail += rows
-                self._grew(commit.size)
-
-    def snapshotting(self) -> None:
-        """Sync the journal, because raft may soon discard the log that could recreate its rows."""
-        self._write_now(sync=True)
-
-    def jumped(self, index: int, at_start: bool, *, missed_entries: bool = True) -> None:
-        """Handle a snapshot at `index` replacing the state, either at startup (`at_start`) or while running."""
-        self._lacks_term = False
-        if not at_start or index > self._known or not self.terms.history_at(index):
-            self.terms.unknown_from(index)
-        if not at_start:
-            self._leave_gap(index, missed_entries)
-        elif index > self._known:
-            self._begin_anew(index, NOT_SEEN)
-        row = KEPT_VALUES.entry(self._store.tables)
-        if row is not None and (not at_start or row.modify_index > self.values.changed_at):
-            self._follow_setting(index, row.value)
-        elif not at_start:
-            # The log may have gone back. Its next setting must not be mistaken for a replayed one.
-            self.values.changed_at = min(self.values.changed_at, index)
-
-    def _leave_gap(self, index: int, missed_entries: bool) -> None:
+    def leave_gap(self, index: int, missed_entries: bool) -> None:
         """Record a gap at `index` and keep the earlier rows.
 
         Start over instead if the log went back, which happens when a restore was never committed.
         """
         # Include `_claimed`. A write in progress may be about to mark the segment complete up to an index that
         # `_written` does not show yet, and a gap cannot be placed inside that range.
-        reached = max(self._known, self._claimed, self._tail[-1][INDEX] if self._tail else 0)
-        if index <= reached or not self._has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
-            self._begin_anew(index, REPLACED)
+        reached = max(self.known, self._claimed, self._tail[-1][INDEX] if self._tail else 0)
+        if index <= reached or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
+            self.begin_anew(index, REPLACED)
             return
-        self._known, self._gap, self._gap_ns = index, index, self._dating_ns()
+        self.known, self._gap, self._gap_ns = index, index, self._dating_ns()
         self._unwritten_gaps.append(index)
         # Another server may have committed `kv forget` while this one was behind. The snapshot skips that entry, and
         # does not say which key it named, so all earlier values must be erased.
         if missed_entries:
             self.values.forgotten_through = index
             self._tail = without_values(self._tail, self.values.allows)
-        self._write_now(sync=True)
-
-    def _time_ns(self) -> int:
-        return _time_of(self._entry) or self._wall_ns()
-
-    def _grew(self, size: int) -> None:
-        """Account for new unwritten rows, and schedule a write."""
-        before = self._unwritten_bytes
-        self._unwritten_bytes += size
-        if before > UNWRITTEN_BYTES_MAX:
-            self._begin_anew(self._entry.index, UNWRITTEN)
-        elif before + size > WRITE_AFTER_BYTES and not self.trouble:
-            self._due.set()
-        elif not before:
-            self._write_in(WRITE_AFTER_S)
+        self.write_now(sync=True)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     @property
     def head(self) -> int:
         """The index up to which the journal is complete."""
-        return max(self.applied(), self._known)
+        return max(self.applied(), self.known)
 
     @property
     def has_gap(self) -> bool:
@@ -431,8 +274,8 @@ class Journal:
     @property
     def since_ns(self) -> int:
         """The time from which the journal has rows, in nanoseconds since 1970."""
-        if self._segments:
-            return self._segments[0].began_ns
+        if self.segments.live:
+            return self.segments.live[0].began_ns
         return min(self._since_ns, self._tail[0][TIME_NS]) if self._tail else self._since_ns
 
     @property
@@ -458,7 +301,7 @@ class Journal:
     @property
     def sizes(self) -> tuple[int, int]:
         """The bytes that count against the limit for rows, and against the limit for values."""
-        return sum(map(_row_bytes, self._segments)), sum(segment.value_bytes for segment in self._segments)
+        return self.segments.sizes
 
     @property
     def tail_after(self) -> int:
@@ -468,7 +311,7 @@ class Journal:
 
     def has_erased(self, index: int) -> bool:
         """Return whether all erasures requested by entries up to `index` have been applied to the files."""
-        is_waiting = bool(self._dropped) or any(at <= index for at in self.values.forgotten.values())
+        is_waiting = bool(self.segments.dropped) or any(at <= index for at in self.values.forgotten.values())
         is_waiting |= self.values.forgotten_through > 0 or bool(self._unsaved_settings)
         is_waiting |= any(at <= index for at in self.values.forgotten_prefixes.values())
         return not index or (self.applied() >= index and not is_waiting)
@@ -483,48 +326,49 @@ class Journal:
 
         Both indexes must lie between `since` and `tail_after`.
         """
-        first, last = (bisect_right(self._segments, at, key=attrgetter("through")) for at in (after, through - 1))
-        segments = self._segments[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
+        first, last = (bisect_right(self.segments.live, at, key=attrgetter("through")) for at in (after, through - 1))
+        segments = self.segments.live[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
         found = await self._folder.find(segments, wanted, after, through)
         for each in found:
             if each.blocks is None:
                 self.damaged(each.segment)
         # While the worker was reading, the journal may have dropped segments or started over. Blocks from such a
         # segment may belong to another history, so the result ends before the first segment that is gone.
-        return [*takewhile(lambda each: each.segment in self._segments, found)]
+        return [*takewhile(lambda each: each.segment in self.segments.live, found)]
 
     def damaged(self, segment: Segment) -> None:
         """Drop an unreadable segment and all segments before it."""
-        if segment in self._segments:
+        if segment in self.segments.live:
             self._log.warn("a journal segment is damaged; dropping it and all earlier segments", file=segment.name)
-            self._drop(self._segments.index(segment) + 1, DAMAGED)
-            self._write_now()
+            self._drop(self.segments.live.index(segment) + 1, DAMAGED)
+            self.write_now()
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
-    def _has_rows(self) -> bool:
-        return bool(self._tail) or any(segment.has_rows for segment in self._segments + self._dropped)
+    def has_rows(self) -> bool:
+        """Return whether any rows exist, in memory or in files."""
+        return bool(self._tail) or any(segment.has_rows for segment in self.segments.live + self.segments.dropped)
 
-    def _begin_anew(self, index: int, why: str) -> None:
+    def begin_anew(self, index: int, why: str) -> None:
         """Drop all rows and start over after `index`."""
-        if why != AGED and (self._known or self._has_rows()):
+        if why != AGED and (self.known or self.has_rows()):
             say = self._log.info if why == REPLACED else self._log.warn  # a restore is not an error
             say("starting a new journal", index=index, reason=why)
-        self._dropped += self._segments
-        self._segments, self._open, self._tail, self._tail_sizes = [], None, [], []
-        self.since = self._known = self._written = self._claimed = self._tail_after = index
+        self.segments.dropped += self.segments.live
+        self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
+        self.since = self.known = self._written = self._claimed = self._tail_after = index
         self._gap, self._unwritten_gaps = 0, []
         self.why, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
         self._resets += 1
-        self._write_now(sync=True)
+        self.write_now(sync=True)
 
     def _drop(self, count: int, why: str) -> None:
         """Drop the oldest `count` segments."""
-        dropped, self._segments = self._segments[:count], self._segments[count:]
-        self._dropped += dropped
+        dropped, self.segments.live = self.segments.live[:count], self.segments.live[count:]
+        self.segments.dropped += dropped
         self.since, self.why, self._since_ns = dropped[-1].through, why, self._wall_ns()
-        if self._open in dropped:
-            self._open = None
+        if self.segments.open in dropped:
+            self.segments.open = None
         self._trim_tail()
 
     def _trim_tail(self) -> None:
@@ -537,21 +381,17 @@ class Journal:
 
     def _keep_limits(self) -> None:
         """Drop the oldest segments that exceed `max_bytes` or `max_age`."""
-        sizes = [*map(_row_bytes, self._segments)]
-        excess, count = sum(sizes) - self._config.max_bytes, 0
-        while excess > 0:
-            excess -= sizes[count]
-            count += 1
-        if count:
+        if count := self.segments.count_over_limit():
             self._drop(count, FULL)
         oldest_ns = self._expired_ns
         # Check both ends of a segment. If the clock was set back while it was open, its end looks older than it is.
-        while len(self._segments) > 1 and max(each.began_ns for each in self._segments[:2]) <= oldest_ns:
+        while len(self.segments.live) > 1 and max(each.began_ns for each in self.segments.live[:2]) <= oldest_ns:
             self._drop(1, AGED)
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def _write_now(self, *, sync: bool = False) -> None:
+    def write_now(self, *, sync: bool = False) -> None:
+        """Wake the writer task. With `sync`, its next write is also synced to disk."""
         self._sync |= sync
         self._due.set()
 
@@ -587,30 +427,30 @@ class Journal:
         elif not self.trouble:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
         self.trouble, self._sync = str(error), True
-        segment, self._open = self._open, None  # the segment may end in a partial write
+        segment, self.segments.open = self.segments.open, None  # the segment may end in a partial write
         if segment is not None and segment.through == segment.after:
-            self._segments.remove(segment)
-            self._dropped.append(segment)
+            self.segments.live.remove(segment)
+            self.segments.dropped.append(segment)
 
     async def _write(self) -> None:
         """Bring the files up to date: erase, append, index, and enforce the limits."""
         if self._unreadable:
             await self._folder.clear()
             self._unreadable = False
-        await self._remove_dropped()
+        await self.segments.remove_dropped()
         if not self._scrubbed:
             await self._save_marks()
-            await self._folder.keep_only(list(self._segments), self.values.prefixes)
+            await self._folder.keep_only(list(self.segments.live), self.values.prefixes)
             self._scrubbed = True
         await self._save_marks()
-        if self._unwritten_bytes or self._sync or self._is_complete(self._open):
+        if self._unwritten_bytes or self._sync or self._is_complete(self.segments.open):
             await self._append()
-        if self._open is None and not self._dropped:
+        if self.segments.open is None and not self.segments.dropped:
             await self._append()  # the new segment's start time records when the previous one ended
         await self._index_one()
-        await self._keep_value_limit()
+        await self.segments.keep_value_limit(self._expired_ns)
         self._keep_limits()
-        await self._remove_dropped()
+        await self.segments.remove_dropped()
         if self.trouble:
             self.trouble = ""
             self._log.info("the journal is writable again")
@@ -630,79 +470,28 @@ class Journal:
             while self._unsaved_settings:
                 index, changed = self._unsaved_settings[0]
                 await self._folder.save_setting(index, changed.encode())
-                await self._folder.keep_only(list(self._segments), changed.effective(self._config).prefixes)
-                await self._remove_dropped()
+                await self._folder.keep_only(list(self.segments.live), changed.effective(self._config).prefixes)
+                await self.segments.remove_dropped()
                 del self._unsaved_settings[0]
             saved = terms.all, values.floors
             if not (terms.is_saved and values.is_saved):
                 await self._folder.save(*saved)
                 # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
                 terms.is_saved, values.is_saved = terms.all is saved[0], values.floors is saved[1]
-            if forgotten := dict(values.forgotten):
-                for segment in list(self._segments):
-                    await self._folder.erase(segment, forgotten)
-                await self._remove_dropped()
-                # A key that was forgotten again during the erasure has a higher index, and so stays pending.
-                values.forgotten = dict(values.forgotten.items() - forgotten.items())
-            if prefixes := dict(values.forgotten_prefixes):
-                for segment in list(self._segments):
-                    await self._folder.erase_prefixes(segment, prefixes)
-                await self._remove_dropped()
-                # A prefix that was forgotten again during the erasure has a higher index, and so stays pending.
-                values.forgotten_prefixes = dict(values.forgotten_prefixes.items() - prefixes.items())
-            if through := values.forgotten_through:
-                for segment in list(self._segments):
-                    await self._folder.erase_keys(segment, through)
-                await self._remove_dropped()
-                # Another request to erase all values may have raised the index during the awaits above. The segments
-                # were only erased up to the old index, so that request must stay pending.
-                if values.forgotten_through == through:
-                    values.forgotten_through = 0
+            await self.segments.erase_forgotten(values)
 
     async def _index_one(self) -> None:
         """Write the index file of the newest closed segment that lacks one.
 
         Each call indexes only one segment, so that new rows can be written in between.
         """
-        waiting = [segment for segment in self._segments if not segment.is_indexed and segment is not self._open]
+        waiting = [
+            segment for segment in self.segments.live if not segment.is_indexed and segment is not self.segments.open
+        ]
         if waiting and not await self._folder.index(waiting[-1]):
             self.damaged(waiting[-1])
         if len(waiting) > 1:
             self._due.set()
-
-    async def _keep_value_limit(self) -> None:
-        """Erase the values that exceed `max_age`, and then those that exceed the size limit.
-
-        Age is checked here too because a segment is dropped by the start time of the next one, which is late if the
-        server was down. For the size limit, a busy key or prefix loses its oldest values before any other key does.
-        """
-        oldest_ns = self._expired_ns
-        for segment in [segment for segment in self._segments if segment.value_bytes]:
-            may_be_aged = segment.began_ns < oldest_ns and segment is not self._open
-            if not (may_be_aged and await self._folder.is_older(segment, oldest_ns)):
-                break
-            await self._folder.erase_all(segment)
-        while self._exceeds_value_limit() and await self._erase_busiest():
-            pass
-        for segment in [segment for segment in self._segments if segment.value_bytes]:
-            if not self._exceeds_value_limit():
-                return
-            await self._folder.erase_all(segment)
-
-    def _exceeds_value_limit(self) -> bool:
-        value_bytes, limit = self.sizes[1], self._config.value_bytes_max
-        if self.disk_free_bytes is not None:
-            limit = min(limit, max((self.disk_free_bytes + value_bytes) // DISK_PARTS, VALUE_BYTES_MIN))
-        return value_bytes > limit
-
-    async def _erase_busiest(self) -> bool:
-        """Erase the oldest values of a busy key or prefix. Return False if there is none."""
-        closed = [segment for segment in self._segments if segment.value_bytes and segment is not self._open]
-        owners = {segment: await self._folder.value_owners(segment) for segment in closed}
-        if (busiest := busiest_owner(owners.values(), self.sizes[1])) is None:
-            return False
-        await self._folder.erase_owner(next(segment for segment in closed if busiest in owners[segment]), busiest)
-        return True
 
     def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
         """Return whether a segment is large or old enough to be closed."""
@@ -719,7 +508,7 @@ class Journal:
         # A gap must be on disk before the segment that ends at it. Another snapshot or a request to forget may arrive
         # during each await, so repeat until both are saved. There is no await from then until the rows are taken.
         while not self._saved_gaps.issuperset(self._unwritten_gaps):
-            gaps = [*(each.through for each in self._segments if each.ends_at_gap), *self._unwritten_gaps]
+            gaps = [*(each.through for each in self.segments.live if each.ends_at_gap), *self._unwritten_gaps]
             await self._folder.save_gaps(gaps)
             self._saved_gaps = set(gaps)
             await self._save_marks()
@@ -727,15 +516,15 @@ class Journal:
         through, resets = gap or self.head, self._resets
         rows = self.tail(self._written, through)
         size = sum(map(size_of, rows)) if gap else self._unwritten_bytes
-        if (segment := self._open) is None:
+        if (segment := self.segments.open) is None:
             # Wait until dropped files are removed. One from another history may have the same name as the new segment,
             # or would appear to precede it after a crash.
-            if self._dropped:
+            if self.segments.dropped:
                 return
             # Do not use the entries' timestamps: a leader with a wrong clock would make earlier segments expire.
-            began_ns = self._dating_ns() if self._segments else self.since_ns
-            segment = self._open = Segment(self._written, max(began_ns, 0), self._written)
-            self._segments.append(segment)
+            began_ns = self._dating_ns() if self.segments.live else self.since_ns
+            segment = self.segments.open = Segment(self._written, max(began_ns, 0), self._written)
+            self.segments.live.append(segment)
         ends = bool(gap) or self._is_complete(segment, size)
         # Clear the flag before the write. A snapshot taken during the write sets it again for rows that this write does
         # not include, and clearing it afterwards would leave those rows unsynced.
@@ -744,22 +533,16 @@ class Journal:
         await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)
         # During the write, the journal may have started over, or a reader may have found this segment damaged and
         # dropped it. The counters below then describe other rows, and must not be advanced.
-        if resets != self._resets or segment is not self._open:
+        if resets != self._resets or segment is not self.segments.open:
             return
         segment.has_rows |= bool(rows)
         segment.through = self._written = through
         if gap:
             segment.ends_at_gap = True
             del self._unwritten_gaps[0]
-            self._write_now(sync=True)
+            self.write_now(sync=True)
         self._unwritten_bytes -= size
         self._tail_sizes.append((through, size + ROW_BYTES))
         self._trim_tail()
         if ends:
-            self._open = None
-
-    async def _remove_dropped(self) -> None:
-        while dropped := list(self._dropped):
-            await self._folder.remove(dropped)
-            # More segments may have been dropped during the await. They stay in the list for the next round.
-            del self._dropped[: len(dropped)]
+            self.segments.open = None

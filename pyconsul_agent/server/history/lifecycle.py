@@ -18,6 +18,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.history.folder import Folder, MemoryStorage, at_once
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.metadata import term_of
+from pyconsul_agent.server.history.recorder import JournalRecorder
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 
@@ -37,6 +38,9 @@ Ask = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
 
 class JournalLifecycle:
     """Starts and stops raft together with the journal, if the journal is enabled."""
+
+    _recorder: JournalRecorder
+    """Set only if the journal is enabled."""
 
     def __init__(
         self,
@@ -65,14 +69,15 @@ class JournalLifecycle:
             self.journal = Journal(
                 config.history,
                 folder,
-                machine.store,
                 log,
                 applied=lambda: raft.applied_index,
-                met_at=self._met_at,
                 wall_ns=env.clock.wall_ns,
                 agreed=agreed,
             )
-            machine.observe(self.journal)
+            self._recorder = JournalRecorder(
+                self.journal, config.history, machine.store, log, met_at=self._met_at, wall_ns=env.clock.wall_ns
+            )
+            machine.observe(self._recorder)
 
     @property
     def trouble(self) -> str:
@@ -95,7 +100,7 @@ class JournalLifecycle:
         # Do not await between starting raft and starting the journal. Raft's tasks could otherwise load a snapshot or
         # apply entries first, and the journal would miss a gap or the start of a term.
         self._raft.on_jump(lambda index, at_start: self._jumped(journal, index, at_start))
-        self._raft.on_empty(lambda entry: self._applied_empty(journal, entry))
+        self._raft.on_empty(self._applied_empty)
         journal.start(self._raft.last_index)
 
     async def stop_raft(self) -> None:
@@ -139,13 +144,13 @@ class JournalLifecycle:
         caught_up_at = self._raft.caught_up_at
         return min(caught_up_at, self._led_from or caught_up_at) if caught_up_at else None
 
-    def _applied_empty(self, journal: Journal, entry: LogEntry) -> None:
+    def _applied_empty(self, entry: LogEntry) -> None:
         if self._led_from is None and self._raft.is_leader and entry.term == self._raft.term:
             self._led_from = entry.index
-        journal.applied_empty(entry)
+        self._recorder.applied_empty(entry)
 
     def _jumped(self, journal: Journal, index: int, at_start: bool) -> None:
-        journal.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
+        self._recorder.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
         is_asking, self._asks_left = self._asks_left > 0, ASKS_MAX
         if not is_asking:
             self._tasks.start(self._learn_history(journal), "journal history lookup")

@@ -20,6 +20,7 @@ from pyconsul_agent.server.history import journal as module
 from pyconsul_agent.server.history.folder import Folder
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.pages import Page, Reader
+from pyconsul_agent.server.history.recorder import JournalRecorder
 from pyconsul_agent.server.history.row_types import KEY_SET, KEYS_DELETED, as_keys_deleted
 from pyconsul_agent.server.history.rows import Commit, deleted_version
 from pyconsul_agent.server.history.selection import Selection
@@ -59,17 +60,19 @@ class Server:
         self.machine = StateMachine(Store(), lambda: 0.0)
         config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=(b"",))
         self.journal = Journal(
-            config, Folder(files, path, soon), self.machine.store, self.log,
-            applied=lambda: self.index, met_at=lambda: 0, wall_ns=lambda: NOW_NS,
-        )  # fmt: skip
-        self.machine.observe(self.journal)
+            config, Folder(files, path, soon), self.log, applied=lambda: self.index, wall_ns=lambda: NOW_NS
+        )
+        self.recorder = JournalRecorder(
+            self.journal, config, self.machine.store, self.log, met_at=lambda: 0, wall_ns=lambda: NOW_NS
+        )
+        self.machine.observe(self.recorder)
 
     async def start(self, last_index=10**6, snapshot=0):
         await self.journal.load()
         self.journal.start(last_index)
         if snapshot:
             self.index = snapshot
-            self.journal.jumped(snapshot, at_start=True)
+            self.recorder.jumped(snapshot, at_start=True)
         return self
 
     def write(self, count=1, value=b"v" * 300, at=GoTime(1_700_000_000), actor=""):  # noqa: B008 -- frozen

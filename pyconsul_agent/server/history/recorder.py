@@ -1,0 +1,182 @@
+"""Turns the entries that the state machine applies into rows of the journal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.server.config import HistoryConfig
+from pyconsul_agent.server.history.journal import AGED, DEFECT, NOT_SEEN, Journal
+from pyconsul_agent.server.history.metadata import UNKNOWN
+from pyconsul_agent.server.history.row_types import (
+    INDEX,
+    Row,
+    with_temporary,
+)
+from pyconsul_agent.server.history.rows import (
+    FORGET_TREE_NOTE,
+    RESTORE_NOTE,
+    ROW_BYTES,
+    Commit,
+    forgot,
+    key_set,
+    read_forget_tree_note,
+    restored,
+    size_of,
+)
+from pyconsul_agent.server.history.segments import MIB
+from pyconsul_agent.server.metadata_tables import KEPT_VALUES
+from pyconsul_agent.state.recorder import Cleared, Replaced
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.wire.external_checks import REPORTS
+
+COMMIT_VALUE_BYTES_MAX = 16 * MIB
+SECONDS_MAX = 2**33
+"""Entry timestamps beyond this (the year 2242) are treated as missing."""
+
+
+def _time_of(entry: LogEntry) -> int:
+    """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
+    at = entry.appended_at
+    return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < SECONDS_MAX else 0
+
+
+class JournalRecorder:
+    """Records each commit in a journal. Implements `fsm.machine.Observer`.
+
+    `met_at` returns where the cluster's log ended when this server caught up after starting, or None until that is
+    known.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        config: HistoryConfig,
+        store: Store,
+        log: Log,
+        *,
+        met_at: Callable[[], int | None],
+        wall_ns: Callable[[], int],
+    ) -> None:
+        self._journal = journal
+        self._config = config
+        self._wall_ns = wall_ns
+        self._log = log
+        self._store = store
+        self._met_at = met_at
+        self._entry, self._actor = LogEntry(), ""
+        self._replays = True
+        """Whether the current entry may predate this server's start."""
+        self._recorded: tuple[bytes, ...] = ()
+        """The prefixes whose values are kept for the current entry."""
+        self._is_aged = self._lacks_term = False
+
+    def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
+        """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
+        self._entry, self._actor = entry, actor
+        if self._replays:
+            self._prepare_replayed(entry.index)
+        if forgets:
+            self._journal.forget(forgets, entry.index)
+            self._add_row(forgot(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
+        if actor.startswith((RESTORE_NOTE, FORGET_TREE_NOTE)):
+            self._apply_note(entry.index, actor)
+
+    def _apply_note(self, index: int, note: str) -> None:
+        if note.startswith(RESTORE_NOTE):
+            self._add_row(restored(index, self._time_ns(), note))
+            return
+        actor, prefix = read_forget_tree_note(note)
+        self._journal.forget_prefix(prefix, index)
+        self._add_row(forgot(index, self._time_ns(), prefix, actor, is_prefix=True))
+
+    def _add_row(self, row: Row) -> None:
+        if row[INDEX] > self._journal.known:
+            self._journal.add((row,), size_of(row), self._entry.index)
+
+    def _follow_setting(self, index: int, text: str) -> None:
+        self._journal.change_setting(index, text)
+        self._replays = True  # the next entry works out which prefixes are recorded
+
+    def _prepare_replayed(self, index: int) -> None:
+        """Decide which values to record for an entry that raft may be replaying.
+
+        The raft log still contains values that no journal kept, or that every journal has forgotten. Replaying it must
+        not bring them back.
+        """
+        if (met_at := self._met_at()) is not None:
+            self._journal.values.begin_behind(met_at)
+            self._replays = index <= max([met_at, *self._journal.values.floors.values()])
+        self._is_aged = self._replays and self._time_ns() < self._journal.oldest_ns
+        self._recorded = () if self._is_aged else self._journal.values.recorded_at(index)
+        if self._is_aged and index > self._journal.known and not self._journal.has_rows():
+            self._journal.begin_anew(index, AGED)
+
+    def applied_empty(self, entry: LogEntry) -> None:
+        """Record the start of a term at a no-op, which follows an election or a restore.
+
+        If the no-op has no timestamp, the leader's first barrier is used instead.
+        """
+        is_noop = entry.type == EntryType.NOOP
+        if is_noop or self._lacks_term:
+            self._lacks_term = is_noop and not _time_of(entry)
+            self._journal.terms.began((entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _time_of(entry)))))
+            self._journal.write_now()
+
+    def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
+        """Record a commit that wrote a single key. This is the fast path."""
+        if new.modify_index > self._journal.known:
+            key = new.key
+            if old is not None and key.startswith(REPORTS):
+                return
+            kept = key.startswith(self._recorded)
+            row = key_set(self._time_ns(), old, new, kept, self._actor)
+            if key in self._store.expiries.rows:
+                row = with_temporary(row, (key,))
+            self._journal.add((row,), size_of(row) if kept else ROW_BYTES + len(key), self._entry.index)
+
+    def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
+        """Record any commit that `key_committed` does not cover."""
+        row = KEPT_VALUES.entry(self._store.tables)
+        if row is not None and row.modify_index == index > self._journal.values.changed_at:
+            self._follow_setting(index, row.value)
+        if index > self._journal.known:
+            room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
+            try:
+                commit = Commit(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
+                rows = commit.derive(replaced, cleared, self._store.expiries.rows)
+            # An exception here would reach the state machine, and stop every server again at each replay.
+            except Exception as error:
+                self._log.error(
+                    "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
+                )
+                self._journal.begin_anew(index, DEFECT)
+                return
+            if rows:
+                self._journal.add(rows, commit.size, self._entry.index)
+
+    def snapshotting(self) -> None:
+        """Sync the journal, because raft may soon discard the log that could recreate its rows."""
+        self._journal.write_now(sync=True)
+
+    def jumped(self, index: int, at_start: bool, *, missed_entries: bool = True) -> None:
+        """Handle a snapshot at `index` replacing the state, either at startup (`at_start`) or while running."""
+        self._lacks_term = False
+        if not at_start or index > self._journal.known or not self._journal.terms.history_at(index):
+            self._journal.terms.unknown_from(index)
+        if not at_start:
+            self._journal.leave_gap(index, missed_entries)
+        elif index > self._journal.known:
+            self._journal.begin_anew(index, NOT_SEEN)
+        row = KEPT_VALUES.entry(self._store.tables)
+        if row is not None and (not at_start or row.modify_index > self._journal.values.changed_at):
+            self._follow_setting(index, row.value)
+        elif not at_start:
+            # The log may have gone back. Its next setting must not be mistaken for a replayed one.
+            self._journal.values.changed_at = min(self._journal.values.changed_at, index)
+
+    def _time_ns(self) -> int:
+        return _time_of(self._entry) or self._wall_ns()
