@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.agent.cache import CA_ROOTS
 from pyconsul_agent.agent.coordinates import send_coordinates
-from pyconsul_agent.agent.events import REMOTE_EXEC, Event, Events
-from pyconsul_agent.agent.joining import JoinFailed, join_early, join_once, join_with_own_name
+from pyconsul_agent.agent.events import Event, Events
+from pyconsul_agent.agent.joining import join_early
 from pyconsul_agent.agent.orders import OrderTaker
 from pyconsul_agent.agent.persist import lock_data_dir, node_id
 from pyconsul_agent.agent.reload import Definitions, load
@@ -19,13 +19,14 @@ from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.config_check import ConfigCheck
+from pyconsul_agent.app.exit_codes import CLEAN_STOP, REMOVED, START_AGAIN
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.findings import Findings, FindingSources
 from pyconsul_agent.app.host_stats import host_document
 from pyconsul_agent.app.in_process_http import ask, own_api
 from pyconsul_agent.app.joins import Joins, missing_servers
 from pyconsul_agent.app.metrics import Metrics
-from pyconsul_agent.app.reload import Reloader, Reread, warn_of_restart
+from pyconsul_agent.app.reload import Reloader, Reread, apply_node_limits, warn_of_restart
 from pyconsul_agent.app.routes import routes, shortcuts
 from pyconsul_agent.app.settings import (
     dns_config,
@@ -35,9 +36,9 @@ from pyconsul_agent.app.settings import (
     notifications_digest,
     own_secrets,
     reloaded,
-    request_rates,
     tls_settings,
 )
+from pyconsul_agent.app.user_events import UserEventHandler
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
@@ -46,13 +47,13 @@ from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, contents, load_contexts
-from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, Removed, StartAgain, StorageError
+from pyconsul_agent.errors import ConfigError, ConsulError, Removed, StartAgain, StorageError
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import Gate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
-from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX, Listeners
+from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest
@@ -61,17 +62,6 @@ from pyconsul_agent.telemetry.logging import LogStream, parse_level
 if TYPE_CHECKING:
     from pyconsul_agent.app.notifications import Notifications
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
-
-START_AGAIN = -1
-"""A pseudo exit code that asks the agent's owner to stop it and create a new one."""
-REMOVED = 78
-"""The exit code used when a machine was removed from its cluster or is a clone. systemd does not restart the agent."""
-CLEAN_STOP = "PYCONSUL_CLEAN_STOP"
-"""An environment variable that makes exit codes suitable for a service manager.
-
-If it is set to 1, exit code 1 is reserved for failures that a restart may fix. Stopping on a signal then exits with 0,
-and a cloned agent exits with 78.
-"""
 
 
 class Agent:
@@ -176,6 +166,8 @@ class Agent:
         self._events = Events(options.node_name, self.state.live_services)
         self._sync = factories.make_anti_entropy(env, self.state, node, tokens, log)
         self._remote_exec = functools.cache(lambda: factories.make_remote_exec(options, env, node, tokens, log))
+        execute = None if options.disable_remote_exec else self._start_remote_exec
+        self._user_events = UserEventHandler(self._events, execute, log)
         self._client = factories.make_client(env, self._tls)
         self._registry = factories.make_registry(
             options, env, self.state, self._sync, node, self._client, self._tls, log
@@ -271,6 +263,16 @@ class Agent:
         self._tasks.start(self._stop_if_copy(), "twin watch")
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)
+        self._start_background_tasks(options)
+        await self._open_ports(options)
+        self._watches.exchange(watches)
+        self._tasks.start(self._reloader.run(), "reload")
+        if self._config_check is not None:
+            self._tasks.start(self._config_check.run(), "configuration check")
+        await self._joins.start(self._tasks, self._join_failed)
+        self._tasks.start(self._sync.run(), "anti-entropy")
+
+    def _start_background_tasks(self, options: Options) -> None:
         self._tasks.start(self._registry.run(), "check reaper")
         self._tasks.start(self._orders.run(), "orders")
         if self._registry.central is not None:
@@ -302,6 +304,8 @@ class Agent:
                 ),
                 "coordinates",
             )
+
+    async def _open_ports(self, options: Options) -> None:
         if options.ports.http > 0:
             with locating(options.origins):
                 mode, owner = socket_owner(options)
@@ -317,12 +321,6 @@ class Agent:
         if options.ports.grpc > 0 or options.ports.grpc_tls > 0:
             self.options = await xds.open_ports(self._grpc, options, self._tls, self._log)
             self._self_endpoints.show(factories.make_identity(self.options, self.node_id, self.state))
-        self._watches.exchange(watches)
-        self._tasks.start(self._reloader.run(), "reload")
-        if self._config_check is not None:
-            self._tasks.start(self._config_check.run(), "configuration check")
-        await self._join()
-        self._tasks.start(self._sync.run(), "anti-entropy")
 
     def _contexts(self, options: Options) -> Contexts:
         """Load the TLS contexts from the current files. Raises ConfigError."""
@@ -381,22 +379,6 @@ class Agent:
             log = self._log.named("server").named("raft")
             await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage(options), log)
 
-    async def _join(self) -> None:
-        options, delegate, log = self.options, self.delegate, self._log
-        if options.retry_join:
-            self._tasks.start(self._retry_join(self._joins.retry_lan), "retry join lan")
-        if options.server and options.retry_join_wan:
-            self._tasks.start(self._retry_join(self._joins.retry_wan), "retry join wan")
-        if options.start_join and delegate.looks_for_others:
-            # This is a restart, so the configured members may have moved. The search for known servers will find them.
-            self._tasks.start(self._join_again(options.start_join), "join")
-        elif options.start_join:
-            await join_with_own_name(
-                self._joins.lan, options.start_join, lambda: delegate.name_taken_by, log, name=options.node_name
-            )
-        if options.start_join_wan:
-            await join_once(delegate.join_wan, options.start_join_wan, log, pool="wan")
-
     async def _stop_if_copy(self) -> None:
         twin = await self.delegate.wait_for_twin()
         text = (
@@ -409,23 +391,6 @@ class Agent:
             self._fatal(Removed(text))
         else:
             self._fatal(ConsulError(text))
-
-    async def _join_again(self, addresses: tuple[str, ...]) -> None:
-        try:
-            await join_once(self.delegate.join_lan, addresses, self._log, pool="lan")
-        except JoinFailed as error:
-            self._log.info(
-                "No member found at the configured join addresses, looking for known servers", error=str(error)
-            )
-
-    async def _retry_join(self, retry: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await retry()
-        except JoinFailed as error:
-            self._log.error("Retry join failed", error=str(error))
-            self.failure = f"Retry join failed: {error}"
-            self.exit_code = 1
-            self.finished.set()
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, before `stop`.
@@ -505,17 +470,7 @@ class Agent:
         self.state.set_meta(node_info(options, self.node_id).meta)
         self._self_endpoints.show(factories.make_identity(options, self.node_id, self.state))
         self._http.set_connections_per_client(fresh.limits.http_max_conns_per_client)
-        if isinstance(self.delegate, ClientNode):
-            self.delegate.set_call_limit(fresh.limits.rpc_rate, fresh.limits.rpc_max_burst)
-            self.delegate.set_call_timeout(fresh.limits.rpc_client_timeout)
-        else:
-            self.delegate.set_request_rates(request_rates(fresh))
-            self.delegate.set_limits(
-                trailing_logs=fresh.raft_trailing_logs,
-                snapshot_threshold=fresh.raft_snapshot_threshold,
-                snapshot_interval_s=fresh.raft_snapshot_interval,
-                connections_per_client=fresh.limits.rpc_max_conns_per_client,
-            )
+        apply_node_limits(self.delegate, fresh)
         self._cache.limit(fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst)
         self._metrics.registry.set_filter(fresh.telemetry.prefix_filter)
         self._outside.show(factories.make_ui(options, self._env))
@@ -570,26 +525,10 @@ class Agent:
         self._sync.tokens_changed()
 
     def _user_event(self, event: UserEvent) -> None:
-        if not event.name.startswith(USER_EVENT_PREFIX):
-            return
-        try:
-            taken = self._events.take(event)
-        except DecodeError as error:
-            self._log.warn("user event ignored", name=event.name, error=str(error))
-            return
-        if taken is None:
-            return
-        # Servers authorize the event's outer name, not the one in its payload.
-        if taken.name == REMOTE_EXEC and event.name == USER_EVENT_PREFIX + REMOTE_EXEC:
-            self._asked_to_execute(taken)
-        else:
-            self._log.debug("new event", event_name=taken.name, event_id=taken.id)
+        self._user_events.handle(event)
 
-    def _asked_to_execute(self, event: Event) -> None:
-        if self.options.disable_remote_exec:
-            self._log.info("ignoring remote exec event, disabled.", event_id=event.id)
-        else:
-            self._tasks.start(self._remote_exec().run(event), "remote exec")
+    def _start_remote_exec(self, event: Event) -> None:
+        self._tasks.start(self._remote_exec().run(event), "remote exec")
 
     def _server_appeared(self) -> None:
         """On a client, resync and refresh the cache when a server appears. A server already has the state."""
@@ -602,6 +541,11 @@ class Agent:
         options = self.options
         if options.acl.enabled and datacenter == options.primary_datacenter != options.datacenter:
             self._sync.tokens_changed()
+
+    def _join_failed(self, reason: str) -> None:
+        self.failure = reason
+        self.exit_code = 1
+        self.finished.set()
 
     def _fatal(self, error: BaseException) -> None:
         """Make the process exit, because the agent cannot continue (for example, a failed disk or a duplicate ID)."""

@@ -1,4 +1,4 @@
-"""Implements `retry_join` and `retry_join_wan`, including cloud auto-join."""
+"""Implements `start_join`, `retry_join` and their WAN variants, including cloud auto-join."""
 
 from __future__ import annotations
 
@@ -6,12 +6,22 @@ import functools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.agent.joining import Join, LastJoin, RetryRules, join_until_done, join_when_stranded
+from pyconsul_agent.agent.joining import (
+    Join,
+    JoinFailed,
+    LastJoin,
+    RetryRules,
+    join_once,
+    join_until_done,
+    join_when_stranded,
+    join_with_own_name,
+)
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.cloud_join import is_cloud
@@ -39,6 +49,41 @@ class Joins:
             return await join(await self.find(addresses))
 
         return found_and_joined
+
+    async def start(self, tasks: TaskOwner, gave_up: Callable[[str], None]) -> None:
+        """Join the configured addresses. Raises ConsulError if `start_join` or `start_join_wan` fails.
+
+        Retries continue in `tasks`. `gave_up` is called with the reason when they are exhausted.
+        """
+        options, delegate, log = self._options, self._node, self._log
+        if options.retry_join:
+            tasks.start(self._retry_join(self.retry_lan, gave_up), "retry join lan")
+        if options.server and options.retry_join_wan:
+            tasks.start(self._retry_join(self.retry_wan, gave_up), "retry join wan")
+        if options.start_join and delegate.looks_for_others:
+            # This is a restart, so the configured members may have moved. The search for known servers will find them.
+            tasks.start(self._join_again(options.start_join), "join")
+        elif options.start_join:
+            await join_with_own_name(
+                self.lan, options.start_join, lambda: delegate.name_taken_by, log, name=options.node_name
+            )
+        if options.start_join_wan:
+            await join_once(delegate.join_wan, options.start_join_wan, log, pool="wan")
+
+    async def _join_again(self, addresses: tuple[str, ...]) -> None:
+        try:
+            await join_once(self._node.join_lan, addresses, self._log, pool="lan")
+        except JoinFailed as error:
+            self._log.info(
+                "No member found at the configured join addresses, looking for known servers", error=str(error)
+            )
+
+    async def _retry_join(self, retry: Callable[[], Awaitable[None]], gave_up: Callable[[str], None]) -> None:
+        try:
+            await retry()
+        except JoinFailed as error:
+            self._log.error("Retry join failed", error=str(error))
+            gave_up(f"Retry join failed: {error}")
 
     async def retry_lan(self) -> None:
         """Join the LAN pool.

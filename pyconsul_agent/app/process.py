@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.app import preload
 from pyconsul_agent.app.backup_s3 import check_ca_file
-from pyconsul_agent.app.compose import CLEAN_STOP, REMOVED, START_AGAIN, Agent
+from pyconsul_agent.app.compose import Agent
+from pyconsul_agent.app.exit_codes import CLEAN_STOP, REMOVED, START_AGAIN
 from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
 from pyconsul_agent.app.preflight import judge
 from pyconsul_agent.app.reload import Reread

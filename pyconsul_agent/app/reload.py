@@ -8,14 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.agent.reload import Definitions, examine, exchange
+from pyconsul_agent.app.settings import request_rates
+from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
+
+if TYPE_CHECKING:
+    from pyconsul_agent.server.node import ServerNode
 
 Reread = Callable[[], Options]
 
@@ -26,6 +32,21 @@ def warn_of_restart(started_with: Options, fresh: Options, log: Log) -> None:
 
     if keys := awaiting_restart(started_with, fresh):
         log.warn("These changes need a restart", keys=", ".join(keys))
+
+
+def apply_node_limits(node: ClientNode | ServerNode, fresh: Options) -> None:
+    """Apply the reloadable RPC and Raft limits."""
+    if isinstance(node, ClientNode):
+        node.set_call_limit(fresh.limits.rpc_rate, fresh.limits.rpc_max_burst)
+        node.set_call_timeout(fresh.limits.rpc_client_timeout)
+    else:
+        node.set_request_rates(request_rates(fresh))
+        node.set_limits(
+            trailing_logs=fresh.raft_trailing_logs,
+            snapshot_threshold=fresh.raft_snapshot_threshold,
+            snapshot_interval_s=fresh.raft_snapshot_interval,
+            connections_per_client=fresh.limits.rpc_max_conns_per_client,
+        )
 
 
 class Reloader:

@@ -11,7 +11,8 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from pyconsul_agent.app.compose import START_AGAIN, Agent
+from pyconsul_agent.app.compose import Agent
+from pyconsul_agent.app.exit_codes import START_AGAIN
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.exit_codes import REMOVED
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import serve_streams

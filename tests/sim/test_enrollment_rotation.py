@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.exit_codes import REMOVED
 from pyconsul_agent.cli.systemd import Unit
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing

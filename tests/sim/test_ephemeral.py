@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.exit_codes import REMOVED
 from pyconsul_agent.server.enrollment.presence import ARRIVAL_S
 from tests.sim.enrollment_support import ROUTES, YEAR_S, remove, simulate
 from tests.sim.fleet_support import disk_of, machines, retirements, what_works

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.exit_codes import REMOVED
 from pyconsul_agent.server.enrollment import retirement, stages
 from tests.sim.enrollment_support import ROUTES, remove, secrets, simulate
 from tests.sim.fleet_support import disk_of, machines, retire, what_works

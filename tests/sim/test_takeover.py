@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.exit_codes import REMOVED
 from pyconsul_agent.app.leader_polls import POLL_S
 from pyconsul_agent.recovery.leader_record import RECORD_FILE
 from pyconsul_agent.sim.cluster import DATA_DIR

@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.exit_codes import REMOVED
 from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate

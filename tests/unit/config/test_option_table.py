@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.acl import own_tokens
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.joining import RetryRules
-from pyconsul_agent.app import compose, factories, files
+from pyconsul_agent.app import factories, files
 from pyconsul_agent.app import settings as made
 from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.compose import Agent
@@ -110,7 +110,7 @@ def inside(options):
             )
             seen["tasks"] = sorted(task.get_name() for task in agent._tasks._tasks)
             agent.options = replace(agent.options, server=True)
-            await agent._join()
+            await agent._joins.start(agent._tasks, agent._join_failed)
             await asyncio.sleep(0)
             state, http = agent.state, agent._http
             seen["held"] = (
@@ -131,7 +131,7 @@ def inside(options):
     with pytest.MonkeyPatch.context() as patch, World(seed=1) as world:
         patch.setattr("pyconsul_agent.app.joins.join_until_done", joined)
         for name in ("join_once", "join_with_own_name"):
-            patch.setattr(compose, name, joined)
+            patch.setattr(f"pyconsul_agent.app.joins.{name}", joined)
         host = world.host(IP)
         if options.resolved.bind != IP:
             options = replace(options, resolved=replace(options.resolved, bind=IP))

@@ -1,0 +1,43 @@
+"""Handles the user events that arrive by gossip, including requests for remote execution."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.agent.events import REMOTE_EXEC, Event, Events
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX
+from pyconsul_agent.structs.member import UserEvent
+
+
+class UserEventHandler:
+    """Stores each user event in `events`. `execute` starts a remote execution, and is None if that is disabled."""
+
+    def __init__(self, events: Events, execute: Callable[[Event], object] | None, log: Log) -> None:
+        self._events = events
+        self._execute = execute
+        self._log = log
+
+    def handle(self, event: UserEvent) -> None:
+        """Handle one gossip event. Malformed events are logged and dropped."""
+        if not event.name.startswith(USER_EVENT_PREFIX):
+            return
+        try:
+            taken = self._events.take(event)
+        except DecodeError as error:
+            self._log.warn("user event ignored", name=event.name, error=str(error))
+            return
+        if taken is None:
+            return
+        # Servers authorize the event's outer name, not the one in its payload.
+        if taken.name == REMOTE_EXEC and event.name == USER_EVENT_PREFIX + REMOTE_EXEC:
+            self._asked_to_execute(taken)
+        else:
+            self._log.debug("new event", event_name=taken.name, event_id=taken.id)
+
+    def _asked_to_execute(self, event: Event) -> None:
+        if self._execute is None:
+            self._log.info("ignoring remote exec event, disabled.", event_id=event.id)
+        else:
+            self._execute(event)
