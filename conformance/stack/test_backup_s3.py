@@ -67,7 +67,7 @@ def test_a_cluster_whose_machines_are_all_lost_is_restored_from_the_bucket(lan):
         newest = page.run("aws s3 ls", new).split()[-1]
         assert "KVS" in page.run("aws s3 cp", new, {SHOWN_NAME: newest})
         configure(page, new)
-    restoring = Recipe("restore")
+    restoring = Recipe("recovery", "Verifying a backup", "After losing all servers", "After a recovery")
     restoring.run("install -init -restore", new)
     assert new.run("pyconsul kv get -token-file web.token web/color") == "blue\n"
     wait_for(lambda: new.log().count("copied and verified") >= 3, "the new server's copies", timeout_s=240, every_s=1)

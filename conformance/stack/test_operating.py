@@ -100,7 +100,7 @@ def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
     for server in lost:
         server.power_off()
     wait_for(lambda: not enrolled.api("GET /v1/status/leader"), "the quorum is lost")
-    with whole("lost-quorum") as page:
+    with whole("recovery", "Recovering stopped servers") as page:
         page.run("operator recover", left)
         page.run("cluster retire", left)
     wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client reads again")
@@ -119,7 +119,10 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
     )  # or it may come amid the rotation
     lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
     wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
-    with whole("backup") as page, whole("restore") as restoring:
+    with (
+        whole("backup") as page,
+        whole("recovery", "Verifying a backup", "After losing all servers", "After a recovery") as restoring,
+    ):
         page.run("cp /var/lib/pyconsul/backup.key", lost[0])
         for server in lost:
             server.power_off()
