@@ -55,7 +55,7 @@ def test_a_cluster_whose_machines_are_all_lost_is_restored_from_the_bucket(lan):
     production.run("install -init", old)
     production.run("> web.token", old)
     old.run("pyconsul kv put -token-file web.token web/color blue; cp /var/lib/pyconsul/backup.key .")
-    with whole("backup-s3") as page:
+    with whole("backup", "Backups in S3") as page:
         configure(page, old)
         page.run("validate", old)
         wait_for(lambda: old.log().count("copied and verified") >= 4, "four copies", timeout_s=240, every_s=1)

@@ -120,7 +120,7 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
     lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
     wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
     with (
-        whole("backup") as page,
+        whole("backup", "The key", "Copying backups off the machine", "Reading keys from a backup") as page,
         whole("recovery", "Verifying a backup", "After losing all servers", "After a recovery") as restoring,
     ):
         page.run("cp /var/lib/pyconsul/backup.key", lost[0])

@@ -118,7 +118,7 @@ def test_t_old_backup_restored():
     """A server that comes back with an older copy of its disk is filled again while the others live.
 
     It cannot lead before, because its log is shorter. That it had promised more than it knows, nobody can tell when a
-    majority is restored so: only snapshots are backups (docs/guides/operations.md).
+    majority is restored so: only snapshots are backups (docs/guides/backup.md).
     """
 
     async def scenario(run):
