@@ -63,7 +63,7 @@ def test_a_cluster_is_set_up_and_gets_new_certificates_a_new_ca_and_a_new_gossip
             envoy.sendall(HTTP2_OPENING)
             assert envoy.recv(4, socket.MSG_WAITALL)[3:] == bytes([SETTINGS_FRAME]), "Envoy needs no certificate"
 
-        restart, on_call = Recipe("rolling-restart"), {"/var/lib/pyconsul/admin.token": "on-call.token"}
+        restart, on_call = Recipe("operations", "Rolling restart"), {"/var/lib/pyconsul/admin.token": "on-call.token"}
         restart.run("list-peers", first, on_call)
         restart.run("systemctl restart", first)
 

@@ -68,7 +68,7 @@ def start_prometheus(cluster):
     host.add_unit("prometheus", path, *flags, "--web.listen-address=127.0.0.1:9090")
     with whole("monitoring") as page:
         page.write("/etc/pyconsul.d/metrics.hcl", *cluster.servers)
-        cluster.restart_servers(Recipe("rolling-restart"))
+        cluster.restart_servers(Recipe("operations", "Rolling restart"))
         page.run("> prometheus.token", cluster.servers[0])
         page.write("/etc/pyconsul.d/ca-copy.hcl", host)
         page.run("restart prometheus", host)
@@ -82,7 +82,9 @@ def test_prometheus_scrapes_over_https_through_a_new_ca_and_alerts_fire(enrolled
     assert host.path("/var/lib/pyconsul-ca/ca.pem").stat().st_mode & 0o777 == 0o644
 
     enrolled.servers[0].run("pyconsul cluster rotate ca")
-    enrolled.restart_servers(Recipe("rolling-restart"))  # or Prometheus could go on with the connections that it has
+    enrolled.restart_servers(
+        Recipe("operations", "Rolling restart")
+    )  # or Prometheus could go on with the connections that it has
     before = set(seen.scraped().values())
     wait_for(lambda: len(set(seen.scraped().values()) - before) == 3, "scrapes under the new CA")
 
@@ -137,7 +139,7 @@ def test_counters_are_right_after_idling_and_a_rolling_restart_and_only_a_stoppe
     vanished = {name: series.keys() - seen.query(name).keys() for name, series in series_before.items()}
     assert {name: labels for name, labels in vanished.items() if labels} == {}
 
-    enrolled.restart_servers(Recipe("rolling-restart"))
+    enrolled.restart_servers(Recipe("operations", "Rolling restart"))
     seen.wait_for_new_scrapes()
     seen.wait_for_new_scrapes()
     assert counters_that_fell(seen, start, allowed=1) == {}

@@ -51,7 +51,7 @@ def test_dnsmasq_gives_ordinary_programs_the_addresses_of_the_servers(enrolled):
 
 
 def test_writes_go_on_through_a_rolling_restart(enrolled):
-    with whole("rolling-restart") as page, enrolled.writes(enrolled.application_token()) as answers:
+    with whole("operations", "Rolling restart") as page, enrolled.writes(enrolled.application_token()) as answers:
         enrolled.restart_servers(page)
     assert len(failures(answers)) <= 3, "only the write that is on its way through each server when it stops"
     assert [server.log().count("Consul agent running") for server in enrolled.servers] == [2, 2, 2]
@@ -65,7 +65,7 @@ def test_an_upgrade_judges_the_configuration_as_that_of_an_enrolled_agent(enroll
         assert "Index" in first.run("pyconsul snapshot inspect before-upgrade.snap")
         for machine in (*enrolled.servers, client):
             assert "Configuration is valid!" in page.run("validate", machine)
-        enrolled.restart_servers(Recipe("rolling-restart"))
+        enrolled.restart_servers(Recipe("operations", "Rolling restart"))
         client.run("systemctl restart pyconsul")
         assert re.search(r"^pyconsul \S+: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
         first.write("/etc/pyconsul.d/old.hcl", "bootstrap_expect = 3")
@@ -77,7 +77,7 @@ def test_the_leader_is_replaced_while_writes_go_on_and_a_client_that_names_only_
     old, staying, _ = enrolled.servers
     assert enrolled.leader() is old
     new, token, admin = enrolled.lan.add("s4", "10.0.0.4"), enrolled.application_token(), enrolled.admin
-    with whole("replace-a-server") as page, enrolled.writes(token) as answers:
+    with whole("operations", "Replacing a server") as page, enrolled.writes(token) as answers:
         page.run("install -retry-join", new, {"PYC1-server-...": page.run("cluster token", staying).strip()})
         page.run("list-peers", staying)
         page.run("transfer-leader", staying)

@@ -112,7 +112,7 @@ class Application:
 
 def test_an_upgrade_from_an_earlier_release_loses_no_write_lock_or_change(lan, released):
     *servers, client = machines = cluster_of(lan, released)
-    first, restart = servers[0], Recipe("rolling-restart")
+    first, restart = servers[0], Recipe("operations", "Rolling restart")
     admin = first.path("management.token").read_text().strip()
     rules = 'key_prefix "app/" { policy = "write" } session "c1" { policy = "write" }'
     token = first.run(
