@@ -24,7 +24,7 @@ def until_stopped_as_removed(machine):
 
 def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobody_more(enrolled):
     server, client, token = enrolled.servers[0], enrolled.client, enrolled.application_token()
-    with whole("leaked-token") as page:
+    with whole("security-incidents", "Before you start", "A leaked token") as page:
         page.run("export", server)
         assert "all keys" in page.run("kv keep", server)
         enrolled.production.run("services register", client)
@@ -58,7 +58,7 @@ def test_a_stolen_client_and_a_stolen_server_are_shut_out_and_their_secrets_are_
     (trusted, other, stolen), client = enrolled.servers, enrolled.client
     token, admin = enrolled.application_token(), enrolled.admin
     old_root = enrolled.api("GET /v1/connect/ca/roots")["ActiveRootID"]
-    with whole("stolen-machine") as page:
+    with whole("security-incidents", "Before you start", "A stolen machine") as page:
         page.run("export", trusted)
         page.run("remove c1", trusted)
         until_stopped_as_removed(client)
