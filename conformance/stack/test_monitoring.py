@@ -82,9 +82,8 @@ def test_prometheus_scrapes_over_https_through_a_new_ca_and_alerts_fire(enrolled
     assert host.path("/var/lib/pyconsul-ca/ca.pem").stat().st_mode & 0o777 == 0o644
 
     enrolled.servers[0].run("pyconsul cluster rotate ca")
-    enrolled.restart_servers(
-        Recipe("operations", "Rolling restart")
-    )  # or Prometheus could go on with the connections that it has
+    # Without a restart, Prometheus could keep using its open connections.
+    enrolled.restart_servers(Recipe("operations", "Rolling restart"))
     before = set(seen.scraped().values())
     wait_for(lambda: len(set(seen.scraped().values()) - before) == 3, "scrapes under the new CA")
 

@@ -33,11 +33,11 @@ _TEXT = """\
 Description=pyconsul agent
 Wants=network-online.target
 After=network-online.target
-# No start limit: the agent comes back whenever the cause, such as a full disk, is gone.
+# Disable the start limit, so that the agent recovers once a fault such as a full disk is fixed.
 StartLimitIntervalSec=0
 {assertion}
 [Service]
-# READY=1 comes when the agent serves; it does not wait for -retry-join, or the first servers would never be ready.
+# The agent is ready once it serves requests. If it waited for -retry-join, the first servers would never be ready.
 Type=notify
 User=pyconsul
 Group=pyconsul
@@ -45,17 +45,17 @@ Group=pyconsul
 StateDirectoryMode=0750
 {pinned}ExecStart={command}
 ExecReload=/bin/sh -c "kill -HUP $$MAINPID"
-# At this signal the agent stops without leaving its cluster, so its services stay registered during a restart.
+# This signal stops the agent without leaving its cluster, so its services stay registered during a restart.
 RestartKillSignal=SIGUSR2
-# Without this a server that is told to stop ends with 1, as Consul's does, and so does one that fails.
+# Exit with 0 on a requested stop. By default a server exits with 1, as in Consul, which looks like a failure.
 Environment=PYCONSUL_CLEAN_STOP=1
 Restart=on-failure
 RestartSec=5
-# The exit code of a machine that was removed from its cluster, or is a clone.
+# Do not restart an agent that was removed from its cluster, or is a clone.
 RestartPreventExitStatus=78
 TimeoutStopSec=20
 LimitNOFILE=65536
-# DNS on port 53, where it is wanted.
+# Allow the agent to serve DNS on port 53.
 AmbientCapabilities=CAP_NET_BIND_SERVICE
 # There is no sandbox: script checks and handlers would inherit it, and would not see the real machine.
 

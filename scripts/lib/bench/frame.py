@@ -65,7 +65,7 @@ def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.Argument
     return made
 
 
-# --- makes and agents -----------------------------------------------------------------------------------------
+# --- implementations and agents -------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)

@@ -187,7 +187,7 @@ class FaultDriver:
                     return other
         return None
 
-    # --- their beginnings and ends ----------------------------------------------------------------------------------
+    # --- starting and ending faults ---------------------------------------------------------------------------------
 
     async def _end(self, fault: Fault, victim: Server) -> None:
         """End a fault that needs no cleanup beyond what `_heal` does."""
@@ -278,7 +278,7 @@ class FaultDriver:
     def _others(self, victim: Server) -> list[int]:
         return [server.number for server in self._servers if server is not victim]
 
-    # --- and after ----------------------------------------------------------------------------------------------------
+    # --- recovery -----------------------------------------------------------------------------------------------------
 
     async def recover(self, after: str) -> None:
         """Wait until all servers are voters and have seen a new write. Record a violation if that times out.

@@ -107,7 +107,7 @@ class Net:
         """Return the prefix that runs a command in a server's namespace. It uses exec, so the PID stays the same."""
         return ("nsenter", f"--net=/run/netns/{self.name(number)}")
 
-    # --- cuts -------------------------------------------------------------------------------------------------------
+    # --- partitions -------------------------------------------------------------------------------------------------
 
     def cut(self, number: int, others: Iterable[int], *, incoming: bool, outgoing: bool) -> None:
         """Drop a server's packets from (`incoming`) or to (`outgoing`) the others, without closing connections."""

@@ -82,7 +82,7 @@ class Server(AgentProcess):
             self._clock.write_bytes(struct.pack("d", 0.0))
             self._sync_delay.write_bytes(struct.pack("d", 0.0))
 
-    # --- its life ---------------------------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------------------------
 
     def start(self, *more: str) -> Server:
         """Start the process, without waiting for it to be ready."""
@@ -111,7 +111,7 @@ class Server(AgentProcess):
             await asyncio.sleep(0.05)
         return self.process.poll()
 
-    # --- its surroundings -------------------------------------------------------------------------------------------
+    # --- environment ------------------------------------------------------------------------------------------------
 
     def set_clock(self, offset_s: float) -> None:
         """Set the server's wall clock ahead by `offset_s`. This works only for pyconsul, as Go bypasses libc."""
@@ -146,7 +146,7 @@ class Server(AgentProcess):
         for each in self.data.iterdir():
             shutil.rmtree(each) if each.is_dir() else each.unlink()
 
-    # --- asking it --------------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------------
 
     async def ask(self, method: str, path: str, body: bytes = b"", *, timeout_s: float = 10.0) -> Answer:
         """Send an HTTP request to the server. Raises NoAnswer."""
