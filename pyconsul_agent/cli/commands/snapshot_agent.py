@@ -97,6 +97,7 @@ def restore_if_new(context: Context, folder: str) -> int:
             continue
         if not _is_new(context, index):
             context.say("The cluster already has data, so nothing is restored")
+            _warn_if_behind(context, path, index)
             return 0
         if not _sees_everything(context):
             context.complain(
@@ -126,6 +127,19 @@ def _is_new(context: Context, saved_index: int) -> bool:
         return False
     # The snapshot index covers all tables, so tokens also count as data.
     return expect_ok(api.reply(call(Snapshots.save))).index < saved_index
+
+
+def _warn_if_behind(context: Context, path: str, saved_index: int) -> None:
+    """Warn if the cluster's index is below the archive's, as when a rebuilt cluster got data before its restore."""
+    try:
+        index = expect_ok(context.api().reply(call(Snapshots.save))).index
+    except APIError:  # the save that follows makes the same request, and reports and retries it
+        return
+    if index < saved_index:
+        context.complain(
+            f"Warning: the cluster is at index {index}, but {path} is at index {saved_index}, so the cluster may have "
+            "lost data. New archives will replace this one: copy it, or restore it with `snapshot restore`"
+        )
 
 
 def _sees_everything(context: Context) -> bool:

@@ -96,6 +96,13 @@ def test_a_cluster_with_a_past_is_never_overwritten(tmp_path, cluster):
     assert "The cluster already has data, so nothing is restored" in out
 
 
+@pytest.mark.parametrize(("index", "warns"), [(5, True), (1_000_000, False)])
+def test_skipped_restore_warns_if_the_cluster_is_behind_the_archive(tmp_path, index, warns):
+    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    code, _, err = run(Cluster(services=("consul", "web"), index=index), tmp_path, "-restore")
+    assert (code, "may have lost data" in err) == (0, warns)
+
+
 @pytest.mark.parametrize(
     ("flags", "text"), [(("-retain=0",), "-retain must be at least 1"), (("x",), "Too many arguments")]
 )
