@@ -109,7 +109,7 @@ def inside(options):
                 agent._grpc.addresses,
             )
             seen["tasks"] = sorted(task.get_name() for task in agent._tasks._tasks)
-            agent.options = replace(agent.options, server=True)
+            agent._joins._options = replace(agent.options, server=True)
             await agent._joins.start(agent._tasks, agent._join_failed)
             await asyncio.sleep(0)
             state, http = agent.state, agent._http
