@@ -142,6 +142,8 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
     if saved:
         node, _, saved_path = unquote(saved).partition(":")
         context.say(f"Saved the previous state on {node} as {saved_path}")
+        if saved_path.endswith(".backup"):  # only an enrolled cluster saves this format
+            context.say("Join tokens may have been revoked or lost: check `cluster token -list`")
     context.say("Restored snapshot")
     return 0
 

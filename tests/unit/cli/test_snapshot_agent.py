@@ -151,3 +151,13 @@ def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeyp
 def test_a_negative_interval_is_refused(tmp_path):
     """It would save without a pause, and so replace all archives within seconds."""
     assert run(Cluster(), tmp_path / "none", "-interval=-1h") == (1, "", "-interval must not be negative\n")
+
+
+@pytest.mark.parametrize(("backup", "is_enrolled"), [("s1:/old.backup", True), ("s1:/old.snap", False)])
+def test_restore_mentions_join_tokens_only_in_an_enrolled_cluster(tmp_path, backup, is_enrolled):
+    def cluster(method, *request):
+        return (200, {"X-Pyconsul-Backup": backup}, b"", False) if method == "PUT" else Cluster()(method, *request)
+
+    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    code, out, _ = run(cluster, tmp_path, "-restore")
+    assert (code, "Join tokens may have been revoked" in out) == (0, is_enrolled)
