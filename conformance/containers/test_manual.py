@@ -23,7 +23,7 @@ from tests.support.waiting import SLOWNESS, until
 pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
 
 SECTIONS = {"readme": ("README.md", "In containers"), "manual": ("docs/guides/containers.md", "A cluster")}
-SECURED = ("README.md", "A secured cluster")
+SECURED = ("docs/guides/containers.md", "A secured cluster")
 SECURED_WITHIN_S = 30
 BLOCK_TIMEOUT_S = 180
 PATIENCE_S = 60
@@ -139,7 +139,7 @@ def test_the_secure_compose_file_starts_after_the_plain_one_and_its_login_link_w
 
 
 def holds_on(servers: list[str], value: str) -> bool:
-    """Whether each of these servers has the README's key in its own state."""
+    """Whether each of these servers has the guide's key in its own state."""
     return all(as_admin(name, "kv get -stale app/color") == f"{value}\n" for name in servers)
 
 
