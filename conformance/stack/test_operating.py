@@ -51,7 +51,7 @@ def test_dnsmasq_gives_ordinary_programs_the_addresses_of_the_servers(enrolled):
 
 
 def test_writes_go_on_through_a_rolling_restart(enrolled):
-    with whole("rolling-restart") as page, enrolled.writes(enrolled.application_token()) as answers:
+    with whole("operations", "Rolling restart") as page, enrolled.writes(enrolled.application_token()) as answers:
         enrolled.restart_servers(page)
     assert len(failures(answers)) <= 3, "only the write that is on its way through each server when it stops"
     assert [server.log().count("Consul agent running") for server in enrolled.servers] == [2, 2, 2]
@@ -65,7 +65,7 @@ def test_an_upgrade_judges_the_configuration_as_that_of_an_enrolled_agent(enroll
         assert "Index" in first.run("pyconsul snapshot inspect before-upgrade.snap")
         for machine in (*enrolled.servers, client):
             assert "Configuration is valid!" in page.run("validate", machine)
-        enrolled.restart_servers(Recipe("rolling-restart"))
+        enrolled.restart_servers(Recipe("operations", "Rolling restart"))
         client.run("systemctl restart pyconsul")
         assert re.search(r"^pyconsul \S+: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
         first.write("/etc/pyconsul.d/old.hcl", "bootstrap_expect = 3")
@@ -77,7 +77,7 @@ def test_the_leader_is_replaced_while_writes_go_on_and_a_client_that_names_only_
     old, staying, _ = enrolled.servers
     assert enrolled.leader() is old
     new, token, admin = enrolled.lan.add("s4", "10.0.0.4"), enrolled.application_token(), enrolled.admin
-    with whole("replace-a-server") as page, enrolled.writes(token) as answers:
+    with whole("operations", "Replacing a server") as page, enrolled.writes(token) as answers:
         page.run("install -retry-join", new, {"PYC1-server-...": page.run("cluster token", staying).strip()})
         page.run("list-peers", staying)
         page.run("transfer-leader", staying)
@@ -100,7 +100,7 @@ def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
     for server in lost:
         server.power_off()
     wait_for(lambda: not enrolled.api("GET /v1/status/leader"), "the quorum is lost")
-    with whole("lost-quorum") as page:
+    with whole("recovery", "Recovering stopped servers") as page:
         page.run("operator recover", left)
         page.run("cluster retire", left)
     wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client reads again")
@@ -119,7 +119,10 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
     )  # or it may come amid the rotation
     lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
     wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
-    with whole("backup") as page, whole("restore") as restoring:
+    with (
+        whole("backup", "The key", "Copying backups off the machine", "Reading keys from a backup") as page,
+        whole("recovery", "Verifying a backup", "After losing all servers", "After a recovery") as restoring,
+    ):
         page.run("cp /var/lib/pyconsul/backup.key", lost[0])
         for server in lost:
             server.power_off()
