@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from conformance.vectors.check_fsm import log as recorded_log
-from pyconsul_agent.acl.resolved import Unrestricted
+from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.interfaces.http import catalog, config, connect, coordinate, health, intention, kv, operator, query
 from pyconsul_agent.interfaces.http import session as sessions
@@ -150,7 +150,7 @@ class Bench:
             AutopilotOperator(store, proposer, blocking, dict),
             PreparedQueries(
                 store, proposer, blocking, near, datacenter=datacenter, draw=random.Random(1), uuid=self.uuid,
-                others=list, remote=remote, tokens=Unrestricted(), log=log,
+                others=list, remote=remote, tokens=UnrestrictedResolver(), log=log,
             ),
             rpc_config.ConfigEntries(
                 store, proposer, blocking, prove=leading.verify, connect_enabled=lambda: connect_enabled

@@ -16,7 +16,7 @@ from hpack import Decoder
 
 from conformance.vectors.case import Case, load, same
 from conformance.vectors.check_rpc_connections import World
-from pyconsul_agent.acl.resolved import Unrestricted
+from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.streaming import Streaming
@@ -91,7 +91,7 @@ def streaming_world(store: Store) -> tuple[World, Streaming]:
     log: Any = Recorder()
     net: Any = MemoryNet("127.0.0.1", {})
     streaming = Streaming(
-        ServerDialer(net), clock, log, store, ServerDirectory("dc1", "s1"), Unrestricted(), datacenter="dc1"
+        ServerDialer(net), clock, log, store, ServerDirectory("dc1", "s1"), UnrestrictedResolver(), datacenter="dc1"
     )
     return World(grpc=streaming.serve), streaming
 

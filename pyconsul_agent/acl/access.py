@@ -20,8 +20,8 @@ from functools import reduce
 from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.refusals import missing
-from pyconsul_agent.acl.rules import NAMED, READ
+from pyconsul_agent.acl.denials import missing_permission
+from pyconsul_agent.acl.rules import NAMED_RESOURCES, READ
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import Record, replace
 
@@ -45,7 +45,7 @@ ALLOWED_RESOURCES = (
     "service",
     "session",
 )
-_WITH_NAME = frozenset((*NAMED, "intention"))
+_WITH_NAME = frozenset((*NAMED_RESOURCES, "intention"))
 
 
 class Access(Record, eq=False):
@@ -53,7 +53,7 @@ class Access(Record, eq=False):
 
     says: str
     """The permission as described in Consul's documentation, for use in tests and reference tables."""
-    looks_at_token: bool = True
+    uses_token: bool = True
     """Whether an unknown or expired token is refused."""
     allows: Callable[[Authorizer, Any], bool] | None = None
     """The predicate that authorizes a request. None means that any valid token is enough."""
@@ -63,7 +63,7 @@ class Access(Record, eq=False):
     """Whether denied callers get an empty reply instead of an error."""
     filter: Filter | None = None
     """The filter that reduces the reply to what the caller may see."""
-    judges_itself: str = ""
+    endpoint_check: str = ""
     """The permissions that the endpoint checks itself, because it must look something up first."""
     views: bool = False
     """Whether the endpoint reads the caller's view of the state."""
@@ -76,36 +76,36 @@ class Access(Record, eq=False):
     """The size up to which an RPC call is decoded for any caller."""
 
     @property
-    def asks(self) -> str:
+    def description(self) -> str:
         """A description of the required permissions."""
-        return self.judges_itself if self.allows is None and self.judges_itself else self.says
+        return self.endpoint_check if self.allows is None and self.endpoint_check else self.says
 
-    def filtered(self, by: Filter) -> Access:
+    def with_filter(self, by: Filter) -> Access:
         """Return a copy that filters the reply with `by`."""
         return replace(self, filter=by)
 
-    def viewing(self, by: Filter | None = None) -> Access:
+    def with_view(self, by: Filter | None = None) -> Access:
         """Return a copy whose endpoint reads only the state visible to the caller's token. `by` filters the reply."""
         return replace(self, views=True, filter=by)
 
-    def judged(self, says: str) -> Access:
+    def with_endpoint_check(self, says: str) -> Access:
         """Return a copy whose endpoint checks the further permissions described by `says`."""
-        return replace(self, judges_itself=says)
+        return replace(self, endpoint_check=says)
 
-    def large(self, *permissions: str, free_bytes: int = CALL_BYTES_FREE) -> Access:
+    def with_large_access(self, *permissions: str, free_bytes: int = CALL_BYTES_FREE) -> Access:
         """Return a copy with different requirements for large requests."""
         return replace(self, large_for=permissions, free_bytes=free_bytes)
 
-    def refusing(self, text: str) -> Access:
+    def with_denial_text(self, text: str) -> Access:
         """Return a copy with a different error text for denied callers."""
         return replace(self, refusal=text)
 
-    def hiding(self) -> Access:
+    def with_empty_reply(self) -> Access:
         """Return a copy that gives denied callers an empty reply."""
         return replace(self, hides=True)
 
 
-ANYONE = Access("anyone", looks_at_token=False)
+ANYONE = Access("anyone", uses_token=False)
 VALID = Access("any valid token")
 
 
@@ -149,11 +149,11 @@ def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
         return False
     if not access.refusal.startswith(DENIED):  # compat: other denial messages do not result in a 403
         raise RPCError(access.refusal)
-    permission, name = missing(access.allows, authorizer, request)
+    permission, name = missing_permission(access.allows, authorizer, request)
     raise PermissionDenied(access.refusal, lacks=permission, on=name)
 
 
-def answer(authorizer: Authorizer, resource: str, access: str, segment: str) -> bool:
+def evaluate_permission(authorizer: Authorizer, resource: str, access: str, segment: str) -> bool:
     """Evaluate one permission for `/v1/internal/acl/authorize`. Raises RPCError for an invalid resource or level."""
     if resource not in ALLOWED_RESOURCES:
         raise RPCError(f'Invalid ACL resource requested: "{resource}"')

@@ -23,7 +23,10 @@ ANY = "*"
 """The wildcard that matches all services in an intention."""
 
 _PRECEDENCE = {"deny": 4, "write": 3, "list": 2, "read": 1}
-"""The precedence of levels when rules are merged. As in Consul, only lowercase levels are recognized; see `merged`."""
+"""The precedence of levels when rules are merged.
+
+As in Consul, only lowercase levels are recognized; see `merge_policies`.
+"""
 
 
 class NameRules(Generic[NameT]):
@@ -157,7 +160,7 @@ class Authorizer:
     )
 
     def __init__(self, rules: Rules, *, default_allow: bool, acl_default: int = DENY) -> None:
-        """Compile rules returned by `merged`.
+        """Compile rules returned by `merge_policies`.
 
         The default policy never grants `acl` access; only `MANAGE` overrides that, through `acl_default`.
         """
@@ -318,10 +321,10 @@ class Authorizer:
 
 def authorizer(policies: Iterable[Rules], *, default_allow: bool) -> Authorizer:
     """Build the authorizer for these policies. The default policy covers everything that they do not mention."""
-    return Authorizer(merged(policies), default_allow=default_allow)
+    return Authorizer(merge_policies(policies), default_allow=default_allow)
 
 
-def merged(policies: Iterable[Rules]) -> Rules:
+def merge_policies(policies: Iterable[Rules]) -> Rules:
     """Merge policies into one rule for each kind and name.
 
     compat: levels are compared as written, and only lowercase is recognized. `operator = "WRITE"` therefore grants

@@ -14,7 +14,7 @@ from pyconsul_agent.structs.config_api_gateway import APIGatewayConfigEntry, Bou
 from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, ConfigEntry, name_of
 
 
-def reads_private_key(authorizer: Authorizer, certificate: str, gateways: Iterable[ConfigEntry]) -> bool:
+def may_read_private_key(authorizer: Authorizer, certificate: str, gateways: Iterable[ConfigEntry]) -> bool:
     """Return whether a token that may read a certificate may also read its key."""
     if authorizer.mesh_write() or authorizer.acl_write():
         return True

@@ -3,8 +3,8 @@
 Reads already omit hidden rows at the source (`server/acl/view.py`). These filters are the final check on every reply,
 and the only check on data computed from the full state, such as write results, topologies and federation states.
 
-`visible` selects the filter by reply type. The few methods that need a different filter specify it in `methods`. Rows
-are never modified in place, and a reply that needs no filtering is returned unchanged.
+`filter_reply` selects the filter by reply type. The few methods that need a different filter specify it in `methods`.
+Rows are never modified in place, and a reply that needs no filtering is returned unchanged.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from pyconsul_agent.acl.access import Filter
 from pyconsul_agent.acl.authorizer import Authorizer, NameRules
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.acl.visible import (
-    kept,
-    sees_check,
-    sees_config_entry,
-    sees_gateway_instance,
-    sees_gateway_service,
-    sees_instance,
-    sees_intention,
-    sees_key,
-    sees_node,
-    sees_node_service,
-    sees_query,
-    sees_result,
-    sees_service_node,
-    sees_session,
+    can_see_check,
+    can_see_config_entry,
+    can_see_gateway_instance,
+    can_see_gateway_service,
+    can_see_instance,
+    can_see_intention,
+    can_see_key,
+    can_see_node,
+    can_see_node_service,
+    can_see_query,
+    can_see_service_node,
+    can_see_session,
+    can_see_txn_result,
+    visible_rows,
 )
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
@@ -70,7 +70,7 @@ HIDDEN = "<hidden>"
 """The placeholder for a redacted secret."""
 
 
-def visible(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
+def filter_reply(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
     """Return the part of a reply that the caller may see, and whether anything was removed.
 
     Raises KeyError if there is no filter for the reply's type.
@@ -88,7 +88,7 @@ def _rows(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: str) -> F
         if kinds and _reads_all(authorizer, kinds):
             return reply, False
         rows = getattr(reply, field)
-        found = kept(rows, authorizer, sees)
+        found = visible_rows(rows, authorizer, sees)
         return (reply, False) if found is rows else (replace(reply, **{field: found}), True)
 
     return filter_rows
@@ -115,7 +115,7 @@ def _several(*filters: Filter) -> Filter:
     return filter_all
 
 
-_EACH_KEY = _rows("entries", sees_key, "keys")
+_EACH_KEY = _rows("entries", can_see_key, "keys")
 
 
 def _entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
@@ -155,7 +155,7 @@ def _node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[
     if found.node is not None and not authorizer.node_read(found.node.node):
         return replace(reply, node_services=None), True
     services = found.services or {}
-    seen = {key: service for key, service in services.items() if sees_node_service(authorizer, service)}
+    seen = {key: service for key, service in services.items() if can_see_node_service(authorizer, service)}
     if len(seen) == len(services):
         return reply, False
     return replace(reply, node_services=replace(found, services=seen)), True
@@ -165,7 +165,7 @@ def _node_service_list(reply: IndexedNodeServiceList, authorizer: Authorizer) ->
     found = reply.node_services
     if found.node is not None and not authorizer.node_read(found.node.node):
         return replace(reply, node_services=NodeServiceList()), True
-    services = kept(found.services, authorizer, sees_node_service)
+    services = visible_rows(found.services, authorizer, can_see_node_service)
     if services is found.services:
         return reply, False
     return replace(reply, node_services=replace(found, services=services)), True
@@ -181,8 +181,8 @@ def _node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedN
         if not authorizer.node_read(node.node):
             vanished = True
             continue
-        services = kept(node.services, authorizer, sees_node_service)
-        checks = kept(node.checks, authorizer, sees_check)
+        services = visible_rows(node.services, authorizer, can_see_node_service)
+        checks = visible_rows(node.checks, authorizer, can_see_check)
         if services is not node.services or checks is not node.checks:
             vanished = True
             node = replace(node, services=services, checks=checks)
@@ -200,8 +200,8 @@ def _topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> tuple[In
 
     seen = replace(
         found,
-        upstreams=kept(found.upstreams, authorizer, sees_instance),
-        downstreams=kept(found.downstreams, authorizer, sees_instance),
+        upstreams=visible_rows(found.upstreams, authorizer, can_see_instance),
+        downstreams=visible_rows(found.downstreams, authorizer, can_see_instance),
         upstream_decisions=readable(found.upstream_decisions),
         downstream_decisions=readable(found.downstream_decisions),
         upstream_sources=readable(found.upstream_sources),
@@ -217,7 +217,7 @@ def _mesh_gateways(
 ) -> tuple[DatacenterIndexedCheckServiceNodes, bool]:
     """Filter each datacenter's gateways, and drop datacenters that have none left."""
     before = reply.datacenter_nodes or {}
-    after = {name: kept(nodes, authorizer, sees_instance) for name, nodes in before.items()}
+    after = {name: visible_rows(nodes, authorizer, can_see_instance) for name, nodes in before.items()}
     if all(after[name] is nodes for name, nodes in before.items()):
         return reply, False
     return replace(reply, datacenter_nodes={name: nodes for name, nodes in after.items() if nodes}), True
@@ -267,8 +267,8 @@ def _tokens(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
     return replace(reply, tokens=tokens, **more), False
 
 
-_INSTANCES = _rows("nodes", sees_instance, "nodes", "services")
-_GATEWAY_SERVICES = _rows("services", sees_gateway_service, "services")
+_INSTANCES = _rows("nodes", can_see_instance, "nodes", "services")
+_GATEWAY_SERVICES = _rows("services", can_see_gateway_service, "services")
 
 FILTERS: dict[type, Filter] = {
     ACLTokenBatchResponse: _tokens,
@@ -276,29 +276,29 @@ FILTERS: dict[type, Filter] = {
     ACLTokenResponse: _token,
     DatacenterIndexedCheckServiceNodes: _mesh_gateways,
     IndexedCheckServiceNodes: _INSTANCES,
-    IndexedConfigEntries: _rows("entries", sees_config_entry),
-    IndexedCoordinates: _rows("coordinates", sees_node, "nodes"),
+    IndexedConfigEntries: _rows("entries", can_see_config_entry),
+    IndexedCoordinates: _rows("coordinates", can_see_node, "nodes"),
     IndexedDirEntries: _entries,
-    IndexedExternalChecks: _rows("checks", sees_check, "nodes", "services"),
+    IndexedExternalChecks: _rows("checks", can_see_check, "nodes", "services"),
     IndexedGatewayServices: _GATEWAY_SERVICES,
-    IndexedGenericConfigEntries: _rows("entries", sees_config_entry),
-    IndexedHealthChecks: _rows("health_checks", sees_check, "nodes", "services"),
-    IndexedIntentions: _rows("intentions", sees_intention, "intentions"),
+    IndexedGenericConfigEntries: _rows("entries", can_see_config_entry),
+    IndexedHealthChecks: _rows("health_checks", can_see_check, "nodes", "services"),
+    IndexedIntentions: _rows("intentions", can_see_intention, "intentions"),
     IndexedNodeDump: _node_dump,
     IndexedNodeServiceList: _node_service_list,
     IndexedNodeServices: _node_services,
-    IndexedNodes: _rows("nodes", sees_node, "nodes"),
-    IndexedNodesWithGateways: _several(_INSTANCES, _rows("gateways", sees_gateway_service, "services")),
-    IndexedPreparedQueries: _several(_rows("queries", sees_query), redacted_queries),
-    IndexedServiceDump: _rows("dump", sees_gateway_instance, "nodes", "services"),
+    IndexedNodes: _rows("nodes", can_see_node, "nodes"),
+    IndexedNodesWithGateways: _several(_INSTANCES, _rows("gateways", can_see_gateway_service, "services")),
+    IndexedPreparedQueries: _several(_rows("queries", can_see_query), redacted_queries),
+    IndexedServiceDump: _rows("dump", can_see_gateway_instance, "nodes", "services"),
     IndexedServiceList: _rows("services", lambda by, row: by.service_read(row.name), "services"),
-    IndexedServiceNodes: _rows("service_nodes", sees_service_node, "nodes", "services"),
+    IndexedServiceNodes: _rows("service_nodes", can_see_service_node, "nodes", "services"),
     IndexedServiceTopology: _topology,
     IndexedServices: _services,
-    IndexedSessions: _rows("sessions", sees_session, "sessions"),
+    IndexedSessions: _rows("sessions", can_see_session, "sessions"),
     PreparedQueryExecuteResponse: _INSTANCES,
     PreparedQueryExplainResponse: _explained,
-    TxnReadResponse: _rows("results", sees_result),
-    TxnResponse: _rows("results", sees_result),
+    TxnReadResponse: _rows("results", can_see_txn_result),
+    TxnResponse: _rows("results", can_see_txn_result),
 }
 """The ACL filter for each reply type."""

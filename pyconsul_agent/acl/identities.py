@@ -10,9 +10,9 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.acl import ACLNodeIdentity, ACLServiceIdentity, ACLTemplatedPolicy
 from pyconsul_agent.wire.go.gotypes import quote
 
-NAME = patterns.pattern(r"[a-z0-9]([a-z0-9\-_]*[a-z0-9])?")
+NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9\-_]*[a-z0-9])?")
 NAME_CHARACTERS_MAX = 256
-ALLOWED = "Only alphanumeric characters, '-' and '_' are allowed"
+ALLOWED_CHARACTERS_MESSAGE = "Only alphanumeric characters, '-' and '_' are allowed"
 ALLOWED_REWORDED = "Only lowercase alphanumeric characters, '-' and '_' are allowed"
 
 
@@ -24,7 +24,7 @@ ROLE_NAME = patterns.pattern(r"[A-Za-z0-9\-_]{1,256}")
 
 def is_identity_name(name: str) -> bool:
     """Return whether this is a valid name for an identity."""
-    return len(name) <= NAME_CHARACTERS_MAX and NAME.fullmatch(name) is not None
+    return len(name) <= NAME_CHARACTERS_MAX and NAME_PATTERN.fullmatch(name) is not None
 
 
 def service_identities(
@@ -50,7 +50,8 @@ def service_identities(
             raise RPCError(f"Service identity {quote(name)} cannot specify a list of datacenters on a local token")
         if not is_identity_name(name):
             raise RPCError(
-                f"Service identity {quote(name)} has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED}"
+                f"Service identity {quote(name)} has an invalid name. "
+                f"{ALLOWED_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
             )
         known = found.setdefault(name, set())
         if known is not None:
@@ -74,18 +75,22 @@ def node_identities(
         if not each.datacenter:
             raise RPCError(f"Node identity is missing the datacenter field on this {owner}")
         if not is_identity_name(each.node_name):
-            raise RPCError(f"Node identity has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED}")
+            raise RPCError(
+                f"Node identity has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
+            )
     pairs = sorted({(each.node_name, each.datacenter) for each in given or ()})
     return tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name, datacenter in pairs) or None
 
 
-def checked_template(name: str, variable: str) -> Template:
+def validate_template(name: str, variable: str) -> Template:
     """Return the template with this name, after validating the variable against it. Raises RPCError."""
     template = TEMPLATES.get(name)
     if template is None:
         raise RPCError(f"no such ACL templated policy with Name {quote(name)}")
     if template.schema and not is_identity_name(variable):
-        problem = f"{quote(variable)} is an invalid name. {ALLOWED}" if variable else "name is required"
+        problem = (
+            f"{quote(variable)} is an invalid name. {ALLOWED_CHARACTERS_MESSAGE}" if variable else "name is required"
+        )
         raise RPCError(f"validation error for templated policy {quote(name)}: {problem}")
     return template
 
@@ -94,5 +99,5 @@ def templated_policies(given: Iterable[ACLTemplatedPolicy] | None) -> tuple[ACLT
     """Validate and deduplicate templated policies, keeping their order. Raises RPCError."""
     found = tuple(dict.fromkeys(given or ()))
     for each in found:
-        checked_template(each.template_name, each.variable)
+        validate_template(each.template_name, each.variable)
     return found or None

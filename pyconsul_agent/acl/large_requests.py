@@ -57,7 +57,7 @@ def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
 
 
 def _permissions(access: Access) -> Sequence[str]:
-    return access.large_for or _named(f"{access.says} {access.judges_itself}")
+    return access.large_for or _named(f"{access.says} {access.endpoint_check}")
 
 
 @cache

@@ -29,7 +29,7 @@ FORMS: dict[str, tuple[str, Callable[[Rule], Any]]] = {
 """For each resource kind, the struct field that stores its rules and a function that converts one rule."""
 
 
-def parsed_policy(rules: Rules) -> ParsedPolicy:
+def to_legacy_policy(rules: Rules) -> ParsedPolicy:
     """Convert rules to the legacy wire struct.
 
     compat: legacy agents support only prefix rules, so exact rules are also sent as prefix rules.

@@ -11,11 +11,11 @@ from typing import Any
 
 from pyconsul_agent.acl.access import ANYONE, TXN_READS, TXN_WRITES, VALID, Access, needs, needs_what
 from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_mesh_write_for_extensions
-from pyconsul_agent.acl.filters import redacted_queries, visible
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.filters import filter_reply, redacted_queries
 from pyconsul_agent.acl.rules import READ, WRITE
-from pyconsul_agent.acl.visible import reads_config_entry, writes_config_name
+from pyconsul_agent.acl.visible import can_read_config_entry, can_write_config_name
 from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, kind_of, name_of, related_services, rights_of
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention_requests import IntentionQueryRequest
@@ -25,8 +25,8 @@ OPERATOR_READ = needs("operator:read")
 OPERATOR_WRITE = needs("operator:write")
 ACL_READ = needs("acl:read")
 ACL_WRITE = needs("acl:write")
-_AUTOPILOT_READ = OPERATOR_READ.refusing("Permission denied: Missing operator:read permissions")
-_AUTOPILOT_WRITE = OPERATOR_WRITE.refusing("Permission denied: Missing operator:write permissions")
+_AUTOPILOT_READ = OPERATOR_READ.with_denial_text("Permission denied: Missing operator:read permissions")
+_AUTOPILOT_WRITE = OPERATOR_WRITE.with_denial_text("Permission denied: Missing operator:write permissions")
 
 
 def may_get_key(authorizer: Authorizer, key: bytes) -> bool:
@@ -61,12 +61,12 @@ def _reads_checked(authorizer: Authorizer, request: IntentionQueryRequest) -> bo
 
 
 def _reads_config_entry(authorizer: Authorizer, request: Any) -> bool:
-    return reads_config_entry(authorizer, request.kind, request.name)
+    return can_read_config_entry(authorizer, request.kind, request.name)
 
 
 def authorize_replacement(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
     """Check the permissions for writing a config entry that depend on the stored one. Raises PermissionDenied."""
-    allow(stored is None or writes_config_name(authorizer, kind_of(entry), name_of(stored)))
+    require_allowed(stored is None or can_write_config_name(authorizer, kind_of(entry), name_of(stored)))
     require_mesh_write_for_entry(authorizer, entry, stored)
     require_mesh_write_for_extensions(authorizer, entry, stored)
 
@@ -78,7 +78,7 @@ def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) ->
         return True  # the endpoint refuses it
     kind, name = kind_of(entry), name_of(entry)
     related = related_services(entry) - {name} if rights_of(kind) is Rights.OF_SERVICE else ()
-    return writes_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related))
+    return can_write_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related))
 
 
 def _reads_asked_gateway(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
@@ -88,7 +88,7 @@ def _reads_asked_gateway(authorizer: Authorizer, request: IntentionQueryRequest)
 
 _CONFIG_ENTRY_WRITE = needs_what(
     "service:write, intention:write or mesh:write, depending on the kind", _writes_config_entry
-).judged("the same permission on the stored entry's name")
+).with_endpoint_check("the same permission on the stored entry's name")
 _READS_ANY_INTENTION = needs_what("intention:read on any service", lambda by, request: by.intentions.highest >= READ)
 _WRITES_ANY_INTENTION = needs_what("intention:write on any service", lambda by, request: by.intentions.highest >= WRITE)
 _WRITES_ANY_SERVICE = needs_what("service:write on any service", lambda by, request: by.services.highest >= WRITE)
@@ -97,7 +97,7 @@ _INSTANCES = needs_what("service:read on service_name, for connect and ingress",
 _WHOLE_KEYS = "key:read on each key, before it is cut at the separator"
 _FLAT_BYTES, _NESTED_BYTES = 256 * 1024, 16 * 1024
 """Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
-_READ_FILTERED = VALID.viewing(visible)
+_READ_FILTERED = VALID.with_view(filter_reply)
 
 METHODS: Mapping[str, Access] = {
     "ACL.Apply": ACL_WRITE,
@@ -105,9 +105,9 @@ METHODS: Mapping[str, Access] = {
     "ACL.AuthMethodList": ACL_READ,
     "ACL.AuthMethodRead": ACL_READ,
     "ACL.AuthMethodSet": ACL_WRITE,
-    "ACL.Authorize": VALID.judged("nothing: the response lists the caller's own permissions").large(
-        free_bytes=_NESTED_BYTES
-    ),
+    "ACL.Authorize": VALID.with_endpoint_check(
+        "nothing: the response lists the caller's own permissions"
+    ).with_large_access(free_bytes=_NESTED_BYTES),
     "ACL.BindingRuleDelete": ACL_WRITE,
     "ACL.BindingRuleList": ACL_READ,
     "ACL.BindingRuleRead": ACL_READ,
@@ -117,63 +117,67 @@ METHODS: Mapping[str, Access] = {
     "ACL.Get": ANYONE,
     "ACL.GetPolicy": ANYONE,
     "ACL.List": ACL_WRITE,
-    "ACL.Login": ANYONE.large(free_bytes=_FLAT_BYTES),
-    "ACL.Logout": VALID.judged("a token created by a login"),
+    "ACL.Login": ANYONE.with_large_access(free_bytes=_FLAT_BYTES),
+    "ACL.Logout": VALID.with_endpoint_check("a token created by a login"),
     "ACL.PolicyBatchRead": ACL_READ,
     "ACL.PolicyDelete": ACL_WRITE,
     "ACL.PolicyList": ACL_READ,
     "ACL.PolicyRead": ACL_READ,
-    "ACL.PolicyResolve": VALID.judged("none for the caller's own policies, otherwise acl:read").large(
-        free_bytes=_FLAT_BYTES
-    ),
+    "ACL.PolicyResolve": VALID.with_endpoint_check(
+        "none for the caller's own policies, otherwise acl:read"
+    ).with_large_access(free_bytes=_FLAT_BYTES),
     "ACL.PolicySet": ACL_WRITE,
     "ACL.ReplicationStatus": ANYONE,
     "ACL.RoleBatchRead": ACL_READ,
     "ACL.RoleDelete": ACL_WRITE,
     "ACL.RoleList": ACL_READ,
     "ACL.RoleRead": ACL_READ,
-    "ACL.RoleResolve": VALID.judged("none for the caller's own roles, otherwise acl:read").large(
-        free_bytes=_FLAT_BYTES
-    ),
+    "ACL.RoleResolve": VALID.with_endpoint_check(
+        "none for the caller's own roles, otherwise acl:read"
+    ).with_large_access(free_bytes=_FLAT_BYTES),
     "ACL.RoleSet": ACL_WRITE,
-    "ACL.TokenBatchRead": ACL_READ.filtered(visible),
+    "ACL.TokenBatchRead": ACL_READ.with_filter(filter_reply),
     "ACL.TokenClone": ACL_WRITE,
-    "ACL.TokenDelete": ACL_WRITE.judged("any token but the caller's"),
-    "ACL.TokenList": ACL_READ.filtered(visible),
-    "ACL.TokenRead": ANYONE.judged(
+    "ACL.TokenDelete": ACL_WRITE.with_endpoint_check("any token but the caller's"),
+    "ACL.TokenList": ACL_READ.with_filter(filter_reply),
+    "ACL.TokenRead": ANYONE.with_endpoint_check(
         "none to read by secret ID; acl:read to read by accessor ID, plus acl:write to see the secret"
     ),
     "ACL.TokenSet": ACL_WRITE,
-    "Catalog.Deregister": VALID.judged("node:write, or service:write for a service and its checks"),
-    "Catalog.GatewayServices": _SERVICE_READ.viewing(visible),
+    "Catalog.Deregister": VALID.with_endpoint_check("node:write, or service:write for a service and its checks"),
+    "Catalog.GatewayServices": _SERVICE_READ.with_view(filter_reply),
     "Catalog.ListDatacenters": ANYONE,
     "Catalog.ListNodes": _READ_FILTERED,
-    "Catalog.ListServices": _READ_FILTERED.judged("node:read on the instances examined by a filter or node-meta"),
+    "Catalog.ListServices": _READ_FILTERED.with_endpoint_check(
+        "node:read on the instances examined by a filter or node-meta"
+    ),
     "Catalog.NodeServiceList": _READ_FILTERED,
     "Catalog.NodeServices": _READ_FILTERED,
-    "Catalog.Register": VALID.judged("node:write for the node, service:write on the service's new and old names"),
+    "Catalog.Register": VALID.with_endpoint_check(
+        "node:write for the node, service:write on the service's new and old names"
+    ),
     "Catalog.ServiceList": _READ_FILTERED,
-    "Catalog.ServiceNodes": _INSTANCES.hiding().viewing(visible),
+    "Catalog.ServiceNodes": _INSTANCES.with_empty_reply().with_view(filter_reply),
     "Catalog.VirtualIPForService": _SERVICE_READ,
     "ConfigEntry.Apply": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Delete": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Get": needs_what(
         "service:read or intention:read on name, depending on the kind", _reads_config_entry
-    ).viewing(),
+    ).with_view(),
     "ConfigEntry.List": _READ_FILTERED,
     "ConfigEntry.ListAll": _READ_FILTERED,
     "ConfigEntry.ResolveServiceConfig": needs("service:read", on="name"),
     "ConnectCA.ConfigurationGet": OPERATOR_WRITE,
     "ConnectCA.ConfigurationSet": OPERATOR_WRITE,
     "ConnectCA.Roots": ANYONE,
-    "ConnectCA.Sign": VALID.judged("service:write or node:write on the certificate's subject"),
+    "ConnectCA.Sign": VALID.with_endpoint_check("service:write or node:write on the certificate's subject"),
     "ConnectCA.SignIntermediate": OPERATOR_WRITE,
     "Coordinate.ListDatacenters": ANYONE,
     "Coordinate.ListNodes": _READ_FILTERED,
-    "Coordinate.Node": needs("node:read", on="node").viewing(visible),
+    "Coordinate.Node": needs("node:read", on="node").with_view(filter_reply),
     "Coordinate.Update": needs("node:write", on="node"),
     "DiscoveryChain.Get": needs("service:read", on="name"),
-    "Enrollment.Admit": ANYONE.judged("the secret of a join token"),
+    "Enrollment.Admit": ANYONE.with_endpoint_check("the secret of a join token"),
     "Enrollment.BackupKey": needs("acl:write"),
     "Enrollment.EphemeralTokenCreate": needs("acl:write"),
     "Enrollment.Issue": needs("acl:write"),
@@ -195,29 +199,33 @@ METHODS: Mapping[str, Access] = {
     "Health.ExternalChecks": _READ_FILTERED,
     "Health.NodeChecks": _READ_FILTERED,
     "Health.ServiceChecks": _READ_FILTERED,
-    "Health.ServiceNodes": _INSTANCES.hiding().viewing(visible),
-    "History.Changes": VALID.judged("read access to each changed object; acl:read to see who changed it"),
+    "Health.ServiceNodes": _INSTANCES.with_empty_reply().with_view(filter_reply),
+    "History.Changes": VALID.with_endpoint_check("read access to each changed object; acl:read to see who changed it"),
     "History.Forget": needs("key:write", on="key"),
     "History.ForgetTree": needs("key:write-prefix", on="key"),
     "History.Head": VALID,
     "History.Keep": OPERATOR_WRITE,
     "History.Kept": OPERATOR_READ,
     "History.Rollback": needs("key:write-prefix", on="prefix"),
-    "Intention.Apply": _WRITES_ANY_INTENTION.judged("intention:write on the new and old destinations"),
+    "Intention.Apply": _WRITES_ANY_INTENTION.with_endpoint_check("intention:write on the new and old destinations"),
     "Intention.Check": needs_what("service:read on the destination", _reads_checked),
-    "Intention.Get": _READS_ANY_INTENTION.judged("intention:read on source or destination"),
+    "Intention.Get": _READS_ANY_INTENTION.with_endpoint_check("intention:read on source or destination"),
     "Intention.List": _READ_FILTERED,
     "Intention.Match": needs_what("intention:read on every requested name", _reads_matched),
-    "Internal.AssignManualServiceVIPs": needs("mesh:write").judged("service:read to see which service lost an address"),
+    "Internal.AssignManualServiceVIPs": needs("mesh:write").with_endpoint_check(
+        "service:read to see which service lost an address"
+    ),
     "Internal.CatalogOverview": OPERATOR_READ,
     "Internal.EventFire": needs("event:write", on="name"),
-    "Internal.ExportedPeeredServices": VALID.judged("service:read on each service"),
-    "Internal.ExportedServicesForPeer": VALID.judged("mesh:write, or service:read on each service"),
-    "Internal.GatewayIntentions": needs_what("service:read on the gateway", _reads_asked_gateway).viewing(visible),
-    "Internal.GatewayServiceDump": _SERVICE_READ.viewing(visible),
-    "Internal.IntentionUpstreams": _SERVICE_READ.viewing(visible),
-    "Internal.IntentionUpstreamsDestination": _SERVICE_READ.viewing(visible),
-    "Internal.KeyringOperation": VALID.judged(
+    "Internal.ExportedPeeredServices": VALID.with_endpoint_check("service:read on each service"),
+    "Internal.ExportedServicesForPeer": VALID.with_endpoint_check("mesh:write, or service:read on each service"),
+    "Internal.GatewayIntentions": needs_what("service:read on the gateway", _reads_asked_gateway).with_view(
+        filter_reply
+    ),
+    "Internal.GatewayServiceDump": _SERVICE_READ.with_view(filter_reply),
+    "Internal.IntentionUpstreams": _SERVICE_READ.with_view(filter_reply),
+    "Internal.IntentionUpstreamsDestination": _SERVICE_READ.with_view(filter_reply),
+    "Internal.KeyringOperation": VALID.with_endpoint_check(
         "keyring:read to list, otherwise keyring:write; denials use a different message"
     ),
     "Internal.MetricsHistory": OPERATOR_READ,
@@ -225,15 +233,15 @@ METHODS: Mapping[str, Access] = {
     "Internal.NodeInfo": _READ_FILTERED,
     "Internal.PeeredUpstreams": _WRITES_ANY_SERVICE,
     "Internal.ServiceDump": _READ_FILTERED,
-    "Internal.ServiceGateways": _SERVICE_READ.viewing(visible),
-    "Internal.ServiceTopology": _SERVICE_READ.viewing(visible),
+    "Internal.ServiceGateways": _SERVICE_READ.with_view(filter_reply),
+    "Internal.ServiceTopology": _SERVICE_READ.with_view(filter_reply),
     "KVS.Apply": needs_what("key:write on dir_ent.key, or key:write-prefix for a tree", _writes_key),
     "KVS.ApplyExpiring": needs_what("key:write on dir_ent.key", _writes_key),
-    "KVS.Expiries": VALID.judged("key:read on each key"),
+    "KVS.Expiries": VALID.with_endpoint_check("key:read on each key"),
     "KVS.Get": needs_what("key:read on key", lambda by, request: may_get_key(by, request.key)),
     "KVS.List": _READ_FILTERED,
-    "KVS.ListKeys": VALID.judged(_WHOLE_KEYS),
-    "KVS.Page": VALID.judged(_WHOLE_KEYS),
+    "KVS.ListKeys": VALID.with_endpoint_check(_WHOLE_KEYS),
+    "KVS.Page": VALID.with_endpoint_check(_WHOLE_KEYS),
     "Notification.Test": OPERATOR_WRITE,
     "Operator.AutopilotGetConfiguration": _AUTOPILOT_READ,
     "Operator.AutopilotSetConfiguration": _AUTOPILOT_WRITE,
@@ -253,35 +261,45 @@ METHODS: Mapping[str, Access] = {
     "Peering.States": needs("peering:read"),
     "Peering.TrustBundles": _WRITES_ANY_SERVICE,
     "Order.Finish": needs("node:write", on="node"),
-    "Order.Give": VALID.judged("service:write on the service, or node:write for the whole node"),
+    "Order.Give": VALID.with_endpoint_check("service:write on the service, or node:write for the whole node"),
     "Order.Take": needs("node:write", on="node"),
     "Problem.Dismiss": needs_what(
         "service:write on service, or operator:write without one",
         lambda by, request: by.service_write(request.service) if request.service else by.operator_write(),
     ),
-    "Problem.List": VALID.judged("read access to each problem's node, service or config entry"),
-    "PreparedQuery.Apply": VALID.judged("query:write on the new and old names; session:write if unnamed"),
-    "PreparedQuery.Execute": ANYONE.judged("node:read and service:read on results, by the query's token if it has one"),
-    "PreparedQuery.ExecuteRemote": ANYONE.judged("the same").large(free_bytes=_NESTED_BYTES),
-    "PreparedQuery.Explain": VALID.judged("query:read on the name of the matching query").filtered(visible),
-    "PreparedQuery.Get": VALID.judged("query:read on the name, if it has one").filtered(redacted_queries),
+    "Problem.List": VALID.with_endpoint_check("read access to each problem's node, service or config entry"),
+    "PreparedQuery.Apply": VALID.with_endpoint_check("query:write on the new and old names; session:write if unnamed"),
+    "PreparedQuery.Execute": ANYONE.with_endpoint_check(
+        "node:read and service:read on results, by the query's token if it has one"
+    ),
+    "PreparedQuery.ExecuteRemote": ANYONE.with_endpoint_check("the same").with_large_access(free_bytes=_NESTED_BYTES),
+    "PreparedQuery.Explain": VALID.with_endpoint_check("query:read on the name of the matching query").with_filter(
+        filter_reply
+    ),
+    "PreparedQuery.Get": VALID.with_endpoint_check("query:read on the name, if it has one").with_filter(
+        redacted_queries
+    ),
     "PreparedQuery.List": _READ_FILTERED,
-    "Session.Apply": VALID.judged("session:write on the session's node"),
+    "Session.Apply": VALID.with_endpoint_check("session:write on the session's node"),
     "Session.Get": _READ_FILTERED,
     "Session.List": _READ_FILTERED,
     "Session.NodeSessions": _READ_FILTERED,
-    "Session.Renew": VALID.judged("session:write on the session's node"),
+    "Session.Renew": VALID.with_endpoint_check("session:write on the session's node"),
     "Status.Leader": ANYONE,
     "Status.Peers": ANYONE,
     "Status.Ping": ANYONE,
     "Status.RaftStats": ANYONE,
-    "Txn.Apply": VALID.judged("each operation's own permissions").filtered(visible).large(*TXN_WRITES),
-    "Txn.Read": VALID.judged("each operation's own permissions").filtered(visible).large(*TXN_READS),
+    "Txn.Apply": VALID.with_endpoint_check("each operation's own permissions")
+    .with_filter(filter_reply)
+    .with_large_access(*TXN_WRITES),
+    "Txn.Read": VALID.with_endpoint_check("each operation's own permissions")
+    .with_filter(filter_reply)
+    .with_large_access(*TXN_READS),
 }
 
 KEY_LIST_POLICY: Mapping[str, Access] = {
-    "KVS.List": needs("key:list", on="key").viewing(visible),
-    "KVS.ListKeys": needs("key:list", on="prefix").judged(_WHOLE_KEYS),
-    "KVS.Page": needs("key:list", on="prefix").judged(_WHOLE_KEYS),
+    "KVS.List": needs("key:list", on="key").with_view(filter_reply),
+    "KVS.ListKeys": needs("key:list", on="prefix").with_endpoint_check(_WHOLE_KEYS),
+    "KVS.Page": needs("key:list", on="prefix").with_endpoint_check(_WHOLE_KEYS),
 }
 """Overrides for `METHODS` that apply when `acl.enable_key_list_policy` is set."""

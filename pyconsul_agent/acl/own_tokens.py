@@ -102,7 +102,7 @@ class OwnTokens:
         return self._secret("registration") or self.default
 
     @property
-    def given(self) -> Mapping[str, str]:
+    def overrides(self) -> Mapping[str, str]:
         """The secrets set at runtime, including empty ones, keyed by the names in the module's table."""
         return self._given
 
@@ -110,11 +110,11 @@ class OwnTokens:
         """Register a callback that is invoked whenever the secrets change."""
         self._watchers.append(changed)
 
-    def give(self, kind: str, secret: str) -> None:
+    def set_secret(self, kind: str, secret: str) -> None:
         """Override one kind of secret at runtime."""
         self._change(lambda: self._given.update({kind: secret}))
 
-    def provide(self, secrets: Mapping[str, str]) -> None:
+    def set_enrolled_secrets(self, secrets: Mapping[str, str]) -> None:
         """Set the secrets from enrollment, which apply where none is configured."""
         self._change(lambda: self._provided.update(secrets))
 

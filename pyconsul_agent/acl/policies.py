@@ -32,7 +32,7 @@ class PolicyText(NamedTuple):
     legacy: bool = False
 
 
-class Authorizers:
+class AuthorizerCache:
     """Caches authorizers by their policy texts, so that equal content is parsed and merged only once."""
 
     def __init__(self, *, default_allow: bool) -> None:
@@ -40,11 +40,11 @@ class Authorizers:
         self._parse = lru_cache(POLICIES_MAX)(parse_rules)
         self._made = BoundedCache[tuple[PolicyText, ...], Authorizer](AUTHORIZERS_MAX)
 
-    def of(self, policies: Iterable[PolicyText]) -> Authorizer:
+    def authorizer_for(self, policies: Iterable[PolicyText]) -> Authorizer:
         """Return the authorizer for these policies. Raises RPCError if one cannot be parsed."""
-        return whole(self.in_steps(policies))
+        return whole(self.build_in_steps(policies))
 
-    def in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
+    def build_in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
         """Build the authorizer for these policies, yielding periodically so that other work can run."""
         texts = tuple(dict.fromkeys(policies))
         if (known := self._made.use(texts)) is not None:
@@ -57,11 +57,11 @@ class Authorizers:
         return self._made.put(texts, authorizer(parsed, default_allow=self.default_allow))
 
     def is_slow(self, policies: Sequence[PolicyText]) -> bool:
-        """Return whether building the authorizer would take more than one step of `in_steps`."""
+        """Return whether building the authorizer would take more than one step of `build_in_steps`."""
         return len(policies) > SLICE and tuple(dict.fromkeys(policies)) not in self._made
 
 
-def policies_of(
+def effective_policies(
     token: ACLToken,
     *,
     role: Callable[[str], ACLRole | None],

@@ -24,7 +24,7 @@ ROOT_SECRETS = frozenset({"allow", "deny", "manage"})
 """The names of the root policies from before Consul 1.4, which cannot be used as secrets."""
 
 
-class Links(NamedTuple):
+class TokenLinks(NamedTuple):
     """A token's roles and policies as fetched from other servers, keyed by ID."""
 
     roles: Mapping[str, ACLRole]
@@ -36,7 +36,7 @@ class ResolvedToken(Record, eq=False):
 
     authorizer: Authorizer
     token: ACLToken | None = None
-    fetched: Links | None = None
+    fetched: TokenLinks | None = None
     down_policy: str = ""
     """The down policy that applies instead of the token, if no server could be reached to resolve it."""
     alias: str = ""
@@ -62,11 +62,11 @@ UNRESTRICTED = ResolvedToken(MANAGE)
 """The token of every caller while ACLs are disabled."""
 
 
-Holds = Callable[[ResolvedToken], bool]
+PermissionCheck = Callable[[ResolvedToken], bool]
 """A predicate that checks whether a token still has the permission that a blocking query or stream needs."""
 
 
-class RightEnded(Forbidden):
+class PermissionRevoked(Forbidden):
     """A blocking query or stream was aborted because its token no longer exists or its permissions changed."""
 
     def __init__(self) -> None:
@@ -76,37 +76,37 @@ class RightEnded(Forbidden):
 class TokenResolver(Protocol):
     """Resolves token secrets to permissions."""
 
-    def at_once(self, secret: str) -> ResolvedToken | None:
+    def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without contacting a server, or return None if that is not possible. Raises RPCError."""
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret. Raises TokenNotFound, or RPCError if the result cannot be determined."""
 
-    async def promptly(self, secret: str) -> ResolvedToken:
+    async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret for work that must continue during an outage.
 
         This waits for unresponsive servers only if `down_policy` would deny the request.
         """
 
-    def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
-        """Return the result of `work`. If `holds` stops being true first, cancel it and raise RightEnded."""
+    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
+        """Return the result of `work`. If `holds` stops being true first, cancel it and raise PermissionRevoked."""
 
     def is_lasting(self, secret: str) -> bool:
         """Return whether a secret's permissions depend only on this server's tables, and not on the time."""
 
 
-class Unrestricted:
+class UnrestrictedResolver:
     """The token resolver used when ACLs are disabled, which allows everything."""
 
-    def at_once(self, secret: str) -> ResolvedToken | None:
+    def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         return UNRESTRICTED
 
     async def resolve(self, secret: str) -> ResolvedToken:
         return UNRESTRICTED
 
-    promptly = resolve
+    resolve_promptly = resolve
 
-    def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
+    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
         return work
 
     def is_lasting(self, secret: str) -> bool:

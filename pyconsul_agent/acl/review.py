@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
 from itertools import islice
 
-from pyconsul_agent.acl.authorizer import merged
+from pyconsul_agent.acl.authorizer import merge_policies
 from pyconsul_agent.acl.rules import LEVELS, ParseWarnings, Rules, parse_rules
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
@@ -18,7 +18,7 @@ WARNINGS_MAX = 20
 SHOWN_CHARACTERS_MAX = 100
 
 
-def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str]:
+def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> list[str]:
     """Return warnings about a policy's rules. Raises RPCError if the rules must be rejected.
 
     Set `stored` if the policy already has these rules. A rule that sets two levels is then only a warning.
@@ -61,7 +61,7 @@ def _ignored(odd: ParseWarnings) -> Iterator[str]:
 
 def _repeated(rules: Rules) -> Iterator[str]:
     """Yield warnings for conflicting blocks with the same name, which are merged like rules from separate policies."""
-    for kind, winners in merged([rules]).named.items():
+    for kind, winners in merge_policies([rules]).named.items():
         by_name = {rule.name: rule for rule in winners}
         for rule in dict.fromkeys(rules.named[kind]):
             winner = by_name[rule.name]

@@ -31,10 +31,10 @@ DENY, READ, LIST, WRITE = range(1, 5)
 LEVELS = {"deny": DENY, "read": READ, "list": LIST, "write": WRITE}
 """The access levels of rules. A higher level includes the lower ones."""
 
-NAMED = ("agent", "key", "node", "service", "session", "event", "query")
+NAMED_RESOURCES = ("agent", "key", "node", "service", "session", "event", "query")
 """The resource kinds whose rules take a name, in validation order. Each also has a `_prefix` variant."""
 
-UNNAMED = ("acl", "keyring", "operator", "mesh", "peering")
+UNNAMED_RESOURCES = ("acl", "keyring", "operator", "mesh", "peering")
 """The resource kinds whose rules take no name. Consul 1.10 predates `mesh` and `peering`, and ignores them."""
 
 
@@ -83,14 +83,14 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
 def _check(found: Rules, legacy: bool) -> None:
     """Reject invalid access levels, checking them in the same order as Consul."""
     _check_level("acl", found)
-    for base in NAMED:
+    for base in NAMED_RESOURCES:
         for kind in (base, f"{base}_prefix"):
             for rule in found.named.get(kind, ()):
                 if not _is_level(rule.policy, with_list=base == "key"):
                     raise RPCError(f"Invalid {kind} policy: {_shown(base, rule)}")
                 if rule.intentions and not _is_level(rule.intentions):
                     raise RPCError(f"Invalid {kind} intentions policy: {_shown(base, rule)}")
-    for kind in UNNAMED[1:]:
+    for kind in UNNAMED_RESOURCES[1:]:
         _check_level(kind, found)
 
 
@@ -137,16 +137,18 @@ def _decoded(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     is_json = text.lstrip().startswith("{")
     reader = _Reader("" if is_json else text, odd)
     by_kind: dict[str, list[Item]] = {}
-    for item in items_of_json(text) if is_json else parse(text).items:
+    for item in json_to_hcl_items(text) if is_json else parse(text).items:
         by_kind.setdefault(item.keys[0].lower(), []).append(item)
-    kinds = NAMED if legacy else [kind for base in NAMED for kind in (base, f"{base}_prefix")]
+    kinds = NAMED_RESOURCES if legacy else [kind for base in NAMED_RESOURCES for kind in (base, f"{base}_prefix")]
     named = {kind: reader.rules(kind, by_kind[kind]) for kind in kinds if kind in by_kind}
     unnamed = {
-        kind: reader.text(f"root.{kind}", by_kind[kind], (kind, None, "")) for kind in UNNAMED if kind in by_kind
+        kind: reader.text(f"root.{kind}", by_kind[kind], (kind, None, ""))
+        for kind in UNNAMED_RESOURCES
+        if kind in by_kind
     }
     if legacy:
         unnamed.pop("acl", None)
-    odd.known_kinds = [*kinds, *(UNNAMED[1:] if legacy else UNNAMED)]
+    odd.known_kinds = [*kinds, *(UNNAMED_RESOURCES[1:] if legacy else UNNAMED_RESOURCES)]
     odd.unknown_kinds = [items[0].keys[0] for kind, items in by_kind.items() if kind not in odd.known_kinds]
     return Rules(named, unnamed)
 
@@ -219,7 +221,7 @@ class _Reader:
 _TEXT_OR_SPARE_COMMA = patterns.pattern(r'("(?:[^"\\]|\\.)*")|,(?=\s*[}\]])')
 
 
-def items_of_json(text: str) -> Sequence[Item]:
+def json_to_hcl_items(text: str) -> Sequence[Item]:
     """Convert a JSON policy to the equivalent HCL items. Raises DecodeError.
 
     `{"key": {"a": {"policy": "read"}}}` becomes `key "a" { policy = "read" }`, and each object in a list is converted

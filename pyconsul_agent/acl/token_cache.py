@@ -26,7 +26,7 @@ class RowCache(Generic[ValueT]):
         found = self._entries.get(key)
         return None if found is None else found[0]
 
-    def fresh(self, key: str, now: float) -> ValueT | None:
+    def get_fresh(self, key: str, now: float) -> ValueT | None:
         """Return the cached value if it has not expired, or None."""
         found = self._entries.get(key)
         if found is None or found[1] <= now:

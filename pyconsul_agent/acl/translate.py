@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from pyconsul_agent import patterns
-from pyconsul_agent.acl.rules import CHARACTERS_MAX, NAMED, items_of_json
+from pyconsul_agent.acl.rules import CHARACTERS_MAX, NAMED_RESOURCES, json_to_hcl_items
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import quote
@@ -43,7 +43,7 @@ def translate(text: str) -> str:
         raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     if text.lstrip().startswith("{"):
-        text = "\n".join(map(_hcl, items_of_json(text)))
+        text = "\n".join(map(_hcl, json_to_hcl_items(text)))
     parse(text)
     lines = _lines(_tokens(text))
     return _laid_out([_renamed(line) for line in lines], "")
@@ -51,7 +51,7 @@ def translate(text: str) -> str:
 
 def _renamed(line: _Line) -> _Line:
     kind, space, names = line.head.partition(" ")
-    if kind.strip('"').lower() not in NAMED or (line.body is None and not line.assigned):
+    if kind.strip('"').lower() not in NAMED_RESOURCES or (line.body is None and not line.assigned):
         return line
     kind = kind[:-1] + '_prefix"' if kind.endswith('"') else f"{kind}_prefix"
     return _Line(line.first, line.last, kind + space + names, line.assigned, line.body, line.after)

@@ -23,7 +23,7 @@ PUBLIC_KINDS = tuple(sorted(kind for kind, row in KINDS.items() if row.rights is
 """The config entry kinds that every caller may read."""
 
 
-def kept(
+def visible_rows(
     rows: tuple[RowT, ...] | None, authorizer: Authorizer, sees: Callable[[Authorizer, RowT], bool]
 ) -> tuple[RowT, ...] | None:
     """Return the visible rows. If all are visible, the same tuple object is returned."""
@@ -33,27 +33,27 @@ def kept(
     return rows if len(found) == len(rows) else found
 
 
-def sees_node(authorizer: Authorizer, row: Node | Coordinate) -> bool:
+def can_see_node(authorizer: Authorizer, row: Node | Coordinate) -> bool:
     """Return whether a node or its coordinate is visible."""
     return authorizer.node_read(row.node)
 
 
-def sees_session(authorizer: Authorizer, session: Session) -> bool:
+def can_see_session(authorizer: Authorizer, session: Session) -> bool:
     """Return whether a session is visible, which depends on its node."""
     return authorizer.session_read(session.node)
 
 
-def sees_key(authorizer: Authorizer, row: DirEntry) -> bool:
+def can_see_key(authorizer: Authorizer, row: DirEntry) -> bool:
     """Return whether a KV entry is visible."""
     return authorizer.key_read(row.key)
 
 
-def sees_check(authorizer: Authorizer, check: HealthCheck) -> bool:
+def can_see_check(authorizer: Authorizer, check: HealthCheck) -> bool:
     """Return whether a check is visible, which requires read access to its node and to its service, if any."""
     return authorizer.node_read(check.node) and _sees_named(authorizer, check.service_name)
 
 
-def sees_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceInfo) -> bool:
+def can_see_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceInfo) -> bool:
     """Return whether an instance's node and service are visible. A gateway's service may have no instance."""
     node, service = instance.node, instance.service
     if service is not None and service.peer_name:
@@ -63,12 +63,12 @@ def sees_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceIn
     )
 
 
-def sees_config_entry(authorizer: Authorizer, entry: ConfigEntry | None) -> bool:
+def can_see_config_entry(authorizer: Authorizer, entry: ConfigEntry | None) -> bool:
     """Return whether a config entry is visible."""
-    return entry is None or reads_config_entry(authorizer, kind_of(entry), name_of(entry))
+    return entry is None or can_read_config_entry(authorizer, kind_of(entry), name_of(entry))
 
 
-def reads_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
+def can_read_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Return whether the config entry with this kind and name may be read."""
     rights = rights_of(kind)
     if rights is Rights.PUBLIC:
@@ -80,7 +80,7 @@ def reads_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
     return authorizer.mesh_read() or (rights is Rights.MESH_OR_ANY_WRITER and authorizer.services.highest >= WRITE)
 
 
-def sees_intention(authorizer: Authorizer, intention: Intention) -> bool:
+def can_see_intention(authorizer: Authorizer, intention: Intention) -> bool:
     """Return whether an intention is visible, which requires read access to its source or destination.
 
     A source at a peer is not the local service of that name, so it gives no access.
@@ -93,28 +93,28 @@ def _sees_named(authorizer: Authorizer, name: str) -> bool:
     return not name or authorizer.service_read(name)
 
 
-def sees_node_service(authorizer: Authorizer, service: NodeService) -> bool:
+def can_see_node_service(authorizer: Authorizer, service: NodeService) -> bool:
     """Return whether a service on a visible node is visible."""
     return authorizer.service_read(service.service)
 
 
-def sees_service_node(authorizer: Authorizer, row: ServiceNode) -> bool:
+def can_see_service_node(authorizer: Authorizer, row: ServiceNode) -> bool:
     """Return whether both the row's node and its service are visible."""
     return authorizer.node_read(row.node) and _sees_named(authorizer, row.service_name)
 
 
-def sees_gateway_service(authorizer: Authorizer, row: GatewayService) -> bool:
+def can_see_gateway_service(authorizer: Authorizer, row: GatewayService) -> bool:
     """Return whether the service behind the gateway is visible."""
     return authorizer.service_read(row.service.name)
 
 
-def sees_gateway_instance(authorizer: Authorizer, row: ServiceInfo) -> bool:
+def can_see_gateway_instance(authorizer: Authorizer, row: ServiceInfo) -> bool:
     """Return whether the service behind the gateway is visible, and also its instance's node and service."""
     served = row.gateway_service
-    return sees_instance(authorizer, row) and (served is None or sees_gateway_service(authorizer, served))
+    return can_see_instance(authorizer, row) and (served is None or can_see_gateway_service(authorizer, served))
 
 
-def sees_query(authorizer: Authorizer, query: PreparedQuery) -> bool:
+def can_see_query(authorizer: Authorizer, query: PreparedQuery) -> bool:
     """Return whether a prepared query is visible.
 
     Named queries and templates are authorized by name. A token with `acl:write` can see all queries.
@@ -122,7 +122,7 @@ def sees_query(authorizer: Authorizer, query: PreparedQuery) -> bool:
     return authorizer.acl_write() or (bool(query.name or query.template.type) and authorizer.query_read(query.name))
 
 
-def sees_result(authorizer: Authorizer, result: TxnResult) -> bool:
+def can_see_txn_result(authorizer: Authorizer, result: TxnResult) -> bool:
     """Return whether the result of a transaction's read or write is visible."""
     if result.kv is not None:
         return authorizer.key_read(result.kv.key)
@@ -130,10 +130,10 @@ def sees_result(authorizer: Authorizer, result: TxnResult) -> bool:
         return authorizer.node_read(result.node.node)
     if result.service is not None:
         return authorizer.service_read(result.service.service)
-    return result.check is None or sees_check(authorizer, result.check)
+    return result.check is None or can_see_check(authorizer, result.check)
 
 
-def writes_config_name(authorizer: Authorizer, kind: str, name: str) -> bool:
+def can_write_config_name(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Return whether the config entry with this kind and name may be replaced or deleted."""
     rights = rights_of(kind)
     if rights is Rights.OF_INTENTIONS:

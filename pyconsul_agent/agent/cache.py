@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.resolved import ResolvedToken, RightEnded, TokenResolver
+from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS, CacheLimits, Entry, LastRendering, Table
 from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.agent.health_view import HealthView
@@ -224,8 +224,8 @@ class Cache:
         if tokens is None or not request.min_query_index:
             return await fetched
         try:
-            return await tokens.while_holds(request.token, lambda who: _may_keep(who, rights), fetched)
-        except RightEnded:
+            return await tokens.run_while_authorized(request.token, lambda who: _may_keep(who, rights), fetched)
+        except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
 
     def _is_current(self, entry: Entry, rendering: LastRendering) -> bool:
@@ -271,7 +271,9 @@ class Cache:
         another datacenter.
         """
         try:
-            who = tokens.at_once(secret) or await (tokens.promptly if key in self._slots else tokens.resolve)(secret)
+            who = tokens.resolve_nowait(secret) or await (
+                tokens.resolve_promptly if key in self._slots else tokens.resolve
+            )(secret)
         except TokenNotFound:
             who = None
         slot = self._slots.get(key)

@@ -74,8 +74,8 @@ class TokenFile:
         """Persist a new secret, and then start using it. On OSError, nothing is changed."""
         async with self._turn:
             if self._path:
-                given = {**self._own.given, kind: secret}
+                given = {**self._own.overrides, kind: secret}
                 body = {WRITTEN[kind]: given[kind] for kind in WRITTEN if given.get(kind)}
                 data = json.dumps(body).encode()
                 await self._blocking(lambda: self._files.write_atomic(self._path, data, mode=0o600))
-            self._own.give(kind, secret)
+            self._own.set_secret(kind, secret)

@@ -215,7 +215,7 @@ class Enrollment:
             IssuedCertificate(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s)
         )
         self._peers.use(grant.trust)
-        self._tokens.provide({"agent": grant.agent_token, "dns": grant.dns_token})
+        self._tokens.set_enrolled_secrets({"agent": grant.agent_token, "dns": grant.dns_token})
         if self._lan is not None:
             self._lan.set_keyring(_keyring(grant.trust))
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
+from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
 from pyconsul_agent.client.fail_fast_calls import FailFastCalls
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.shortcuts import ClientReads, ClientWrites
@@ -113,7 +113,7 @@ class ClientNode(LanMember):
         self.writes = ClientWrites(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)
         self._acls = self._make_acls(env, tokens or OwnTokens())
-        self.tokens: TokenResolver = self._acls or Unrestricted()
+        self.tokens: TokenResolver = self._acls or UnrestrictedResolver()
         self._streams = Streams(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)
 
     def _make_acls(self, env: Env, own: OwnTokens) -> ClientTokens | None:

@@ -6,8 +6,8 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.acl.policies import Authorizers, recovery_authorizer
-from pyconsul_agent.acl.resolved import Holds, ResolvedToken
+from pyconsul_agent.acl.policies import AuthorizerCache, recovery_authorizer
+from pyconsul_agent.acl.resolved import PermissionCheck, ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
@@ -26,7 +26,7 @@ class ClientTokens:
     ) -> None:
         self._own = own
         self._recovery = ResolvedToken(recovery_authorizer(node), alias=f"agent-recovery:{node}")
-        authorizers = Authorizers(default_allow=settings.default_allow)
+        authorizers = AuthorizerCache(default_allow=settings.default_allow)
         source = TokenSource(call, settings, authorizers, clock, datacenter=datacenter, asks=datacenter)
         self._tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=True)
         self._watch = TokenWatch(self, log)
@@ -36,21 +36,21 @@ class ClientTokens:
         await self._watch.close()
         await self._tokens.close()
 
-    def at_once(self, secret: str) -> ResolvedToken | None:
+    def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without contacting a server, or return None if that is not possible."""
-        return self._recovery if self._own.is_recovery(secret) else self._tokens.at_once(secret)
+        return self._recovery if self._own.is_recovery(secret) else self._tokens.resolve_nowait(secret)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its token, asking the servers if necessary."""
         return self._recovery if self._own.is_recovery(secret) else await self._tokens.resolve(secret)
 
-    async def promptly(self, secret: str) -> ResolvedToken:
+    async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret without waiting for unresponsive servers, unless `down_policy` would deny the request."""
-        return self._recovery if self._own.is_recovery(secret) else await self._tokens.promptly(secret)
+        return self._recovery if self._own.is_recovery(secret) else await self._tokens.resolve_promptly(secret)
 
-    def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
+    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
         """Await `work`, but cancel it if the token stops satisfying `holds`."""
-        return self._watch.while_holds(secret, holds, work)
+        return self._watch.run_while_authorized(secret, holds, work)
 
     def is_lasting(self, secret: str) -> bool:
         """Return False, because a client caches tokens and their permissions can change over time."""

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from pyconsul_agent.acl.resolved import ResolvedToken, RightEnded, TokenResolver
+from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.central_config import CentralConfig
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.agent.proxy_health import Resources, with_new_health
@@ -117,7 +117,7 @@ class Discovery:
     async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
         """Authorize the token and return the proxy, or None if its ID is not registered. Raises GRPCError."""
         try:
-            who = await self._tokens.promptly(token)
+            who = await self._tokens.resolve_promptly(token)
         except TokenNotFound as error:
             raise GRPCError(Status.UNAUTHENTICATED, f"unauthenticated: {error}") from None
         except ConsulError as error:
@@ -142,8 +142,8 @@ class Discovery:
             service = self.state.service(proxy_id)
             return service is None or who.authorizer.service_write(_judged_name(service))
 
-        with suppress(RightEnded):  # the next call to `authorized` reports the cause
-            await self._tokens.while_holds(token, holds, wait)
+        with suppress(PermissionRevoked):  # the next call to `authorized` reports the cause
+            await self._tokens.run_while_authorized(token, holds, wait)
 
 
 def _judged_name(service: NodeService) -> str:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
-from pyconsul_agent.acl.policies import Authorizers, PolicyText, policies_of
-from pyconsul_agent.acl.resolved import Links, ResolvedToken
+from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText, effective_policies
+from pyconsul_agent.acl.resolved import ResolvedToken, TokenLinks
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.token_cache import RowCache
 from pyconsul_agent.env.base import Clock
@@ -53,7 +53,7 @@ class TokenSource:
         self,
         call: Call,
         settings: ACLSettings,
-        authorizers: Authorizers,
+        authorizers: AuthorizerCache,
         clock: Clock,
         *,
         datacenter: str,
@@ -92,22 +92,22 @@ class TokenSource:
         except Forbidden:  # a cached role has lost a policy
             self._roles.clear()
             raise
-        return ResolvedToken(await paced(self._authorizers.in_steps(self._texts(token, links))), token, links)
+        return ResolvedToken(await paced(self._authorizers.build_in_steps(self._texts(token, links))), token, links)
 
-    def with_rights(self, token: ACLToken, links: Links) -> ResolvedToken:
+    def with_rights(self, token: ACLToken, links: TokenLinks) -> ResolvedToken:
         """Return a token with its current rights. Replicated roles and policies take precedence over fetched ones."""
-        return ResolvedToken(self._authorizers.of(self._texts(token, links)), token, links)
+        return ResolvedToken(self._authorizers.authorizer_for(self._texts(token, links)), token, links)
 
-    def _texts(self, token: ACLToken, links: Links) -> list[PolicyText]:
+    def _texts(self, token: ACLToken, links: TokenLinks) -> list[PolicyText]:
         copies = self._copies
-        return policies_of(
+        return effective_policies(
             token,
             role=lambda each: (copies.role(each) if copies else None) or links.roles.get(each),
             policy=lambda each: (copies.policy(each) if copies else None) or links.policies.get(each),
             datacenter=self._datacenter,
         )
 
-    async def _links(self, token: ACLToken, secret: str) -> Links:
+    async def _links(self, token: ACLToken, secret: str) -> TokenLinks:
         async def ask_roles(ids: tuple[str, ...]) -> Sequence[ACLRole]:
             asked = ACLRoleBatchGetRequest(role_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
             return (await self._call(methods.ROLE_RESOLVE, asked)).roles or ()
@@ -125,7 +125,7 @@ class TokenSource:
         owners: list[ACLToken | ACLRole] = [token, *roles.values()]
         linked = [link.id for owner in owners for link in owner.policies or ()]
         wanted = [each for each in linked if not (copies and copies.policy(each))]
-        return Links(roles, await self._rows(self._policies, wanted, ask_policies))
+        return TokenLinks(roles, await self._rows(self._policies, wanted, ask_policies))
 
     async def _rows(
         self, known: RowCache[RowT], ids: Iterable[str], ask: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]]
@@ -135,7 +135,7 @@ class TokenSource:
         A row missing from the reply is deleted or not yet on that server.
         """
         now, wanted = self._clock.monotonic(), dict.fromkeys(ids)
-        rows = {each: row for each in wanted if (row := known.fresh(each, now)) is not None}
+        rows = {each: row for each in wanted if (row := known.get_fresh(each, now)) is not None}
         if missing := tuple(each for each in wanted if each not in rows):
             for row in await ask(missing):
                 rows[row.id] = row

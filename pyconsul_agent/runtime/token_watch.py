@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from pyconsul_agent.acl.resolved import Holds, ResolvedToken, RightEnded, TokenResolver
+from pyconsul_agent.acl.resolved import PermissionCheck, PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
@@ -21,11 +21,11 @@ T = TypeVar("T")
 
 
 class TokenWatch:
-    """Implements `TokenResolver.while_holds` on top of any resolver, by rechecking tokens periodically."""
+    """Implements `TokenResolver.run_while_authorized` on top of any resolver, by rechecking tokens periodically."""
 
     def __init__(self, tokens: TokenResolver, log: Log) -> None:
         self._tokens = tokens
-        self._waiting: dict[str, dict[Callable[[], None], Holds]] = {}
+        self._waiting: dict[str, dict[Callable[[], None], PermissionCheck]] = {}
         """The waiting requests by token secret, each as a cancel callback and the permission check it must pass."""
         self._asking: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -37,8 +37,8 @@ class TokenWatch:
             self._timer.cancel()
         await self._tasks.close()
 
-    async def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> T:
-        """Await `work`, but cancel it and raise RightEnded if the token stops satisfying `holds`."""
+    async def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> T:
+        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
         loop = asyncio.get_running_loop()
         self._timer = self._timer or loop.call_later(REVIEW_S, self._review)
         try:
@@ -55,10 +55,10 @@ class TokenWatch:
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise RightEnded from None
+            raise PermissionRevoked from None
         who = await self._resolved(secret)
         if who is None or not holds(who):
-            raise RightEnded
+            raise PermissionRevoked
         return result
 
     def _forget(self, secret: str, end: Callable[[], None]) -> None:
@@ -68,7 +68,7 @@ class TokenWatch:
 
     async def _resolved(self, secret: str) -> ResolvedToken | None:
         try:
-            return await self._tokens.promptly(secret)
+            return await self._tokens.resolve_promptly(secret)
         except ConsulError:
             return None
 
@@ -76,7 +76,7 @@ class TokenWatch:
         self._timer = asyncio.get_running_loop().call_later(REVIEW_S, self._review) if self._waiting else None
         for secret in [each for each in self._waiting if each not in self._asking]:
             try:
-                who = self._tokens.at_once(secret)
+                who = self._tokens.resolve_nowait(secret)
             except ConsulError:
                 self._judge(secret, None)
                 continue

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from pyconsul_agent.acl.authorizer import authorizer
-from pyconsul_agent.acl.policies import Authorizers, expires_ns
+from pyconsul_agent.acl.policies import AuthorizerCache, expires_ns
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken, effective_secret
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.token_cache import RowCache
@@ -53,7 +53,7 @@ class RemoteTokens:
         self,
         look_up: LookUp,
         settings: ACLSettings,
-        authorizers: Authorizers,
+        authorizers: AuthorizerCache,
         clock: Clock,
         log: Log,
         *,
@@ -65,7 +65,9 @@ class RemoteTokens:
         """
         self._look_up = look_up
         self._down_policy = policy = settings.down_policy
-        rights = authorizers.of([]) if policy in KEEPING else authorizer([], default_allow=policy == "allow")
+        rights = (
+            authorizers.authorizer_for([]) if policy in KEEPING else authorizer([], default_allow=policy == "allow")
+        )
         self._down = ResolvedToken(rights, down_policy=policy, alias="primary-dc-down")
         self._clock = clock
         self._log = log
@@ -83,23 +85,27 @@ class RemoteTokens:
         """Cancel all pending lookups."""
         await self._tasks.close()
 
-    def at_once(self, secret: str) -> ResolvedToken | None:
+    def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting for a server, or return None if that is not possible."""
         wanted, now = effective_secret(secret), self._clock.monotonic()
         if now < self._off_until:
             return UNRESTRICTED
-        known = self._known.fresh(wanted, now)
+        known = self._known.get_fresh(wanted, now)
         if known is None and self._down_policy == ASYNC and (known := self._known.get(wanted)) is not None:
             self._begin(wanted)
         return None if known is None else self._found(known)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret, applying the down policy if the servers are unreachable. Raises TokenNotFound."""
-        return self.at_once(secret) or self._found(await asyncio.shield(self._begin(effective_secret(secret))[0]))
+        return self.resolve_nowait(secret) or self._found(
+            await asyncio.shield(self._begin(effective_secret(secret))[0])
+        )
 
-    async def promptly(self, secret: str) -> ResolvedToken:
-        """Resolve a secret for a request that must keep working during an outage (see `TokenResolver.promptly`)."""
-        if (found := self.at_once(secret)) is not None:
+    async def resolve_promptly(self, secret: str) -> ResolvedToken:
+        """Resolve a secret for a request that must keep working during an outage (see
+        `TokenResolver.resolve_promptly`).
+        """
+        if (found := self.resolve_nowait(secret)) is not None:
             return found
         wanted = effective_secret(secret)
         answer, since = self._begin(wanted)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.acl.visible import sees_node
+from pyconsul_agent.acl.visible import can_see_node
 from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
@@ -55,7 +55,7 @@ class CatalogRows:
         node = self._store.tables.nodes.rows.get(name)
         if node is None or (rights := self._rights_of(secret)) is None:
             return None
-        return node if not self._has_acls or sees_node(rights, node) else None
+        return node if not self._has_acls or can_see_node(rights, node) else None
 
     def count_read(self) -> None:
         self._meter.own_reads(1, False)

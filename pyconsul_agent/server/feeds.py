@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from itertools import chain
 
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
-from pyconsul_agent.acl.visible import sees_instance
+from pyconsul_agent.acl.visible import can_see_instance
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, Record
 from pyconsul_agent.server.acl.view import view_of
@@ -268,7 +268,7 @@ class Feed:
 
     def _shows(self, instance: CheckServiceNode) -> bool:
         """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
-        return sees_instance(self.rights, instance) and (not self._connect or self.rights.service_read(self._name))
+        return can_see_instance(self.rights, instance) and (not self._connect or self.rights.service_read(self._name))
 
     def _tell(self, data: bytes) -> None:
         self._told.append(PublishedEvent(self.index, data))

@@ -41,7 +41,7 @@ def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
     The general path then reports and counts the error.
     """
     try:
-        return tokens.at_once(secret)
+        return tokens.resolve_nowait(secret)
     except RPCError:
         return None
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.resolved import RightEnded, TokenResolver, effective_secret
+from pyconsul_agent.acl.resolved import PermissionRevoked, TokenResolver, effective_secret
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
@@ -79,7 +79,7 @@ class Subscriptions:
         try:
             with self._feeds.read(topic, request.key, rights, request.peer_name) as (feed, reader):
                 await self._follow(request, feed, reader, send)
-        except (Interrupted, RightEnded):
+        except (Interrupted, PermissionRevoked):
             raise GRPCError(Status.ABORTED, CLOSED) from None
         except TooManyFeeds as error:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
@@ -95,13 +95,13 @@ class Subscriptions:
         while True:
             await _send_all(reader.take(), send)
             # compat: any change to the caller's permissions ends the stream, so that it has to subscribe again.
-            await self._tokens.while_holds(
+            await self._tokens.run_while_authorized(
                 request.token, lambda who: who.authorizer is feed.rights, reader.changed.wait()
             )
 
     async def _rights(self, secret: str) -> Authorizer:
         """Return the caller's permissions. Raises RPCError."""
-        return (self._tokens.at_once(secret) or await self._tokens.resolve(secret)).authorizer
+        return (self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)).authorizer
 
     async def _pass_through(self, request: SubscribeRequest, send: Send) -> None:
         try:

@@ -8,7 +8,7 @@ import pytest
 from conformance.dns.replies import packet
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.methods import METHODS
-from pyconsul_agent.acl.resolved import Unrestricted
+from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.agent.events import REMOTE_EXEC, Event
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import TokenNotFound
@@ -46,7 +46,7 @@ def test_every_route_and_method_declares_its_access_and_only_the_listed_ones_ser
         api = await site.server(connect={"enabled": True})
         served = set()
         for route in api.node.agent._pipeline._table.routes:
-            assert isinstance(route.access, Access) and route.access.asks, route.pattern
+            assert isinstance(route.access, Access) and route.access.description, route.pattern
             for method, _ in route.methods:
                 line = f"{method} {route.pattern}"
                 path = line + SOME_ID * line.endswith("/")
@@ -54,7 +54,7 @@ def test_every_route_and_method_declares_its_access_and_only_the_listed_ones_ser
                     served.add(line)
         assert served == OPEN_ROUTES
         endpoints = api.node.server._dispatcher._endpoints
-        assert {name for name in endpoints if not METHODS[name].looks_at_token} == OPEN_METHODS
+        assert {name for name in endpoints if not METHODS[name].uses_token} == OPEN_METHODS
         for name in sorted(endpoints.keys() - OPEN_METHODS):
             with pytest.raises(TokenNotFound):
                 await endpoints[name].run(endpoints[name].method.request(token="unknown"))
@@ -64,7 +64,7 @@ def test_every_route_and_method_declares_its_access_and_only_the_listed_ones_ser
 
 def test_a_method_without_a_declaration_cannot_be_offered():
     with pytest.raises(LookupError, match=r"Status\.Ping does not declare"):
-        Guard(Unrestricted(), refused=print, methods={})(Endpoint(STATUS_PING, print))
+        Guard(UnrestrictedResolver(), refused=print, methods={})(Endpoint(STATUS_PING, print))
 
 
 def test_a_repeated_answer_is_kept_only_while_its_token_allows_the_same():
@@ -305,7 +305,7 @@ def test_refusals_are_logged_by_accessor_and_secrets_are_shown_nowhere():
         await asyncio.sleep(10)
         agent = api.node.agent
         shown = [await api.ok(f"GET /v1/agent/{path}") for path in ("self", "metrics", "services")]
-        shown += [site.log, agent.options, agent.state.services, agent.delegate.tokens.at_once(secret)]
+        shown += [site.log, agent.options, agent.state.services, agent.delegate.tokens.resolve_nowait(secret)]
         request = Request(
             "GET", f"/v1/acl/info/{secret}", Query(f"token={secret}"), {"x-consul-token": secret}, b"", ""
         )

@@ -255,7 +255,7 @@ def test_replication_follows_exchanged_names_and_a_token_that_was_made_anew():
 def test_tokens_are_not_copied_without_their_secrets():
     async def scenario(site):
         primary, secondary = await two_datacenters(site, replication="", enable_token_replication=True)
-        secondary.node.agent._own_tokens.give("replication", await primary.token('acl = "read"'))
+        secondary.node.agent._own_tokens.set_secret("replication", await primary.token('acl = "read"'))
         await asyncio.sleep(5)
         assert any("it needs acl:write" in line for line in site.log)
         assert [await status(secondary, each) for each in ("<hidden>", ROOT)] == [403, 200]

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.acl.identities import POLICY_NAME, ROLE_NAME, checked_template, is_identity_name
-from pyconsul_agent.acl.logins.selector import Subject, selects
+from pyconsul_agent.acl.identities import POLICY_NAME, ROLE_NAME, is_identity_name, validate_template
+from pyconsul_agent.acl.logins.selector import Subject, selector_matches
 from pyconsul_agent.acl.templates import TEMPLATES
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.query.bexpr.expression import FilterError, compile_filter
@@ -68,7 +68,7 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
     if rule.bind_type not in KINDS:
         raise RPCError(f"Invalid Binding Rule: unknown BindType {quote(rule.bind_type)}")
     try:
-        name = expanded(rule.bind_name, dict.fromkeys(blank.variables, "fake"))
+        name = expand_variables(rule.bind_name, dict.fromkeys(blank.variables, "fake"))
     except ValueError as error:
         raise RPCError(f"Invalid Binding Rule: invalid BindName: {error}") from None
     if not is_name(rule.bind_type, name):
@@ -84,20 +84,20 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
 
 def _templated(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
     """Build the templated policy for a binding rule, interpolating its variables. Raises ValueError or RPCError."""
-    variable = "" if rule.bind_vars is None else expanded(rule.bind_vars.name, variables)
-    filled = ACLTemplatedPolicyVariables(name=variable) if checked_template(name, variable).schema else None
+    variable = "" if rule.bind_vars is None else expand_variables(rule.bind_vars.name, variables)
+    filled = ACLTemplatedPolicyVariables(name=variable) if validate_template(name, variable).schema else None
     return ACLTemplatedPolicy(template_name=name, template_variables=filled)
 
 
-def bound(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
+def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
     """Apply binding rules to an identity. Raises RPCError if interpolation produces an invalid name."""
     found: dict[str, dict[str, None]] = {kind: {} for kind in KINDS}
     templated = []
     for rule in rules:
-        if rule.bind_type not in KINDS or not selects(rule.selector, _subject(rule, who)):
+        if rule.bind_type not in KINDS or not selector_matches(rule.selector, _subject(rule, who)):
             continue
         try:
-            name = expanded(rule.bind_name, who.variables)
+            name = expand_variables(rule.bind_name, who.variables)
             if rule.bind_type == TEMPLATED:
                 templated.append(_templated(rule, name, who.variables))
         except ValueError as error:
@@ -126,7 +126,7 @@ def _subject(rule: ACLBindingRule, who: Identity) -> Subject:
 _WORD = patterns.pattern(r"\s*([A-Za-z_][\w.\-]*)\s*", re.ASCII)
 
 
-def expanded(text: str, variables: Mapping[str, str]) -> str:
+def expand_variables(text: str, variables: Mapping[str, str]) -> str:
     """Replace each `${name}` in `text` with its value in lowercase. `$${` is a literal `${`.
 
     Only the variable references of Consul's template language are supported. Raises ValueError with Consul's messages.

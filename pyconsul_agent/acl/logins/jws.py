@@ -174,7 +174,7 @@ def _decoded(text: str) -> bytes:
 # --- keys -----------------------------------------------------------------------------------------------------------
 
 
-def key_of_pem(text: str) -> Key:
+def parse_pem_key(text: str) -> Key:
     """Load the public key from the first PEM block, which may be a key or a certificate regardless of its label."""
     block = _PEM.search(text)
     for read in (load_der_public_key, lambda der: x509.load_der_x509_certificate(der).public_key()):
@@ -193,7 +193,7 @@ def _is_usable(key: PublicKey) -> bool:
     return not isinstance(key, rsa.RSAPublicKey) or key.key_size <= RSA_BITS_MAX
 
 
-def keys_of_set(body: bytes) -> list[Key]:
+def parse_key_set(body: bytes) -> list[Key]:
     """Return the usable keys in a JSON Web Key Set. Other keys are ignored, as RFC 7517 specifies."""
     rows = (json_object(body) or {}).get("keys")
     if not isinstance(rows, list):

@@ -29,7 +29,7 @@ FAILED = "square/go-jose/jwt: validation failed"
 ONE_SOURCE = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
 
 
-def config_of(form: type[Any], given: Mapping[str, Any] | None) -> Any:
+def decode_config(form: type[Any], given: Mapping[str, Any] | None) -> Any:
     """Decode an auth method's `Config` into a struct. Raises ValueError."""
     try:
         config, unused = decode(form, dict(given or {}))
@@ -61,7 +61,7 @@ def check(config: JWTConfig) -> None:
 # --- claims -------------------------------------------------------------------------------------------------------
 
 
-def claims_of(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
+def parse_claims(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
     """Parse a token's claims, rejecting duplicates if `unique` is set. Raises ValueError."""
     claims = json_object(payload, unique=unique)
     if claims is None:
@@ -165,12 +165,12 @@ def _leeway(given_ns: int, default_s: int) -> float:
 # --- identity -----------------------------------------------------------------------------------------------------
 
 
-def blank(config: JWTConfig) -> Identity:
+def empty_identity(config: JWTConfig) -> Identity:
     """Return an empty identity that has this auth method's variable names."""
-    return identity(config, {})
+    return identity_from_claims(config, {})
 
 
-def identity(config: JWTConfig, claims: Mapping[str, Any]) -> Identity:
+def identity_from_claims(config: JWTConfig, claims: Mapping[str, Any]) -> Identity:
     """Derive an identity from claims. Raises ValueError if a mapped claim is not a string, number or boolean.
 
     Selectors treat missing claims and empty list items as absent. In bind names, a missing claim is an empty string.

@@ -29,7 +29,7 @@ def check(config: KubernetesConfig) -> None:
         if not value:
             raise ValueError(f"Config.{name} is required")
     try:
-        jws.key_of_pem(config.ca_cert)
+        jws.parse_pem_key(config.ca_cert)
     except ValueError as error:
         raise ValueError(f"error parsing kubernetes ca cert: {error}") from None
     try:
@@ -38,15 +38,15 @@ def check(config: KubernetesConfig) -> None:
         raise ValueError(f"Config.ServiceAccountJWT is not a valid JWT: {error}") from None
 
 
-def review(credential: str) -> bytes:
+def token_review_body(credential: str) -> bytes:
     """Return the body of a TokenReview request for the credential."""
     asked = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": credential}}
     return json.dumps(asked).encode()
 
 
-def account_of(reply: bytes) -> ServiceAccount:
+def parse_service_account(reply: bytes) -> ServiceAccount:
     """Extract the service account from a TokenReview response. Raises ValueError."""
-    status = _object(_object(json_of(reply)).get("status"))
+    status = _object(_object(decode_json_body(reply)).get("status"))
     if status.get("error"):
         raise ValueError(f"lookup failed: {status['error']}")
     if status.get("authenticated") is not True:
@@ -60,14 +60,14 @@ def account_of(reply: bytes) -> ServiceAccount:
     return ServiceAccount(namespace=parts[2], name=parts[3], uid=str(user.get("uid", "")))
 
 
-def path_of(account: ServiceAccount) -> str:
+def service_account_path(account: ServiceAccount) -> str:
     """Return the Kubernetes API path of a service account."""
     return f"/api/v1/namespaces/{quote(account.namespace, safe='')}/serviceaccounts/{quote(account.name, safe='')}"
 
 
-def renamed(account: ServiceAccount, reply: bytes) -> ServiceAccount:
+def apply_name_annotation(account: ServiceAccount, reply: bytes) -> ServiceAccount:
     """Apply the name annotation, if any, from the API server's service account object. Raises ValueError."""
-    annotations = _object(_object(_object(json_of(reply)).get("metadata")).get("annotations"))
+    annotations = _object(_object(_object(decode_json_body(reply)).get("metadata")).get("annotations"))
     return replace(account, name=str(annotations.get(NAME_ANNOTATION, account.name)))
 
 
@@ -78,7 +78,7 @@ def identity(account: ServiceAccount) -> Identity:
     return Identity(KubernetesFields(service_account=account), variables)
 
 
-def json_of(body: bytes) -> Any:
+def decode_json_body(body: bytes) -> Any:
     """Decode a JSON response body. Raises ValueError."""
     try:
         return json.loads(body)

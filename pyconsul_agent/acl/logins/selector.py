@@ -40,7 +40,7 @@ class Subject(Record):
         return isinstance(self.fields, JWTFields) and selector[-1] not in (self.fields.value or {})
 
 
-def selects(selector: str, who: Subject) -> bool:
+def selector_matches(selector: str, who: Subject) -> bool:
     """Return whether a selector matches. It never matches if it is no longer valid for the auth method's fields."""
     if not selector:
         return True

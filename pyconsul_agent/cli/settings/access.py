@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from pyconsul_agent.acl import identities
-from pyconsul_agent.acl.review import has_effect, review
+from pyconsul_agent.acl.review import has_effect, lint_policy
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -204,7 +204,7 @@ class _Planner:
         try:
             if (stored is not None and cluster.is_builtin(stored)) or policy["Name"].lower().startswith("builtin/"):
                 raise RPCError("this policy is built in, and cannot be changed")
-            warnings = review(policy["Rules"])
+            warnings = lint_policy(policy["Rules"])
             plan.notes += map(file.error, warnings)
             if not has_effect(policy["Rules"]):
                 if warnings:

@@ -15,7 +15,7 @@ from typing import cast
 from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.methods import METHODS, authorize_replacement
-from pyconsul_agent.acl.visible import reads_config_entry
+from pyconsul_agent.acl.visible import can_read_config_entry
 from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.commands import config_entries
 from pyconsul_agent.cli.http_api import API, call
@@ -218,7 +218,7 @@ def _check_rights(api: API, writes: Sequence[_Write], stored: dict[Identity, Doc
 def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
     if rights_of(kind) is Rights.MESH_OR_ANY_WRITER:  # the agent cannot say whether a token writes any service
         return authorizer.mesh_read()
-    return reads_config_entry(authorizer, kind, name)
+    return can_read_config_entry(authorizer, kind, name)
 
 
 def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[list[_Write], list[tuple[_Write, str]]]:

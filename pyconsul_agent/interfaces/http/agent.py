@@ -76,7 +76,7 @@ class AgentEndpoints(Handlers):
             Route("/v1/agent/self", (("GET", self.self_),), read),
             Route("/v1/agent/version", (("GET", self.version),), ANYONE),
             Route("/v1/agent/host", (("GET", self.host),), needs("operator:read")),
-            Route("/v1/agent/members", (("GET", self.members),), VALID.judged("node:read")),
+            Route("/v1/agent/members", (("GET", self.members),), VALID.with_endpoint_check("node:read")),
             Route("/v1/agent/join/", (("PUT", self.join),), write),
             Route("/v1/agent/reload", (("PUT", self.reload),), write),
             Route("/v1/agent/leave", (("PUT", self.leave),), write),

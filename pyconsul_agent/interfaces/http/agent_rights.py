@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from pyconsul_agent.acl.access import Access, needs_what
 from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write
-from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.checks.definition import with_ids
 from pyconsul_agent.agent.local import LocalState
@@ -49,7 +49,7 @@ def _require_stored_write(rights: Authorizer, service: NodeService, asked_as: st
 
     The error names the service only if the caller may read it, and uses `asked_as` otherwise.
     """
-    allow(rights.service_read(service.service), "service:write", asked_as)
+    require_allowed(rights.service_read(service.service), "service:write", asked_as)
     require_service_write(rights, service.service)
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from pyconsul_agent.acl.access import VALID
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.refusals import allow
-from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, Unrestricted
+from pyconsul_agent.acl.denials import require_allowed
+from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, UnrestrictedResolver
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.registry import NotTTL, Registry, complete_service
 from pyconsul_agent.env.notifier import Notifier
@@ -78,15 +78,18 @@ class AgentServices(Handlers):
         """Set up the handlers. `tokens` is None if ACLs are disabled."""
         super().__init__(defaults)
         self._registry = registry
-        self._tokens = tokens or Unrestricted()
+        self._tokens = tokens or UnrestrictedResolver()
 
     def routes(self) -> list[Route]:
         service, check = (
-            VALID.judged("service:write"),
-            VALID.judged("service:write on the check's service, or node:write"),
+            VALID.with_endpoint_check("service:write"),
+            VALID.with_endpoint_check("service:write on the check's service, or node:write"),
         )
         node = on_node("node:write", self._defaults.node_name)
-        seen, checks_seen = VALID.judged("service:read"), VALID.judged("service:read or node:read")
+        seen, checks_seen = (
+            VALID.with_endpoint_check("service:read"),
+            VALID.with_endpoint_check("service:read or node:read"),
+        )
         return [
             Route(
                 "/v1/agent/services",
@@ -146,7 +149,7 @@ class AgentServices(Handlers):
         service = self._registry.state.service(identity)
         if service is None:
             raise HTTPError(404, f"unknown service ID: {identity}")
-        allow(request.rights.service_read(service.service), "service:read", identity)
+        require_allowed(request.rights.service_read(service.service), "service:read", identity)
         shown = service_json(service, self._defaults.datacenter, with_hash=True)
         return self._json(shown, request, headers={"X-Consul-Contenthash": shown["ContentHash"]})
 
@@ -344,14 +347,14 @@ class AgentServices(Handlers):
                 return self._json(reason, request, status=404, headers=headers)
             missing = Ordered(AggregatedStatus="critical", Service=None, Checks=None)
             return self._json(missing, request, status=404, headers=headers)
-        allow(request.rights.service_read(service.service), "service:read", identity)
+        require_allowed(request.rights.service_read(service.service), "service:read", identity)
         status, shown = self._health_of(service)
         return self._health(request, status, shown)
 
     async def health_by_name(self, request: Request) -> Response:
         """Return the health of all local instances of a service; the worst sets the status code."""
         name = name_in_path(request, "/v1/agent/health/service/name/", "Missing service Name", 500, prefixed=True)
-        allow(request.rights.service_read(name), "service:read", name)
+        require_allowed(request.rights.service_read(name), "service:read", name)
         found = [
             self._health_of(service)
             for service in self._registry.state.live_services().values()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from pyconsul_agent.acl.access import VALID
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.cache import Cache, Kind
 from pyconsul_agent.interfaces.http.handlers import decoded
@@ -38,7 +38,7 @@ class Authorization:
         self._cache = cache
 
     def routes(self) -> list[Route]:
-        access = VALID.judged("service:write on the target")
+        access = VALID.with_endpoint_check("service:write on the target")
         return [Route("/v1/agent/connect/authorize", (("POST", self.authorize),), access)]
 
     async def authorize(self, request: Request) -> Response:
@@ -46,7 +46,7 @@ class Authorization:
         body = decoded(request, ConnectAuthorizeRequest, prefixed=True)
         if not body.target:
             raise bad_request("Target service must be specified")
-        allow(request.rights.service_write(body.target), "service:write", body.target)
+        require_allowed(request.rights.service_write(body.target), "service:write", body.target)
         source = _service_of(body.client_cert_uri)
         target = IntentionMatchEntry(namespace="default", name=body.target)
         asked = IntentionQueryRequest(

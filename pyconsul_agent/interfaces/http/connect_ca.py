@@ -6,7 +6,7 @@ from collections.abc import Awaitable
 from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE, VALID
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decoded
@@ -51,7 +51,7 @@ class CAEndpoints(CachingHandlers):
             Route("/v1/connect/ca/roots", (("GET", self.roots),), ANYONE, blocking=True),
             Route("/v1/connect/ca/configuration", configuration, by_servers("operator:write")),
             Route("/v1/agent/connect/ca/roots", (("GET", self.agent_roots),), ANYONE, blocking=True),
-            Route(LEAF, (("GET", self.leaf),), VALID.judged("service:write"), blocking=True),
+            Route(LEAF, (("GET", self.leaf),), VALID.with_endpoint_check("service:write"), blocking=True),
         ]
 
     async def roots(self, request: Request) -> Response:
@@ -99,7 +99,7 @@ class CAEndpoints(CachingHandlers):
             # As in Consul, any request starts caching the roots. An ACL denial takes precedence over their errors.
             await self._cache.get(CA_ROOTS, DCSpecificRequest(datacenter=asked.datacenter))
         finally:
-            allow(request.rights.service_write(name), "service:write", name)
+            require_allowed(request.rights.service_write(name), "service:write", name)
         found = await self._leaves(name, asked)
         return self._json(found.value, request, {**found.headers, "X-Consul-Index": str(found.value.modify_index)})
 

@@ -40,7 +40,7 @@ class EventEndpoints(ServerHandlers):
     def routes(self) -> list[Route]:
         return [
             Route(FIRE, (("PUT", self.fire),), by_servers("event:write"), decodes_body=False),
-            Route("/v1/event/list", (("GET", self.list),), VALID.judged("event:read"), blocking=True),
+            Route("/v1/event/list", (("GET", self.list),), VALID.with_endpoint_check("event:read"), blocking=True),
         ]
 
     async def fire(self, request: Request) -> Response:

@@ -78,7 +78,7 @@ class Transactions:
     def routes(self) -> list[Route]:
         methods = (("PUT", self.put),)
         limit = self._body_bytes_max
-        access = by_servers("by operation").large(*TXN_WRITES, *TXN_READS)
+        access = by_servers("by operation").with_large_access(*TXN_WRITES, *TXN_READS)
         return [Route("/v1/txn", methods, access, body_bytes_max=limit, body_setting=BODY_SETTING)]
 
     async def put(self, request: Request) -> Response:

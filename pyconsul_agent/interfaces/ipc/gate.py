@@ -46,5 +46,5 @@ class CommandGate:
         return peer
 
     async def while_admitted(self, peer: Peer, access: Access, wait: Awaitable[object]) -> None:
-        """Wait on behalf of an authorized peer. Raises RightEnded if the peer loses its permission."""
-        await self._tokens.while_holds(peer.secret, lambda who: is_allowed(access, who.authorizer, peer), wait)
+        """Wait on behalf of an authorized peer. Raises PermissionRevoked if the peer loses its permission."""
+        await self._tokens.run_while_authorized(peer.secret, lambda who: is_allowed(access, who.authorizer, peer), wait)

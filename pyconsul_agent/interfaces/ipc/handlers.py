@@ -89,7 +89,7 @@ class Handlers:
         self._delegate = delegate
         self._actions = actions
         self._datacenter = datacenter
-        members = VALID.judged("node:read on each member")
+        members = VALID.with_endpoint_check("node:read on each member")
         self.table: dict[str, Command] = {
             "members-lan": Command(self._members_lan, members, empty=Members(members=())),
             "members-wan": Command(self._members_wan, members, empty=Members(members=())),

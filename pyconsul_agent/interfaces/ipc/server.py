@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.authorizer import MANAGE
-from pyconsul_agent.acl.resolved import RightEnded
+from pyconsul_agent.acl.resolved import PermissionRevoked
 from pyconsul_agent.env.base import Listener, Net, peer_of, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
@@ -321,7 +321,7 @@ class Session:
                     while not await self._drained():
                         reported = self._report_losses(monitor, reported)
                 reported = self._report_losses(monitor, reported)
-        except RightEnded as error:
+        except PermissionRevoked as error:
             # The protocol has no message that ends a stream.
             self._shared.log.warn("Monitor ended", from_=self.peer, error=str(error))
             self._writer.transport.abort()

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write
-from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.keys import check_key, service_key
@@ -26,7 +26,9 @@ from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 
 def allow_stored(authorizer: Authorizer, service: str, asked_as: str = "") -> None:
     """Require write access to a stored service. If the caller may not read its name, the error shows `asked_as`."""
-    allow(authorizer.service_write(service), "service:write", service if authorizer.service_read(service) else asked_as)
+    require_allowed(
+        authorizer.service_write(service), "service:write", service if authorizer.service_read(service) else asked_as
+    )
 
 
 def judge_registration(
@@ -66,9 +68,9 @@ def _changes_node(known: Node, request: RegisterRequest) -> bool:
 
 def judge_node(store: Store, authorizer: Authorizer, name: str, node_id: str) -> None:
     """Require write access to the node, and to the node that now has its ID, which a rename would remove."""
-    allow(_writes_node(store, authorizer, name), "node:write", name)
+    require_allowed(_writes_node(store, authorizer, name), "node:write", name)
     renamed = store.tables.nodes.first("id", fold(node_id)) if node_id else None
-    allow(renamed is None or authorizer.node_write(renamed.node), "node:write")
+    require_allowed(renamed is None or authorizer.node_write(renamed.node), "node:write")
 
 
 def _writes_node(store: Store, authorizer: Authorizer, name: str) -> bool:
@@ -79,13 +81,13 @@ def _writes_node(store: Store, authorizer: Authorizer, name: str) -> bool:
 
 def judge_service(store: Store, authorizer: Authorizer, node: str, service: NodeService) -> None:
     """Authorize writing the service, the service that now has its ID, its proxy destination, and any Envoy JSON."""
-    allow(_writes_service(store, authorizer, service.service), "service:write", service.service)
+    require_allowed(_writes_service(store, authorizer, service.service), "service:write", service.service)
     known = store.tables.services.get(service_key(node, service.id))
     if known is not None and known.service.service != service.service:
         allow_stored(authorizer, known.service.service, service.id)
     if service.kind == CONNECT_PROXY:
         destination = service.proxy.destination_service_name
-        allow(_writes_service(store, authorizer, destination), "service:write", destination)
+        require_allowed(_writes_service(store, authorizer, destination), "service:write", destination)
         behind = store.tables.services.get(service_key(node, service.proxy.destination_service_id))
         if behind is not None:
             allow_stored(authorizer, behind.service.service, behind.service.id)
@@ -161,5 +163,5 @@ def judge_deregistration(
     check = store.tables.checks.get(check_key(request.node, request.check_id))
     if check is None:
         raise RPCError(f"Unknown check{word} '{request.check_id}'")
-    allow(bool(check.service_name), "node:write", request.node)
+    require_allowed(bool(check.service_name), "node:write", request.node)
     allow_stored(authorizer, check.service_name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.acl.policies import Authorizers
+from pyconsul_agent.acl.policies import AuthorizerCache
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.runtime.refusals import Refusals
@@ -116,7 +116,7 @@ def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) 
 
 def _resolver(core: Core, remote: Remote, settings: ACLSettings, place: Place, log: Log) -> ServerTokens:
     config, clock, store = core.config, core.env.clock, core.store
-    authorizers = Authorizers(default_allow=settings.default_allow)
+    authorizers = AuthorizerCache(default_allow=settings.default_allow)
 
     def leader_has_acls_off() -> bool:
         servers = core.directory.lan_servers

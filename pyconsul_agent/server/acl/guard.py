@@ -14,9 +14,9 @@ from typing import Any
 
 from pyconsul_agent.acl.access import Access, Filter, enforce
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
+from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import may_send_call
 from pyconsul_agent.acl.methods import KEY_LIST_POLICY, METHODS
-from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
@@ -74,9 +74,9 @@ class Guard:
         access = self._methods.get(method.name)
         if access is None:
             raise LookupError(f"{method.name} does not declare its required permissions")
-        if endpoint.judges != (access.looks_at_token and (access.views or bool(access.judges_itself))):
+        if endpoint.judges != (access.uses_token and (access.views or bool(access.endpoint_check))):
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
-        if not access.looks_at_token:
+        if not access.uses_token:
             return _as_actor(run, _TOKENLESS[method.name]) if method.name in _TOKENLESS else run
         tokens, judges, hide = self._tokens, endpoint.judges, access.filter
         basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else no_basis
@@ -84,7 +84,7 @@ class Guard:
         async def guarded(request: Any) -> Any:
             who = None
             try:
-                who = tokens.at_once(request.token) or await tokens.resolve(request.token)
+                who = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
                 rights = who.authorizer
                 if not enforce(access, rights, request):
                     return method.reply()
@@ -100,7 +100,7 @@ class Guard:
                     with acting_as(who.actor):
                         reply = await (run(request, who=who) if judges else run(request))
                 if method.is_read and request.min_query_index:
-                    who = tokens.at_once(request.token) or await tokens.resolve(request.token)
+                    who = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
                 raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else who) from None
             # The token may have been changed while the read was blocked. The reply was computed with the old
@@ -130,14 +130,14 @@ class Guard:
         access = self._methods[method]
         if size <= access.free_bytes:
             return
-        who = self._tokens.at_once(secret) or await self._tokens.resolve(secret)
+        who = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
         if not may_send_call(access, who.authorizer, size):
             self._refused(method, who.accessor_id)
             raise PermissionDenied
 
     async def admit(self, what: str, access: Access, secret: str) -> None:
         """Authorize an operation that bypasses the dispatcher. Raises TokenNotFound or PermissionDenied."""
-        who = self._tokens.at_once(secret) or await self._tokens.resolve(secret)
+        who = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
         try:
             enforce(access, who.authorizer, None)
         except PermissionDenied as error:
@@ -145,7 +145,7 @@ class Guard:
 
     def _refusal(self, what: str, error: RPCError, who: ResolvedToken | None) -> RPCError:
         self._refused(what, "" if who is None else who.accessor_id)
-        return explained(error, who) if self._names_permissions else error
+        return explain_denial(error, who) if self._names_permissions else error
 
 
 def _as_actor(run: Run, actor: str) -> Run:

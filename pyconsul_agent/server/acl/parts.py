@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import Access
-from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
+from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard, unguarded
@@ -40,7 +40,7 @@ Duty = tuple[str, Callable[[], Coroutine[Any, Any, None]]]
 class AccessControl(Record):
     """The access control hooks that a server's parts use. The defaults are for a server with ACLs disabled."""
 
-    tokens: TokenResolver = Unrestricted()
+    tokens: TokenResolver = UnrestrictedResolver()
     basis: Callable[[str], RightsBasis] = no_basis
     """Returns the state on which a secret's permissions depend."""
     guard: EndpointGuard = unguarded

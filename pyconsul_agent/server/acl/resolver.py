@@ -13,13 +13,13 @@ from pyconsul_agent.acl.authorizer import MANAGE
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.policies import (
     NEVER_NS,
-    Authorizers,
+    AuthorizerCache,
     PolicyText,
+    effective_policies,
     expires_ns,
-    policies_of,
     recovery_authorizer,
 )
-from pyconsul_agent.acl.resolved import ANONYMOUS, Holds, ResolvedToken, effective_secret
+from pyconsul_agent.acl.resolved import ANONYMOUS, PermissionCheck, ResolvedToken, effective_secret
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
@@ -75,7 +75,7 @@ class ServerTokens:
         self,
         store: Store,
         own: OwnTokens,
-        authorizers: Authorizers,
+        authorizers: AuthorizerCache,
         log: Log,
         *,
         datacenter: str,
@@ -133,7 +133,7 @@ class ServerTokens:
         if self._elsewhere is not None:
             await self._elsewhere.tokens.close()
 
-    def at_once(self, secret: str) -> ResolvedToken | None:
+    def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting, or return None if that is not possible. Raises RPCError."""
         found = self._known.get(secret)
         if found is None:
@@ -145,27 +145,29 @@ class ServerTokens:
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its permissions. Raises TokenNotFound, or RPCError if the lookup fails."""
-        found = self.at_once(secret)
+        found = self.resolve_nowait(secret)
         # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
         # look it up again afterwards.
         while found is None and (token := self._stored(secret)) is not None:
-            await paced(self._authorizers.in_steps(texts_of(self._store, token, self._datacenter)))
-            found = self.at_once(secret)
+            await paced(self._authorizers.build_in_steps(texts_of(self._store, token, self._datacenter)))
+            found = self.resolve_nowait(secret)
         if found is not None:
             return found
         if self._elsewhere is not None:
             return self._current(await self._elsewhere.tokens.resolve(secret))
         return await self._when_set_up(secret)
 
-    async def promptly(self, secret: str) -> ResolvedToken:
-        """Resolve a secret for a request that must keep working during an outage (see `TokenResolver.promptly`)."""
+    async def resolve_promptly(self, secret: str) -> ResolvedToken:
+        """Resolve a secret for a request that must keep working during an outage (see
+        `TokenResolver.resolve_promptly`).
+        """
         if self._elsewhere is None or self._stored(secret) is not None:
             return await self.resolve(secret)
-        return self.at_once(secret) or self._current(await self._elsewhere.tokens.promptly(secret))
+        return self.resolve_nowait(secret) or self._current(await self._elsewhere.tokens.resolve_promptly(secret))
 
-    def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
-        """Await `work`, but cancel it and raise RightEnded if the token stops satisfying `holds`."""
-        return self._watch.while_holds(secret, holds, work)
+    def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
+        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
+        return self._watch.run_while_authorized(secret, holds, work)
 
     async def _when_set_up(self, secret: str) -> ResolvedToken:
         """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
@@ -173,7 +175,7 @@ class ServerTokens:
             async with timeout(self._patience_s):
                 while True:
                     await sleep(SET_UP_POLL_S)
-                    if (found := self.at_once(secret)) is not None:
+                    if (found := self.resolve_nowait(secret)) is not None:
                         return found
         except TimeoutError:
             raise NoLeader from None
@@ -181,7 +183,7 @@ class ServerTokens:
     def is_lasting(self, secret: str) -> bool:
         """Return whether a secret's permissions can change only through this server's tables, and not over time."""
         try:
-            self.at_once(secret)
+            self.resolve_nowait(secret)
         except RPCError:
             return False
         found = self._known.get(secret)
@@ -211,8 +213,8 @@ class ServerTokens:
                     raise TokenNotFound(NOT_BOOTSTRAPPED)
                 raise TokenNotFound
             if self._elsewhere is None:
-                return ResolvedToken(self._authorizers.of([])) if self._leader_has_acls_off() else None
-            found = self._elsewhere.tokens.at_once(secret)
+                return ResolvedToken(self._authorizers.authorizer_for([])) if self._leader_has_acls_off() else None
+            found = self._elsewhere.tokens.resolve_nowait(secret)
             return None if found is None else self._current(found)
         ends = expires_ns(token)
         if ends <= self._wall_ns():
@@ -231,10 +233,10 @@ class ServerTokens:
 
     def of(self, token: ACLToken) -> ResolvedToken:
         """Resolve a token's permissions in this datacenter."""
-        return ResolvedToken(self._authorizers.of(texts_of(self._store, token, self._datacenter)), token)
+        return ResolvedToken(self._authorizers.authorizer_for(texts_of(self._store, token, self._datacenter)), token)
 
 
 def texts_of(store: Store, token: ACLToken, datacenter: str) -> list[PolicyText]:
     """Return the rules that apply to a token in a datacenter."""
     stored = StoredLinks(store)
-    return policies_of(token, role=stored.role, policy=stored.policy, datacenter=datacenter)
+    return effective_policies(token, role=stored.role, policy=stored.policy, datacenter=datacenter)

@@ -6,7 +6,7 @@ All operations are authorized before any runs. Each needs the same permissions a
 from __future__ import annotations
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.server.acl.catalog import allow_stored, judge_check, judge_node, judge_service
@@ -37,7 +37,9 @@ class TxnJudge:
         Raises PermissionDenied, or RPCError if a health check refers to an unknown service.
         """
         if op.kv is not None:
-            allow(self._may_key(op.kv), "key:read" if op.kv.verb in CHECKS else "key:write", op.kv.dir_ent.key)
+            require_allowed(
+                self._may_key(op.kv), "key:read" if op.kv.verb in CHECKS else "key:write", op.kv.dir_ent.key
+            )
         elif op.node is not None:
             if op.node.verb != GET:
                 judge_node(self._store, self._by, op.node.node.node, op.node.node.id)

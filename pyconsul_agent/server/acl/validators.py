@@ -53,8 +53,8 @@ class Validators:
     def make(self, method: ACLAuthMethod) -> Validator:
         """Create a validator. Raises ValueError for an invalid configuration."""
         if method.type == "kubernetes":
-            return KubernetesValidator(jwt.config_of(KubernetesConfig, method.config), self._web)
-        return JWTValidator(jwt.config_of(JWTConfig, method.config), self._web, self._clock)
+            return KubernetesValidator(jwt.decode_config(KubernetesConfig, method.config), self._web)
+        return JWTValidator(jwt.decode_config(JWTConfig, method.config), self._web, self._clock)
 
     def of(self, method: ACLAuthMethod) -> Validator:
         """Return the cached validator for a stored auth method, creating it if needed. Raises RPCError."""
@@ -81,11 +81,11 @@ class JWTValidator:
         self._keys: list[jws.Key] = []
         for at, text in enumerate(config.jwt_validation_pub_keys or ()):
             try:
-                self._keys.append(jws.key_of_pem(text))
+                self._keys.append(jws.parse_pem_key(text))
             except ValueError as error:
                 raise ValueError(f"error parsing public key JWTValidationPubKeys[{at}]: {error}") from None
         self._published = None if self._keys else PublishedKeys(config, web, clock)
-        self.blank = jwt.blank(config)
+        self.blank = jwt.empty_identity(config)
 
     async def prove(self) -> None:
         """Verify that the provider's published keys, if any, can be fetched. Raises ValueError or NetError."""
@@ -107,9 +107,9 @@ class JWTValidator:
             raise ValueError(f"error verifying token: algorithm {quote(signed.algorithm)} is not allowed")
         if not await self._is_vouched_for(signed):
             raise ValueError("no known key successfully validated the token signature")
-        claims = jwt.claims_of(signed.payload, unique=self._published is None)
+        claims = jwt.parse_claims(signed.payload, unique=self._published is None)
         jwt.check_claims(self._config, claims, self._clock.wall_ns() / NANOSECONDS_PER_SECOND)
-        return jwt.identity(self._config, claims)
+        return jwt.identity_from_claims(self._config, claims)
 
     async def _is_vouched_for(self, signed: jws.SignedToken) -> bool:
         """Return whether a trusted key signed the token.
@@ -166,7 +166,7 @@ class PublishedKeys:
         else:
             url, ca_cert, name = config.jwks_url, config.jwks_ca_cert, "JWKSURL"
         try:
-            return jws.keys_of_set(await self._web(url, ca_cert=ca_cert))
+            return jws.parse_key_set(await self._web(url, ca_cert=ca_cert))
         except (ValueError, NetError) as error:
             raise ValueError(f"error checking {name}: {error}") from None
 
@@ -176,7 +176,7 @@ class PublishedKeys:
             body = await self._web(
                 f"{issuer.rstrip('/')}/.well-known/openid-configuration", ca_cert=self._config.oidc_discovery_ca_cert
             )
-            told = jwt.claims_of(body)
+            told = jwt.parse_claims(body)
             if told.get("issuer") != issuer:
                 given = quote(str(told.get("issuer", "")))
                 raise ValueError(
@@ -209,9 +209,13 @@ class KubernetesValidator:
             jws.parse(credential)
         except ValueError as error:
             raise ValueError(f"failed to parse and validate JWT: {error}") from None
-        account = kubernetes.account_of(await self._ask(kubernetes.REVIEWS, kubernetes.review(credential)))
+        account = kubernetes.parse_service_account(
+            await self._ask(kubernetes.REVIEWS, kubernetes.token_review_body(credential))
+        )
         try:
-            account = kubernetes.renamed(account, await self._ask(kubernetes.path_of(account)))
+            account = kubernetes.apply_name_annotation(
+                account, await self._ask(kubernetes.service_account_path(account))
+            )
         except (ValueError, NetError) as error:
             raise ValueError(f"annotation lookup failed: {error}") from None
         return kubernetes.identity(account)

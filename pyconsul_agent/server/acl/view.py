@@ -139,11 +139,11 @@ def _sees_instance(rights: Authorizer, row: ServiceRow) -> bool:
 
 
 def _sees_mapping(rights: Authorizer, row: GatewayService) -> bool:
-    return rights.service_read(row.gateway.name) and visible.sees_gateway_service(rights, row)
+    return rights.service_read(row.gateway.name) and visible.can_see_gateway_service(rights, row)
 
 
 def _sees_gateways(rights: Authorizer, row: FederationState) -> bool:
-    return not row.mesh_gateways or any(visible.sees_instance(rights, each) for each in row.mesh_gateways)
+    return not row.mesh_gateways or any(visible.can_see_instance(rights, each) for each in row.mesh_gateways)
 
 
 class View:
@@ -177,11 +177,11 @@ class View:
 
     @cached_property
     def nodes(self) -> Any:
-        return self._table(self._whole.nodes, visible.sees_node, (self.rights.nodes,))
+        return self._table(self._whole.nodes, visible.can_see_node, (self.rights.nodes,))
 
     @cached_property
     def coordinates(self) -> Any:
-        return self._table(self._whole.coordinates, visible.sees_node, (self.rights.nodes,))
+        return self._table(self._whole.coordinates, visible.can_see_node, (self.rights.nodes,))
 
     @cached_property
     def services(self) -> Any:
@@ -192,7 +192,7 @@ class View:
         rights, table = self.rights, self._whole.checks
         if rights.node_read_all() and rights.service_read_all():
             return table
-        return _Checks(self, table, visible.sees_check, rights.nodes.highest < READ)
+        return _Checks(self, table, visible.can_see_check, rights.nodes.highest < READ)
 
     @cached_property
     def gateway_services(self) -> Any:
@@ -205,11 +205,11 @@ class View:
 
     @cached_property
     def sessions(self) -> Any:
-        return self._table(self._whole.sessions, visible.sees_session, (self.rights.sessions,))
+        return self._table(self._whole.sessions, visible.can_see_session, (self.rights.sessions,))
 
     @cached_property
     def kvs(self) -> Any:
-        return self._table(self._whole.kvs, visible.sees_key, (self.rights.keys,), _Keys)
+        return self._table(self._whole.kvs, visible.can_see_key, (self.rights.keys,), _Keys)
 
     @cached_property
     def tombstones(self) -> Any:
@@ -222,7 +222,7 @@ class View:
         rights, table = self.rights, self._whole.prepared_queries
         if rights.acl_write():
             return table
-        return VisibleRows(self, table, visible.sees_query, rights.queries.highest < READ)
+        return VisibleRows(self, table, visible.can_see_query, rights.queries.highest < READ)
 
 
 class NameView(View):
@@ -246,7 +246,7 @@ class EntryView(View):
     @cached_property
     def config_entries(self) -> Any:
         blind = max(self.rights.services.highest, self.rights.intentions.highest) < READ and not self.rights.mesh_read()
-        return _Entries(self, self._whole.config_entries, visible.sees_config_entry, blind)
+        return _Entries(self, self._whole.config_entries, visible.can_see_config_entry, blind)
 
 
 class _Viewed:

@@ -185,11 +185,11 @@ class ConfigEntries(StoreFamily):
         """Return a stored entry as the caller may see it."""
         shown: Any = self._hashed(entry)
         if kind_of(entry) == INLINE_CERTIFICATE:
-            from pyconsul_agent.acl.certificate_keys import reads_private_key
+            from pyconsul_agent.acl.certificate_keys import may_read_private_key
 
             kinds = (API_GATEWAY, BOUND_API_GATEWAY)
             gateways = (each for kind in kinds for each in config_entry.by_kind(self._store, watch, kind)[1])
-            if not reads_private_key(who.authorizer, name_of(entry), gateways):
+            if not may_read_private_key(who.authorizer, name_of(entry), gateways):
                 shown = replace(shown, private_key=HIDDEN)
         return cast(ConfigEntry, shown)
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.acl.visible import sees_intention
+from pyconsul_agent.acl.visible import can_see_intention
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
@@ -109,13 +109,13 @@ class Intentions(StoreFamily):
             named = Intention(
                 source_name=exact.source_name, source_peer=exact.source_peer, destination_name=exact.destination_name
             )
-            allow(sees_intention(who.authorizer, named))
+            require_allowed(can_see_intention(who.authorizer, named))
             index, row = intention.get_exact(store, watch, exact.source_name, exact.destination_name, exact.source_peer)
         else:
             index, row = intention.get(store, watch, request.intention_id)
         if row is None:
             raise RPCError(NOT_FOUND)
-        allow(sees_intention(who.authorizer, row))
+        require_allowed(can_see_intention(who.authorizer, row))
         return IndexedIntentions(index=index, intentions=(row,))
 
     @queries(methods.INTENTION_LIST)
@@ -142,7 +142,7 @@ class Intentions(StoreFamily):
         if rights.intentions.highest < READ:
             return intention.index_of_all(self._store, watch), (), intention.exist(self._store.tables)
         index, rows = intention.list_all(self._store, watch)
-        seen = [row for row in rows if sees_intention(rights, row)]
+        seen = [row for row in rows if can_see_intention(rights, row)]
         return index, seen, len(seen) < len(rows)
 
     @queries(methods.INTENTION_MATCH)
@@ -247,7 +247,7 @@ class Intentions(StoreFamily):
         if row.destination_name or not row.id:
             _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
             names += [row.destination_name] if entry is None else [row.destination_name, name_of(entry)]
-        allow(all(map(who.authorizer.intention_write, names)))
+        require_allowed(all(map(who.authorizer.intention_write, names)))
 
     def _now(self) -> GoTime:
         return instant(self._wall_ns())

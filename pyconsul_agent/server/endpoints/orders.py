@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.capabilities import (
     Capability,
@@ -188,9 +188,9 @@ def _authorize(rights: Authorizer, node: str, order: Order, service_name: str) -
     A missing service is only reported to callers that may read the node.
     """
     if not order.service_id:
-        allow(rights.node_write(node), "node:write", node)
+        require_allowed(rights.node_write(node), "node:write", node)
     elif not service_name:
-        allow(rights.node_read(node), "service:write", order.service_id)
+        require_allowed(rights.node_read(node), "service:write", order.service_id)
     else:
         allow_stored(rights, service_name, order.service_id)
 

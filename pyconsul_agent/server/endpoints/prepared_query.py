@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
@@ -192,13 +192,13 @@ class PreparedQueries(StoreFamily):
     def _allow_write(self, rights: Authorizer, query: PreparedQuery) -> None:
         """Authorize a write by the query's name, or else by its session. compat: Consul skips this for unnamed ones."""
         if _has_name(query):
-            allow(rights.query_write(query.name), "query:write", query.name)
+            require_allowed(rights.query_write(query.name), "query:write", query.name)
             return
         try:
             session = find_session(self._store, query.session)
         except RPCError:
             session = None  # the state machine rejects it with its own error
-        allow(
+        require_allowed(
             rights.sessions.highest >= WRITE if session is None else rights.session_write(session.node), "session:write"
         )
 
@@ -210,7 +210,7 @@ class PreparedQueries(StoreFamily):
         index, row = self._lookup(watch, request.query_id)
         if row is None:
             raise RPCError("Query not found")
-        allow(not _has_name(row) or who.authorizer.query_read(row.name))
+        require_allowed(not _has_name(row) or who.authorizer.query_read(row.name))
         return IndexedPreparedQueries(index=index, queries=(row,))
 
     @queries(methods.PREPARED_QUERY_LIST, View)
@@ -243,7 +243,7 @@ class PreparedQueries(StoreFamily):
     ) -> PreparedQueryExplainResponse:
         """Return the query that would be executed. A template is rendered for the requested name."""
         found = self._resolve(request)
-        allow(not _has_name(found) or who.authorizer.query_read(found.name))
+        require_allowed(not _has_name(found) or who.authorizer.query_read(found.name))
         return self._blocking.finish(PreparedQueryExplainResponse(query=found))
 
     def _lookup(self, watch: WatchSet, query_id: str) -> tuple[int, PreparedQuery | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.acl.refusals import allow
+from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
@@ -87,7 +87,7 @@ class Sessions(StoreFamily):
         """Create a session and return its ID, or destroy one and return an empty string."""
         session = checked_session(request, self._ttl_min_s)
         if request.op != "destroy":
-            allow(who.authorizer.session_write(session.node), "session:write", session.node)
+            require_allowed(who.authorizer.session_write(session.node), "session:write", session.node)
         elif who is not UNRESTRICTED:
             known = await self._known(session.id)
             if known is None:
@@ -162,4 +162,4 @@ class Sessions(StoreFamily):
 
 def _allow_write(who: ResolvedToken, session: Session) -> None:
     """Require write access to the session. The error may name the node, because the caller knows the secret ID."""
-    allow(who.authorizer.session_write(session.node), "session:write", session.node)
+    require_allowed(who.authorizer.session_write(session.node), "session:write", session.node)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import ResolvedToken
-from pyconsul_agent.acl.visible import sees_intention
+from pyconsul_agent.acl.visible import can_see_intention
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import NameView, View
 from pyconsul_agent.server.blocking import Blocking
@@ -96,6 +96,6 @@ class Topology(StoreFamily):
             index = max(index, own)
             for row in rows:
                 # compat: Consul 1.10 deduplicates intentions by ID, but intentions from config entries have no ID.
-                if sees_intention(who.authorizer, row):
+                if can_see_intention(who.authorizer, row):
                     found.setdefault(row.id, row)
         return IndexedIntentions(index=index, intentions=tuple(found.values()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from pyconsul_agent.acl.refusals import explained
+from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.env.pacing import paced
@@ -174,7 +174,7 @@ class Txn(Family):
                         continue
                 self._refuse_delayed(op)
             except RPCError as error:
-                shown = explained(error, who) if self._gate.presented.names_permissions else error
+                shown = explain_denial(error, who) if self._gate.presented.names_permissions else error
                 errors.append(TxnError(op_index=place, what=bounded(str(shown))))
             else:
                 done.append(op)

@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer, NameRules
 from pyconsul_agent.acl.rules import LIST, READ
-from pyconsul_agent.acl.visible import reads_config_entry
+from pyconsul_agent.acl.visible import can_read_config_entry
 from pyconsul_agent.server.history import lookup
 from pyconsul_agent.server.history.fields import ACL_TYPES
 from pyconsul_agent.server.history.lookup import Condition, Wanted, beginning, exactly
@@ -273,7 +273,7 @@ class Selection:
             return False
         if self._request.type not in ("", row.type) or self._name not in (b"", fold(row.name), fold(row.id)):
             return False
-        return row.form != CONFIG or reads_config_entry(self._rights, row.type, row.name)
+        return row.form != CONFIG or can_read_config_entry(self._rights, row.type, row.name)
 
     def _means_restores(self) -> bool:
         request = self._request

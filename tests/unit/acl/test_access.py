@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.acl.access import ANYONE, VALID, enforce, needs
 from pyconsul_agent.acl.authorizer import MANAGE, authorizer
-from pyconsul_agent.acl.filters import FILTERS, visible
+from pyconsul_agent.acl.filters import FILTERS, filter_reply
 from pyconsul_agent.acl.methods import KEY_LIST_POLICY, METHODS
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.errors import PermissionDenied
@@ -28,7 +28,7 @@ def test_what_is_filtered_has_a_filter():
     without = [
         name
         for name, access in {**METHODS, **KEY_LIST_POLICY}.items()
-        if access.filter is visible and name in KNOWN and KNOWN[name].reply not in FILTERS
+        if access.filter is filter_reply and name in KNOWN and KNOWN[name].reply not in FILTERS
     ]
     assert without == []
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pyconsul_agent.acl.access import answer
+from pyconsul_agent.acl.access import evaluate_permission
 from pyconsul_agent.acl.authorizer import MANAGE, authorizer
-from pyconsul_agent.acl.policies import NEVER_NS, Authorizers, PolicyText, expires_ns, policies_of
+from pyconsul_agent.acl.policies import NEVER_NS, AuthorizerCache, PolicyText, effective_policies, expires_ns
 from pyconsul_agent.acl.rules import LEVELS, parse_rules
 from pyconsul_agent.acl.templates import TEMPLATES, agent_recovery, render, service_identity
 from pyconsul_agent.errors import RPCError
@@ -34,7 +34,7 @@ class Recording:
         self.policies = {}
         self.roles = {}
         self.tokens = {}
-        self.authorizers = Authorizers(default_allow=False)
+        self.authorizers = AuthorizerCache(default_allow=False)
 
     def note(self, step, body):
         """Keep what a step made."""
@@ -50,8 +50,8 @@ class Recording:
             self.tokens.update({f"${{{name}}}": token_of(body) for name in secrets})
 
     def authorizer(self, token):
-        found = policies_of(self.tokens[token], role=self.roles.get, policy=self.policies.get, datacenter="dc1")
-        return self.authorizers.of(found)
+        found = effective_policies(self.tokens[token], role=self.roles.get, policy=self.policies.get, datacenter="dc1")
+        return self.authorizers.authorizer_for(found)
 
 
 @pytest.mark.parametrize("scenario", ["precedence", "identities"])
@@ -66,10 +66,10 @@ def test_decisions_are_those_of_a_real_server(scenario):
         for question, expected in zip(step["json"], body if status == 200 else step["json"], strict=True):
             words = question["Resource"], question["Access"], question["Segment"]
             if status == 200:
-                assert answer(found, *words) is expected["Allow"], (step["token"], words)
+                assert evaluate_permission(found, *words) is expected["Allow"], (step["token"], words)
             else:
                 with pytest.raises(RPCError) as refused:
-                    answer(found, *words)
+                    evaluate_permission(found, *words)
                 assert f"Bad request: {refused.value}" == body
             asked += 1
     assert asked > 25
@@ -153,10 +153,13 @@ def test_decisions_are_those_of_the_reference(policies, default_allow, name):
     reference = Reference(texts, "write" if default_allow else "deny")
     for kind in (*KINDS, "intention"):
         for access in ("read", "list", "write") if kind == "key" else ("read", "write"):
-            assert answer(found, kind, access, name) == reference.allows(kind, access, name), (kind, access)
-    assert answer(found, "key", "write-prefix", name) == reference.may_delete_tree(name)
+            assert evaluate_permission(found, kind, access, name) == reference.allows(kind, access, name), (
+                kind,
+                access,
+            )
+    assert evaluate_permission(found, "key", "write-prefix", name) == reference.may_delete_tree(name)
     for access in ("read", "write"):
-        assert answer(found, "intention", access, "*") == reference.intention_for_all(access)
+        assert evaluate_permission(found, "intention", access, "*") == reference.intention_for_all(access)
 
 
 def test_everything_is_everything_and_the_default_policy_is_not():
@@ -221,25 +224,25 @@ def test_policies_count_where_they_are_valid():
         roles=(ACLTokenRoleLink(id="role"), ACLTokenRoleLink(id="gone")),
         service_identities=(ACLServiceIdentity(service_name="web", datacenters=("dc1",)),),
     )
-    found = policies_of(token, role={"role": role}.get, policy=policies.get, datacenter="dc1")
+    found = effective_policies(token, role={"role": role}.get, policy=policies.get, datacenter="dc1")
     assert found == [PolicyText("a"), PolicyText(service_identity("web")), PolicyText("c")]
 
 
 def test_tokens_of_before_1_4_keep_their_rules():
     nothing = {"role": {}.get, "policy": {}.get, "datacenter": "dc1"}
-    client = policies_of(ACLToken(type="client", rules='key "a" { policy = "write" }'), **nothing)
-    manager = policies_of(ACLToken(type="management"), **nothing)
-    authorizers = Authorizers(default_allow=False)
-    assert authorizers.of(client).key_write(b"abc")
-    assert not authorizers.of(client).key_read(b"b")
-    assert authorizers.of(manager).acl_write()
+    client = effective_policies(ACLToken(type="client", rules='key "a" { policy = "write" }'), **nothing)
+    manager = effective_policies(ACLToken(type="management"), **nothing)
+    authorizers = AuthorizerCache(default_allow=False)
+    assert authorizers.authorizer_for(client).key_write(b"abc")
+    assert not authorizers.authorizer_for(client).key_read(b"b")
+    assert authorizers.authorizer_for(manager).acl_write()
 
 
 def test_tokens_with_the_same_policies_share_an_authorizer():
-    authorizers = Authorizers(default_allow=False)
+    authorizers = AuthorizerCache(default_allow=False)
     one, other = PolicyText('operator = "read"'), PolicyText('operator = "write"')
-    assert authorizers.of([one, other]) is authorizers.of([one, other, one])
-    assert authorizers.of([one]) is not authorizers.of([other])
+    assert authorizers.authorizer_for([one, other]) is authorizers.authorizer_for([one, other, one])
+    assert authorizers.authorizer_for([one]) is not authorizers.authorizer_for([other])
 
 
 def test_a_token_ends_at_its_time():

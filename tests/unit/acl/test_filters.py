@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE, authorizer
-from pyconsul_agent.acl.filters import HIDDEN, visible
+from pyconsul_agent.acl.filters import HIDDEN, filter_reply
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
 from pyconsul_agent.structs.acl_requests import ACLTokenBatchResponse, ACLTokenListResponse, ACLTokenResponse
@@ -226,9 +226,9 @@ CASES = [
 
 @pytest.mark.parametrize(("reply", "seen"), CASES, ids=[type(reply).__name__ for reply, _ in CASES])
 def test_rows_without_the_right_to_read_them_vanish(reply, seen):
-    assert visible(reply, CALLER) == (seen, True)
-    assert visible(seen, CALLER)[1] is False, "what is left can all be seen"
-    assert visible(reply, MANAGE) == (reply, False)
+    assert filter_reply(reply, CALLER) == (seen, True)
+    assert filter_reply(seen, CALLER)[1] is False, "what is left can all be seen"
+    assert filter_reply(reply, MANAGE) == (reply, False)
 
 
 SECRETS = [
@@ -254,5 +254,5 @@ SECRETS = [
 @pytest.mark.parametrize(("reply", "seen"), SECRETS, ids=[type(reply).__name__ for reply, _ in SECRETS])
 def test_secrets_are_for_those_who_may_write_acls(reply, seen):
     reader = authorizer([parse_rules('acl = "read"')], default_allow=True)
-    assert visible(reply, reader) == (seen, False)
-    assert visible(reply, MANAGE) == (reply, False)
+    assert filter_reply(reply, reader) == (seen, False)
+    assert filter_reply(reply, MANAGE) == (reply, False)

@@ -6,7 +6,7 @@ import pytest
 
 from conformance.acl.login_table import GOLDEN, rows
 from pyconsul_agent.acl.logins import jwt
-from pyconsul_agent.acl.logins.identity import bound, check_rule
+from pyconsul_agent.acl.logins.identity import apply_binding_rules, check_rule
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.validators import Validators
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLTemplatedPolicyVariables
@@ -61,7 +61,7 @@ async def verdict(source, row):
         failure = "no rule"
         check_rule(rule, validator.blank)
         failure = "refused"
-        services = bound([rule], await validator.login(row.credential(URL, NOW)), "dc1").services
+        services = apply_binding_rules([rule], await validator.login(row.credential(URL, NOW)), "dc1").services
     except (ValueError, RPCError):
         return failure
     return services[0].service_name if services else "denied"
@@ -77,7 +77,7 @@ def test_logins_are_judged_as_by_consul():
 
 
 def who(**claims):
-    return jwt.identity(JWTConfig(claim_mappings={"team": "team", "unit": "unit"}), claims)
+    return jwt.identity_from_claims(JWTConfig(claim_mappings={"team": "team", "unit": "unit"}), claims)
 
 
 @pytest.mark.parametrize(
@@ -91,8 +91,12 @@ def who(**claims):
 )
 def test_a_name_that_a_selector_excludes_is_not_bound_in_other_letter_case(kind, name, variables):
     rules = [ACLBindingRule(bind_type=kind, bind_name=name, bind_vars=variables, selector="value.team != bank")]
-    nothing = bound([], who(), "dc1")
-    assert bound(rules, who(team="BANK"), "dc1") == nothing != bound(rules, who(team="SHOP"), "dc1")
+    nothing = apply_binding_rules([], who(), "dc1")
+    assert (
+        apply_binding_rules(rules, who(team="BANK"), "dc1")
+        == nothing
+        != apply_binding_rules(rules, who(team="SHOP"), "dc1")
+    )
 
 
 @pytest.mark.parametrize(
@@ -103,12 +107,12 @@ def test_an_expression_with_capitals_excludes_the_name_that_they_would_bind_and_
     rules = [
         ACLBindingRule(bind_type="role", bind_name="${value.team}", selector=f"value.team not matches `{pattern}`")
     ]
-    assert [bound(rules, who(team=team), "dc1").roles for team in (excluded, "shop")] == [(), ("shop",)]
+    assert [apply_binding_rules(rules, who(team=team), "dc1").roles for team in (excluded, "shop")] == [(), ("shop",)]
 
 
 def test_a_claim_that_goes_into_no_name_is_compared_exactly():
     rules = [ACLBindingRule(bind_type="role", bind_name="${value.team}", selector="value.unit != bank")]
-    assert bound(rules, who(team="a", unit="BANK"), "dc1").roles == ("a",)
+    assert apply_binding_rules(rules, who(team="a", unit="BANK"), "dc1").roles == ("a",)
 
 
 def test_google_may_name_itself_without_the_scheme_and_no_other_provider():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.acl.review import WARNINGS_MAX, review
+from pyconsul_agent.acl.review import WARNINGS_MAX, lint_policy
 from pyconsul_agent.acl.templates import node_identity, service_identity
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.acl import policies
@@ -24,8 +24,8 @@ TWO_LEVELS = 'key "a" { policy = "deny" policy = "write" }'
 )
 def test_a_rule_with_two_levels_is_refused_by_name_unless_it_is_stored(text, words):
     with pytest.raises(RPCError, match=words):
-        review(text)
-    (warning,) = review(text, stored=True)
+        lint_policy(text)
+    (warning,) = lint_policy(text, stored=True)
     assert words in warning
 
 
@@ -52,17 +52,17 @@ def test_a_rule_with_two_levels_is_refused_by_name_unless_it_is_stored(text, wor
     ],
 )
 def test_what_has_another_effect_than_it_seems_is_named(text, warning):
-    assert review(text) == [warning]
+    assert lint_policy(text) == [warning]
 
 
 def test_ordinary_policies_have_no_warnings():
     texts = (MANAGEMENT_POLICY.rules, READ_ONLY_POLICY.rules, service_identity("web"), node_identity("n"), "")
     repeated = 'acl = "read"\nacl = "read"\n' + rule("key", "a", "read") * 2
-    assert [review(text) for text in (*texts, repeated)] == [[]] * 6
+    assert [lint_policy(text) for text in (*texts, repeated)] == [[]] * 6
 
 
 def test_warnings_are_bounded():
-    warnings = review("".join(f'{"k" * 1000}{number} = "read"\n' for number in range(100)))
+    warnings = lint_policy("".join(f'{"k" * 1000}{number} = "read"\n' for number in range(100)))
     assert (len(warnings), warnings[-1]) == (WARNINGS_MAX + 1, "and more")
     assert max(map(len, warnings)) < 200
 
@@ -71,7 +71,7 @@ def test_servers_refuse_and_warn_but_a_stored_policy_works_and_can_be_renamed(mo
     async def scenario(site):
         api = await site.server()
         with monkeypatch.context() as earlier_version:
-            earlier_version.setattr(policies, "review", lambda text, stored: [])
+            earlier_version.setattr(policies, "lint_policy", lambda text, stored: [])
             secret = await api.token(TWO_LEVELS)
         await api.ok("PUT /v1/snapshot", (await api.ask("GET /v1/snapshot")).body)
         assert await api.ok("PUT /v1/kv/a", token=secret) is True

@@ -217,10 +217,10 @@ async def test_the_successor_of_an_entry_knows_which_indexes_a_restore_has_taken
 @scenario()
 async def test_a_change_is_not_lost_however_long_the_check_of_a_token_delays_the_wait(cache, servers):
     class SlowTokens:
-        def at_once(self, secret):
+        def resolve_nowait(self, secret):
             return UNRESTRICTED
 
-        async def while_holds(self, secret, holds, work):
+        async def run_while_authorized(self, secret, holds, work):
             servers.write(6)
             await asyncio.sleep(2)
             return await work

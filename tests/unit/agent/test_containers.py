@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.acl.resolved import Unrestricted
+from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.agent.containers.description import services_of
 from pyconsul_agent.agent.containers.registration import Containers
 from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
@@ -241,9 +241,9 @@ def test_an_engine_that_cannot_be_asked_is_named(host, text):
 
 def test_nobody_looks_at_containers_unasked():
     env = real_env()
-    assert make_containers(Options(), env, Registry(), OwnTokens(), Unrestricted(), Recorder()) is None
+    assert make_containers(Options(), env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is None
     asked = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
-    assert make_containers(asked, env, Registry(), OwnTokens(), Unrestricted(), Recorder()) is not None
+    assert make_containers(asked, env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is not None
 
 
 def test_a_container_that_loses_its_network_loses_its_services(tmp_path):

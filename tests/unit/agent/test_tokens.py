@@ -34,8 +34,8 @@ def test_no_secret_is_printed():
 def test_who_watches_hears_of_changes_only():
     own, heard = OwnTokens({"default": "d"}), []
     own.watch(lambda: heard.append(own.default))
-    own.give("default", "d")
-    own.give("default", "new")
+    own.set_secret("default", "d")
+    own.set_secret("default", "new")
     own.configure({"default": "new"}, keep_given=False)
     assert heard == ["new"]
 

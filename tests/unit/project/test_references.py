@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent import sync
-from pyconsul_agent.acl.rules import NAMED
+from pyconsul_agent.acl.rules import NAMED_RESOURCES
 from pyconsul_agent.app.unsupported import WITHOUT_EFFECT
 from pyconsul_agent.cli.commands.config_explain import descriptions, entry_of
 from pyconsul_agent.cli.main import main
@@ -91,7 +91,9 @@ def test_a_token_with_only_the_listed_right_is_not_refused_a_read():
 def rule_for(resource, level):
     if resource == "intention":
         return f'service_prefix "" {{ policy = "deny" intentions = "{level}" }}'
-    return f'{resource}_prefix "" {{ policy = "{level}" }}' if resource in NAMED else f'{resource} = "{level}"'
+    return (
+        f'{resource}_prefix "" {{ policy = "{level}" }}' if resource in NAMED_RESOURCES else f'{resource} = "{level}"'
+    )
 
 
 def test_a_public_method_without_a_docstring_is_refused():

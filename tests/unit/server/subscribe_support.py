@@ -9,7 +9,7 @@ from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from h2.settings import SettingCodes
 
 from conformance.vectors.check_rpc_subscribe import commit
-from pyconsul_agent.acl.resolved import Unrestricted
+from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
@@ -56,7 +56,7 @@ class World:
             self.log,
             self.store,
             self.directory,
-            Unrestricted(),
+            UnrestrictedResolver(),
             datacenter="dc1",
             settled=lambda: self.settled,
         )

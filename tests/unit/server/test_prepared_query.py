@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from pyconsul_agent.acl.resolved import UNRESTRICTED, Unrestricted
+from pyconsul_agent.acl.resolved import UNRESTRICTED, UnrestrictedResolver
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.query.near import distance_s, nearest_datacenters, sort_near
@@ -120,7 +120,7 @@ class Bench:
             self.store, self.proposer, blocking, DistanceSorter(self.store, "dc1"), datacenter="dc1",
             draw=random.Random(1),
             uuid=lambda: ID, others=lambda: list(elsewhere), remote=self.remote,
-            tokens=Unrestricted(), log=self.log,
+            tokens=UnrestrictedResolver(), log=self.log,
         )  # fmt: skip
 
     async def remote(self, method, request):

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE, authorizer
-from pyconsul_agent.acl.filters import visible
-from pyconsul_agent.acl.policies import Authorizers, PolicyText
+from pyconsul_agent.acl.filters import filter_reply
+from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.acl.rules import READ, parse_rules
 from pyconsul_agent.env.pacing import WAKES_PER_ITERATION, WakeQueue
@@ -196,18 +196,18 @@ def test_json_in_pieces_is_the_same(shown, pretty):
 
 def test_the_last_check_of_a_large_reply_hides_the_same_in_slices():
     rights = authorizer([parse_rules('key_prefix "k/001" { policy = "read" }')], default_allow=False)
-    reply, filtered = whole(_hidden(visible, ENTRIES, rights))
-    assert (reply, filtered) == visible(ENTRIES, rights)
+    reply, filtered = whole(_hidden(filter_reply, ENTRIES, rights))
+    assert (reply, filtered) == filter_reply(ENTRIES, rights)
     assert len(reply.entries) == 100
 
 
 def test_many_policies_are_parsed_in_slices_and_only_once():
-    authorizers = Authorizers(default_allow=False)
+    authorizers = AuthorizerCache(default_allow=False)
     texts = [PolicyText(f'key "k{number}" {{ policy = "read" }}') for number in range(SLICE + 1)]
     assert authorizers.is_slow(texts)
-    assert len(list(authorizers.in_steps(texts))) == 1
+    assert len(list(authorizers.build_in_steps(texts))) == 1
     assert not authorizers.is_slow(texts)
-    assert authorizers.of(texts).keys.level(b"k0") == READ
+    assert authorizers.authorizer_for(texts).keys.level(b"k0") == READ
 
 
 def test_the_watcher_of_a_deleted_node_gets_a_higher_index_before_nodes_have_their_own():

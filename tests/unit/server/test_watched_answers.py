@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, MagicMock, patch
 import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE
-from pyconsul_agent.acl.policies import Authorizers, PolicyText
+from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.agent.health_view import HealthView
@@ -33,7 +33,7 @@ from tests.unit.server.random_writes import IDS, Writes
 
 SEEDS = 3
 LATER = max(PRESENTABLE.values(), key=lambda each: each.node_indexes)
-LIMITED = Authorizers(default_allow=True).of(
+LIMITED = AuthorizerCache(default_allow=True).authorizer_for(
     [PolicyText('node "n2" { policy = "deny" } service "q" { policy = "deny" } key "a/b/c" { policy = "deny" }')]
 )
 

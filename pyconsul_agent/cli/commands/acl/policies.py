@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.acl.review import review
+from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET, rules_of_token, translated
@@ -55,7 +55,7 @@ def _show(context: Context, policy: Row) -> None:
     """Print a stored policy, and warn on stderr about rules that may not do what was intended."""
     ONE.show(context, policy)
     try:
-        warnings = review(policy["Rules"], stored=True)
+        warnings = lint_policy(policy["Rules"], stored=True)
     except RPCError as error:  # the servers run another implementation, which accepted the rules
         warnings = [f"the rules could not be checked for mistakes: {error}"]
     context.err.writelines(f"Warning: {warning}\n" for warning in warnings)

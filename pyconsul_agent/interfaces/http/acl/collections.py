@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from pyconsul_agent.acl.review import review
+from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, TokenNotFound
@@ -196,7 +196,7 @@ class Rows(ServerHandlers):
                 return Response(404)
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
         if isinstance(row, ACLPolicy) and "warnings" in request.query:
-            row = Ordered(render(row), Warnings=review(row.rules, stored=True))
+            row = Ordered(render(row), Warnings=lint_policy(row.rules, stored=True))
         return self._json(row, request, meta_headers(reply))
 
     async def create(self, request: Request) -> Response:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.access import VALID, answer, needs
+from pyconsul_agent.acl.access import VALID, evaluate_permission, needs
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.collections import READ
@@ -34,7 +34,7 @@ class ReadOnlyRoutes(ServerHandlers):
     """Translates legacy rules, checks permissions, and reports the replication status."""
 
     def routes(self) -> list[Route]:
-        decisions = VALID.judged("nothing: the response lists the caller's own permissions")
+        decisions = VALID.with_endpoint_check("nothing: the response lists the caller's own permissions")
         return [
             Route(TRANSLATE, (("POST", self.translate),), needs("acl:read")),
             Route(f"{TRANSLATE}/", (("GET", self.translate_token),), READ),
@@ -82,7 +82,7 @@ class ReadOnlyRoutes(ServerHandlers):
 
     def _answer(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
         try:
-            allowed = answer(request.rights, asked.resource, asked.access, asked.segment)
+            allowed = evaluate_permission(request.rights, asked.resource, asked.access, asked.segment)
         except RPCError as error:
             raise bad_request(str(error)) from None
         return ACLAuthorizationResponse(

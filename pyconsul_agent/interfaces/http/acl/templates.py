@@ -6,7 +6,7 @@ import hashlib
 
 from pyconsul_agent.acl import templates
 from pyconsul_agent.acl.access import needs
-from pyconsul_agent.acl.identities import checked_template
+from pyconsul_agent.acl.identities import validate_template
 from pyconsul_agent.acl.templates import TEMPLATES, Template
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
@@ -44,7 +44,7 @@ class TemplatedPolicies(Handlers):
         name = _named(request, PREVIEW).name
         variable = body_of(request, ACLTemplatedPolicyVariables, "Variables", may_be_empty=True).name
         try:
-            rules = templates.render(checked_template(name, variable), variable)
+            rules = templates.render(validate_template(name, variable), variable)
         except RPCError as error:
             raise HTTPError(400, str(error)) from None
         digest = hashlib.blake2b(rules.encode(), digest_size=32).digest()

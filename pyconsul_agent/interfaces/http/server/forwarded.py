@@ -167,7 +167,7 @@ class ForwardedReads:
         request, handler = head.request(target, ""), self._handlers.get(target.route.pattern)
         if target.query is None or handler is None or not pipeline.is_cacheable(target, request, PARAMETERS):
             return None
-        if target.route.access.looks_at_token or pipeline.refuse(target, head.method, "") is not None:
+        if target.route.access.uses_token or pipeline.refuse(target, head.method, "") is not None:
             return None
         try:
             return PlainRead(partial(handler, request), self._reads.datacenter)

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.access import Access, enforce, is_allowed
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.large_requests import may_send_json
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.acl.resolved import ResolvedToken, RightEnded, TokenResolver
+from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, secret_of
@@ -37,7 +37,7 @@ class Gate:
     async def identify(self, request: Request) -> ResolvedToken:
         """Resolve the request's token. Raises TokenNotFound or RPCError."""
         secret = self._secret(request)
-        return self._tokens.at_once(secret) or await self._tokens.resolve(secret)
+        return self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
 
     def _secret(self, request: Request) -> str:
         return secret_of(request.query, request.headers) or self._own.default
@@ -53,11 +53,11 @@ class Gate:
         if request.method == "GET" and request.query.waits:
             rights, secret = request.rights, self._secret(request)
             try:
-                response = await self._tokens.while_holds(
+                response = await self._tokens.run_while_authorized(
                     secret, lambda who: who.authorizer is rights, handler(request)
                 )
             # The rights changed. Authorize again, and respond without blocking.
-            except RightEnded:
+            except PermissionRevoked:
                 request = replace(request, query=request.query.without_wait(), who=await self.identify(request))
                 enforce(route.access, request.rights, request)
                 response = await handler(request)
@@ -72,10 +72,10 @@ class Gate:
 
         async def piece(wait: Awaitable[bytes]) -> bytes:
             try:
-                return await self._tokens.while_holds(
+                return await self._tokens.run_while_authorized(
                     secret, lambda who: is_allowed(route.access, who.authorizer, request), wait
                 )
-            except RightEnded:
+            except PermissionRevoked:
                 self.refused(route, request)
                 raise StopAsyncIteration from None
 
@@ -98,7 +98,7 @@ class Gate:
             if may_send_json(access, who.authorizer, request.body):
                 return
             refusal = PermissionDenied()
-            if datacenter == self._datacenter or access.looks_at_token:
+            if datacenter == self._datacenter or access.uses_token:
                 raise refusal
         if not secret or not await self._is_known(secret, datacenter):
             raise refusal
@@ -123,14 +123,14 @@ class Gate:
     def rights_at_once(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
         """Return the caller's rights without waiting, or None if the token must be fetched or is invalid."""
         try:
-            who = self._tokens.at_once(secret_of(query, headers) or self._own.default)
+            who = self._tokens.resolve_nowait(secret_of(query, headers) or self._own.default)
         except RPCError:
             return None
         return None if who is None else who.authorizer
 
     def refused(self, route: Route, request: Request) -> None:
         """Report a request that this agent denied. Servers count their own denials."""
-        if route.access.looks_at_token:
+        if route.access.uses_token:
             self._refused(route.pattern, "" if request.who is None else request.who.accessor_id)
 
 

@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from urllib.parse import quote
 
 from pyconsul_agent.acl.access import enforce
+from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import is_large_json
-from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.error_codes import CODE_HEADER, sent_code
@@ -271,7 +271,7 @@ class Pipeline:
         if request.query.pairs and request.query.waits:
             fill(request, shared=self.shared)
         try:
-            if target.route.access.looks_at_token:
+            if target.route.access.uses_token:
                 if self._gate is None:
                     fill(request, who=UNRESTRICTED)
                 else:
@@ -279,14 +279,14 @@ class Pipeline:
                     enforce(target.route.access, request.rights, request)
             if self._gate is not None and request.body and _needs_admission(target.route, request):
                 await self._gate.admit_large(target.route.access, request)
-            if self._gate is not None and target.route.access.looks_at_token:
+            if self._gate is not None and target.route.access.uses_token:
                 response = await self._gate.attend(target.route, request, handler)
             else:
                 response = await handler(request)
         except (PermissionDenied, TokenNotFound) as error:
             if self._gate is not None:
                 self._gate.refused(target.route, request)
-            shown = explained(error, request.who) if self._rules.presented.names_permissions else error
+            shown = explain_denial(error, request.who) if self._rules.presented.names_permissions else error
             response = self.failed(request, shown)
         except Exception as error:
             response = self.failed(request, error)
@@ -343,7 +343,7 @@ class Pipeline:
 
 def _needs_admission(route: Route, request: Request) -> bool:
     """Return whether a large body is about to be decoded for a caller that is not yet authorized."""
-    is_settled = route.access.looks_at_token and route.access.allows is not None
+    is_settled = route.access.uses_token and route.access.allows is not None
     return route.decodes_body and not is_settled and request.method not in READING and is_large_json(request.body)
 
 

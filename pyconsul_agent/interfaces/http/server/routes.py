@@ -18,7 +18,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 def by_servers(permission: str) -> Access:
     """Declare a permission that the servers check when they receive the RPC. The agent itself checks nothing."""
-    return Access(permission, looks_at_token=False)
+    return Access(permission, uses_token=False)
 
 
 class Route(Record):

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import hashlib
 
-from pyconsul_agent.acl.authorizer import merged
+from pyconsul_agent.acl.authorizer import merge_policies
 from pyconsul_agent.acl.filters import HIDDEN
-from pyconsul_agent.acl.legacy import parsed_policy
+from pyconsul_agent.acl.legacy import to_legacy_policy
 from pyconsul_agent.acl.policies import MANAGEMENT, expires_ns
 from pyconsul_agent.acl.resolved import ANONYMOUS, ROOT_SECRETS
-from pyconsul_agent.acl.review import review
+from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
@@ -73,7 +73,7 @@ class LegacyACLs(ACLFamily):
         if known is not None and not known.type:
             raise RPCError("Cannot use legacy endpoint to modify a non-legacy token")
         try:
-            warnings = review(row.rules, legacy=True, stored=known is not None and known.rules == row.rules)
+            warnings = lint_policy(row.rules, legacy=True, stored=known is not None and known.rules == row.rules)
         except RPCError as error:
             raise RPCError(f"ACL rule compilation failed: {error}") from None
         for warning in warnings:
@@ -104,7 +104,7 @@ class LegacyACLs(ACLFamily):
         mark = hashlib.blake2b(repr(texts).encode("utf-8", "surrogateescape"), digest_size=16).hexdigest()
         policy = None
         if mark != request.etag:
-            policy = parsed_policy(merged([parse_rules(text.rules, legacy=text.legacy) for text in texts]))
+            policy = to_legacy_policy(merge_policies([parse_rules(text.rules, legacy=text.legacy) for text in texts]))
         reply = ACLPolicyResolveLegacyResponse(
             etag=mark, parent=self._settings.default_policy, policy=policy, ttl=duration(self._settings.policy_ttl_s)
         )

@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping
 
 from pyconsul_agent import patterns
-from pyconsul_agent.acl.logins.identity import bound, check_rule
+from pyconsul_agent.acl.logins.identity import apply_binding_rules, check_rule
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import NetError, PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
@@ -215,7 +215,9 @@ class Logins(ACLFamily):
             who = await self._validators.of(method).login(given.bearer_token)
         except (ValueError, NetError) as error:
             raise RPCError(str(error)) from None
-        rights = bound(acl_reads.binding_rules(self._store, WatchSet(), method.name)[1], who, self._place.datacenter)
+        rights = apply_binding_rules(
+            acl_reads.binding_rules(self._store, WatchSet(), method.name)[1], who, self._place.datacenter
+        )
         roles = [self._store.tables.acl_roles.first("name", fold(role)) for role in rights.roles]
         policies = [self._store.tables.acl_policies.first("name", fold(policy)) for policy in rights.policies]
         token = ACLToken(

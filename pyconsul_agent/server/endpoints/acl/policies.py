@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.acl.identities import POLICY_NAME
-from pyconsul_agent.acl.review import review
+from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily
@@ -90,7 +90,7 @@ class Policies(ACLFamily):
             policy = replace(policy, id=self._uuid())
         elif existing.id in BUILTIN_POLICIES:
             _check_builtin(policy, replace(BUILTIN_POLICIES[existing.id], rules=existing.rules))
-        for warning in review(policy.rules, stored=existing is not None and existing.rules == policy.rules):
+        for warning in lint_policy(policy.rules, stored=existing is not None and existing.rules == policy.rules):
             self._log.warn("A policy's rules may not work as intended", policy=policy.name, problem=warning)
         return policy
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from pyconsul_agent.acl.access import answer
+from pyconsul_agent.acl.access import evaluate_permission
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.server.blocking import Blocking
@@ -72,7 +72,7 @@ class TokenResolution(StoreFamily):
                 resource=asked.resource,
                 segment=asked.segment,
                 access=asked.access,
-                allow=answer(who.authorizer, asked.resource, asked.access, asked.segment),
+                allow=evaluate_permission(who.authorizer, asked.resource, asked.access, asked.segment),
             )
             for asked in request.requests or ()
         ]

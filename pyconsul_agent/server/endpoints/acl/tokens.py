@@ -9,10 +9,10 @@ import hashlib
 from functools import partial
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.acl.filters import visible
+from pyconsul_agent.acl.denials import explain_denial
+from pyconsul_agent.acl.filters import filter_reply
 from pyconsul_agent.acl.identities import node_identities, service_identities, templated_policies
 from pyconsul_agent.acl.policies import expires_ns
-from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import ACLS_OFF, ANONYMOUS, ResolvedToken, TokenResolver
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
@@ -97,7 +97,7 @@ class Tokens(ACLFamily):
             await self._reader(request.token)
         reply = await self._blocking.run(request, query, found=lambda reply: reply.token is not None)
         # Resolve the caller again, because its permissions may have changed while the read was blocked.
-        return reply if by_secret else visible(reply, await self._reader(request.token))[0]
+        return reply if by_secret else filter_reply(reply, await self._reader(request.token))[0]
 
     def _awaits_copy(self, request: ACLTokenGetRequest) -> bool:
         """Return whether a secret is unknown only because this secondary datacenter has not replicated tokens yet."""
@@ -111,7 +111,7 @@ class Tokens(ACLFamily):
         who = await self._resolver.resolve(secret)
         if not who.authorizer.acl_read():
             refusal = PermissionDenied(lacks="acl:read")
-            raise explained(refusal, who) if self._place.presented.names_permissions else refusal
+            raise explain_denial(refusal, who) if self._place.presented.names_permissions else refusal
         return who.authorizer
 
     def _is_over(self, token: ACLToken) -> bool:

@@ -15,13 +15,13 @@ ErrorT = TypeVar("ErrorT", bound=Exception)
 IMPLICIT = ". The anonymous token is used implicitly when a request does not specify a token."
 
 
-def allow(is_allowed: bool, permission: str = "", on: str | bytes = "") -> None:
+def require_allowed(is_allowed: bool, permission: str = "", on: str | bytes = "") -> None:
     """Raise PermissionDenied unless `is_allowed`. `on` is shown to the caller, so it must not be a hidden name."""
     if not is_allowed:
         raise PermissionDenied(lacks=permission, on=on)
 
 
-def explained(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDenied:
+def explain_denial(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDenied:
     """Add the token and the missing permission to a denial's text. Other errors are returned unchanged."""
     if not isinstance(error, PermissionDenied) or not error.lacks or who is None:
         return error
@@ -32,7 +32,9 @@ def explained(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDe
     return PermissionDenied(f"Permission denied: token with AccessorID '{who.accessor_id or who.alias}' {lack}")
 
 
-def missing(allows: Callable[[Authorizer, Any], bool], authorizer: Authorizer, request: Any) -> tuple[str, str | bytes]:
+def missing_permission(
+    allows: Callable[[Authorizer, Any], bool], authorizer: Authorizer, request: Any
+) -> tuple[str, str | bytes]:
     """Return the last permission that a denied request lacked, with its resource name, or empty strings if none."""
     questions = _DenialRecorder(authorizer)
     allows(cast(Authorizer, questions), request)
