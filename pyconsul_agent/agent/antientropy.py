@@ -4,7 +4,7 @@ A full sync compares everything and then writes the differences. It runs at star
 cluster), soon after a server appears, and about 15 s after any sync fails. A partial sync writes only the known
 differences. It runs immediately after a change, regardless of what else is scheduled.
 
-A caller can wait for the sync that includes its change (`synced`), so that its next catalog read shows the change.
+A caller can wait for the sync that includes its change (`wait_synced`), so that its next catalog read shows the change.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from itertools import groupby
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry, Write
+from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry, SyncRequest
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import all_of
@@ -57,7 +57,7 @@ RETRY_MIN_S = 2.0
 It is short because an agent that replaces another only has to wait a few seconds for its node name to become free.
 """
 SYNC_WAIT_MAX_S = 1.0
-"""The longest wait in `synced`.
+"""The longest wait in `wait_synced`.
 
 compat: Consul blocks each change for as long as its call to a server takes, which is 7 s without a leader.
 """
@@ -71,7 +71,7 @@ Entry = tuple[str, str]
 NODE: Entry = ("the node", "")
 
 
-def scale(members: int) -> int:
+def scale_factor(members: int) -> int:
     """Return the slowdown factor for a cluster's size: 1 up to 128 members, plus one for each doubling."""
     if members <= SCALE_FROM:
         return 1
@@ -135,7 +135,7 @@ class AntiEntropy:
             if name and (entry is None or not stays(entry)):
                 del self._refusals[kind, name]
 
-    def _note(self, write: Write, error: RPCError | None) -> None:
+    def _note(self, write: SyncRequest, error: RPCError | None) -> None:
         """Record the outcome of a write. The checks of a refused service are not listed separately."""
         services, checks = [("service", id_) for id_ in write.services], [("check", id_) for id_ in write.checks]
         if error is None:
@@ -143,7 +143,7 @@ class AntiEntropy:
                 self._refusals.pop(entry, None)
             if write.node:
                 self._node_is_there()
-        elif not write.removes:
+        elif not write.is_deregistration:
             self.is_node_denied |= write.node and isinstance(error, Refused)
             of_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
             named = [NODE] if write.node else services or ([] if of_refused else checks)
@@ -161,7 +161,7 @@ class AntiEntropy:
         self._latest_ended = self._next_ended
         self._ask_for_partial()
 
-    async def synced(self) -> None:
+    async def wait_synced(self) -> None:
         """Wait until all pending changes have been written to the catalog or have failed.
 
         After a timeout, later calls return immediately until a sync succeeds.
@@ -175,7 +175,7 @@ class AntiEntropy:
         except TimeoutError:
             self._is_stalled = not ended.is_set()
 
-    def server_appeared(self) -> None:
+    def on_server_joined(self) -> None:
         """Schedule a full sync, because a server that has just joined may not know this node."""
         self._ask_for_full()
 
@@ -240,7 +240,7 @@ class AntiEntropy:
             ended.set()
 
     def _stagger(self, seconds: float) -> float:
-        return self._random.uniform(0, seconds * scale(self._cluster_size()))
+        return self._random.uniform(0, seconds * scale_factor(self._cluster_size()))
 
     async def _partial_until(self, delay: float) -> None:
         """Run partial syncs on demand until `delay` has elapsed or a full sync is due."""
@@ -311,10 +311,10 @@ class AntiEntropy:
         Writes of the same kind are sent concurrently. A refused service does not block the other services and their
         checks: its error is raised at the end.
         """
-        failed: list[tuple[Write, RPCError]] = []
-        over_quota: list[tuple[Write, RPCError]] = []
+        failed: list[tuple[SyncRequest, RPCError]] = []
+        over_quota: list[tuple[SyncRequest, RPCError]] = []
 
-        async def attempt(write: Write) -> None:
+        async def attempt(write: SyncRequest) -> None:
             try:
                 await self._write_one(write, is_full)
             except QuotaExceeded as error:  # health updates of the registered services must still be sent
@@ -341,8 +341,8 @@ class AntiEntropy:
             self._log.warn("Registration failed", write=_name(write), error=str(error))
             raise error
 
-    async def _write_one(self, write: Write, is_full: bool) -> None:
-        if self._is_leaving and not write.removes:
+    async def _write_one(self, write: SyncRequest, is_full: bool) -> None:
+        if self._is_leaving and not write.is_deregistration:
             return
         try:
             await self._perform(write)
@@ -360,25 +360,25 @@ class AntiEntropy:
             say("Registration blocked by ACLs", write=_name(write), error=str(error))
             return
         except NotRegistered:
-            if not write.removes:
+            if not write.is_deregistration:
                 raise
-        self._state.done(write)
+        self._state.mark_synced(write)
         self._note(write, None)
         self._tell(write)
 
-    def _may_lack_node(self, write: Write, error: Refused) -> bool:
+    def _may_lack_node(self, write: SyncRequest, error: Refused) -> bool:
         """Return whether a new refusal may mean that the servers have removed the node, which a full sync would fix.
 
         That happens after a restore, or when the leader applies an agent's leave only after its restart. A write to
         a missing node needs `node:write`, and its refusal reads like that of a token without rights to the service.
         """
-        if write.node or write.removes or isinstance(error, UnknownToken):
+        if write.node or write.is_deregistration or isinstance(error, UnknownToken):
             return False
         services = {*write.services, *map(self._service_of, write.checks)}
         entries = [*(("service", id_) for id_ in services), *(("check", id_) for id_ in write.checks)]
         return not any(entry in self._refusals for entry in entries)
 
-    async def _perform(self, write: Write) -> None:
+    async def _perform(self, write: SyncRequest) -> None:
         if self._owns_node is not None:
             await self._owns_node()
         if isinstance(write.request, DeregisterRequest):
@@ -398,15 +398,15 @@ class AntiEntropy:
                 raise
             await self._caller.call(CATALOG_DEREGISTER, replace(request, token=self._agent_token()))
 
-    def _tell(self, write: Write) -> None:
+    def _tell(self, write: SyncRequest) -> None:
         if write.node:
             self._log.event("synced_node")
-        kind = "deregistered" if write.removes else "synced"
+        kind = "deregistered" if write.is_deregistration else "synced"
         for identity in write.services:
             self._log.event(f"{kind}_service", id=identity)
         for identity in write.checks:
             self._log.event(f"{kind}_check", id=identity)
 
 
-def _name(write: Write) -> str:
+def _name(write: SyncRequest) -> str:
     return ",".join((*write.services, *write.checks)) or "node"

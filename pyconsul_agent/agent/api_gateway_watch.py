@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.agent.proxy_reads import Answer
+from pyconsul_agent.agent.proxy_reads import LatestResult
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.api_gateway_rules import names_listener
 from pyconsul_agent.structs.config_api_gateway import (
@@ -19,7 +19,7 @@ from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, 
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
 from pyconsul_agent.xds.snapshot import APIGateway
 
-ReadEntry = Callable[[str, str], Answer[ConfigEntryResponse]]
+ReadEntry = Callable[[str, str], LatestResult[ConfigEntryResponse]]
 
 
 def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> APIGateway | None:

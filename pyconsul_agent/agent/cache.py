@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
-from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS, CacheLimits, Entry, LastRendering, Table
+from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS, CacheEntry, CacheLimits, CacheTable, LastRendering
 from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.backoff import backoff_s
@@ -79,7 +79,7 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT")
 
 
-class Kind(Record, Generic[RequestT, ReplyT]):
+class CacheType(Record, Generic[RequestT, ReplyT]):
     """A cacheable request type: its name in Consul, its RPC, and whether blocking queries keep it up to date."""
 
     name: str
@@ -89,16 +89,16 @@ class Kind(Record, Generic[RequestT, ReplyT]):
     """Whether the reply is the same for every token."""
 
 
-DATACENTERS = Kind("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
-SERVICES = Kind("catalog-list-services", CATALOG_LIST_SERVICES)
-SERVICE_NODES = Kind("catalog-services", CATALOG_SERVICE_NODES)
-NODE_SERVICES = Kind("node-services", CATALOG_NODE_SERVICES)
-HEALTH_NODES = Kind("health-services", HEALTH_SERVICE_NODES)
-CA_ROOTS = Kind("connect-ca-root", CONNECT_CA_ROOTS, public=True)
-QUERY_EXECUTE = Kind("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
+DATACENTERS = CacheType("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
+SERVICES = CacheType("catalog-list-services", CATALOG_LIST_SERVICES)
+SERVICE_NODES = CacheType("catalog-services", CATALOG_SERVICE_NODES)
+NODE_SERVICES = CacheType("node-services", CATALOG_NODE_SERVICES)
+HEALTH_NODES = CacheType("health-services", HEALTH_SERVICE_NODES)
+CA_ROOTS = CacheType("connect-ca-root", CONNECT_CA_ROOTS, public=True)
+QUERY_EXECUTE = CacheType("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
 
-class Cached(Record, Generic[ReplyT]):
+class CacheResult(Record, Generic[ReplyT]):
     """A reply, whether it was a cache hit, and if so its age."""
 
     value: ReplyT
@@ -114,14 +114,14 @@ class Cached(Record, Generic[ReplyT]):
         return {"X-Cache": "HIT", "Age": f"{self.age_s:.0f}"} if self.hit else {"X-Cache": "MISS"}
 
 
-def _of_entry(entry: Entry, *, hit: bool, age_s: float = 0.0) -> Cached[Any]:
-    return Cached(entry.value, hit, age_s, entry.rendering)
+def _of_entry(entry: CacheEntry, *, hit: bool, age_s: float = 0.0) -> CacheResult[Any]:
+    return CacheResult(entry.value, hit, age_s, entry.rendering)
 
 
 class _Slot:
     """An entry and its fetch task. `fetches` is notified after each fetch, and when the entry is evicted."""
 
-    def __init__(self, entry: Entry, rights: Authorizer | None) -> None:
+    def __init__(self, entry: CacheEntry, rights: Authorizer | None) -> None:
         self.entry = entry
         self.rights = rights
         """The permissions that the token had when the entry was created. None if ACLs are disabled."""
@@ -152,7 +152,7 @@ class Cache:
         self._clock = clock
         self._draw = draw
         self._log = log
-        self._table = Table(limits)
+        self._table = CacheTable(limits)
         self._slots: dict[bytes, _Slot] = {}
         self._closed = False
 
@@ -165,15 +165,15 @@ class Cache:
         return self._subscriber is not None
 
     @property
-    def bytes_kept(self) -> int:
+    def size_bytes(self) -> int:
         """An estimate of the memory that the entries use."""
-        return self._table.bytes_kept
+        return self._table.size_bytes
 
-    def limit(self, rate: float, burst: int) -> None:
+    def set_rate_limit(self, rate: float, burst: int) -> None:
         """Apply new values of `entry_fetch_rate` and `entry_fetch_max_burst` after a reload."""
-        self._table.limit(rate, burst)
+        self._table.set_rate_limit(rate, burst)
 
-    async def prefetch(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> None:
+    async def prefetch(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Fill an entry before it is first requested, retrying until a server responds."""
         for failures in itertools.count():
             try:
@@ -184,7 +184,7 @@ class Cache:
             else:
                 return
 
-    def server_appeared(self) -> None:
+    def on_server_joined(self) -> None:
         """Retry failing refreshes immediately, and reset their backoff."""
         for slot in self._slots.values():
             if slot.entry.error is not None:
@@ -201,20 +201,20 @@ class Cache:
         self._forget([slot.entry for slot in slots])
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def get(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> Cached[ReplyT]:
+    async def get(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> CacheResult[ReplyT]:
         """Return the reply to `request`, whose options set the required freshness and whether to block for a change.
 
         Raises the RPC's error if the fetch fails and no cached value may be used instead.
         """
-        key = key_of(kind, request)
+        key = cache_key(kind, request)
         tokens = None if kind.public else self._tokens
         rights = None if tokens is None else await self._rights(tokens, key, request.token)
         if self._closed or (tokens is not None and rights is None):
-            return Cached(await self._caller.call(kind.method, request), hit=False)
+            return CacheResult(await self._caller.call(kind.method, request), hit=False)
         now = self._clock.monotonic()
         self._forget(self._table.expire(now))
         entry = self._table.find(key, now)
-        if entry is not None and entry.answers(request, now, first=True):
+        if entry is not None and entry.satisfies(request, now, first=True):
             found = _of_entry(entry, hit=True, age_s=entry.age_s(now))
             if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
                 return found
@@ -228,15 +228,15 @@ class Cache:
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
 
-    def _is_current(self, entry: Entry, rendering: LastRendering) -> bool:
+    def _is_current(self, entry: CacheEntry, rendering: LastRendering) -> bool:
         """Return whether an entry still has the value that `rendering` belongs to, and is still being refreshed."""
         if entry.rendering is not rendering or entry.lost_contact_at is not None:
             return False
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
     async def _next(
-        self, slot: _Slot, seen: int, index: int, kind: Kind[RequestT, ReplyT], request: RequestT
-    ) -> Cached[ReplyT]:
+        self, slot: _Slot, seen: int, index: int, kind: CacheType[RequestT, ReplyT], request: RequestT
+    ) -> CacheResult[ReplyT]:
         """Wait for a fetch that satisfies `request`.
 
         `seen` is the last version that did not satisfy it, and `index` was the entry's index at that version.
@@ -254,7 +254,7 @@ class Cache:
                 return _of_entry(slot.entry, hit=False)
             entry, seen, now = slot.entry, slot.fetches.version, self._clock.monotonic()
             # A restore can lower the index. That ends blocking queries on the servers, so it must end them here too.
-            if entry.answers(request, now, first=False) or entry.index < index:
+            if entry.satisfies(request, now, first=False) or entry.index < index:
                 return _of_entry(entry, hit=False)
             index = entry.index
             if entry.error is not None:
@@ -262,7 +262,7 @@ class Cache:
                     return _of_entry(entry, hit=True, age_s=entry.age_s(now))
                 raise entry.error.with_traceback(None)
             if entry.gone:
-                return Cached(await self._caller.call(kind.method, request), hit=False)
+                return CacheResult(await self._caller.call(kind.method, request), hit=False)
 
     async def _rights(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:
         """Return the token's current permissions, and evict an entry that was created under different ones.
@@ -285,7 +285,7 @@ class Cache:
         return None if who is None else who.authorizer
 
     def _fetching(
-        self, kind: Kind[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
+        self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
     ) -> _Slot:
         """Return the slot for `key`, creating it and starting a fetch if necessary."""
         slot = self._slots.get(key)
@@ -303,10 +303,10 @@ class Cache:
         slot.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("Cache fetch failed", error=f"{type(error).__name__}: {error}")
-            self._table.failed(slot.entry, RPCError("internal error"), self._clock.monotonic())
+            self._table.record_failure(slot.entry, RPCError("internal error"), self._clock.monotonic())
         slot.fetches.notify()
 
-    def _forget(self, entries: list[Entry]) -> None:
+    def _forget(self, entries: list[CacheEntry]) -> None:
         """Remove the slots of evicted entries and stop refreshing them."""
         for entry in entries:
             slot = self._slots.get(entry.key)
@@ -319,7 +319,7 @@ class Cache:
 
     # --- fetching ---------------------------------------------------------------------------------------------
 
-    async def _keep(self, slot: _Slot, kind: Kind[RequestT, ReplyT], request: RequestT) -> None:
+    async def _keep(self, slot: _Slot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Fetch the entry once or, if its kind is refreshed, repeatedly until it is evicted."""
         entry = slot.entry
         while not entry.gone and not self._closed:
@@ -327,7 +327,7 @@ class Cache:
                 await self._follow(slot, request)
                 if entry.gone:
                     return
-            while (pause := self._table.pause_s(entry, self._clock.monotonic())) > 0:
+            while (pause := self._table.fetch_delay_s(entry, self._clock.monotonic())) > 0:
                 await sleep(pause)
             began, index = self._clock.monotonic(), entry.index
             await self._fetch(slot, kind, request)
@@ -386,7 +386,7 @@ class Cache:
         Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
         """
         entry, loop, news = slot.entry, asyncio.get_running_loop(), False
-        async with timeout(SNAPSHOT_TIMEOUT_S) as limit, aclosing(subscriber.subscribe(view.question)) as told:
+        async with timeout(SNAPSHOT_TIMEOUT_S) as limit, aclosing(subscriber.subscribe(view.subscribe_request)) as told:
             if view.complete:
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
             async for message in told:
@@ -394,19 +394,19 @@ class Cache:
                     continue
                 news = True
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
-                self._forget(self._table.arrived(entry, view.reply(), view.index, self._clock.monotonic()))
+                self._forget(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
                 slot.hurry.clear()
                 slot.fetches.notify()
                 if entry.gone:
                     break
         return news
 
-    def _may_stream(self, entry: Entry, request: ServiceSpecificRequest) -> bool:
+    def _may_stream(self, entry: CacheEntry, request: ServiceSpecificRequest) -> bool:
         if entry.gone or self._closed or self._clock.monotonic() < self._stream_at:
             return False
         return can_be_followed(request)
 
-    def _call_wait_s(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> float:
+    def _call_wait_s(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> float:
         """Return how long an RPC may block.
 
         An RPC that replaces a subscription blocks only until the subscription may be retried.
@@ -418,7 +418,7 @@ class Cache:
         left = self._stream_at - self._clock.monotonic()
         return max(left, STREAM_CALL_S) if left > 0 else STREAM_RETRY_S
 
-    async def _fetch(self, slot: _Slot, kind: Kind[RequestT, ReplyT], request: RequestT) -> None:
+    async def _fetch(self, slot: _Slot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Make one RPC and store its reply or error in the entry."""
         entry, loop = slot.entry, asyncio.get_running_loop()
         # After an error we may reach different servers with lower indexes, so read without blocking first.
@@ -430,10 +430,10 @@ class Cache:
         except ConsulError as error:
             if entry.valid and entry.lost_contact_at is None and not isinstance(error, UnknownToken):
                 self._log.warn("Cannot refresh a cached response", kind=kind.name, error=str(error))
-            self._table.failed(entry, error, self._clock.monotonic())
+            self._table.record_failure(entry, error, self._clock.monotonic())
         else:
             index = reply.index if isinstance(reply, QueryMeta) else 1
-            self._forget(self._table.arrived(entry, reply, index, self._clock.monotonic()))
+            self._forget(self._table.store_value(entry, reply, index, self._clock.monotonic()))
         finally:
             if connected is not None:
                 connected.cancel()
@@ -444,7 +444,7 @@ def _may_keep(who: ResolvedToken, rights: Authorizer | None) -> bool:
     return who.authorizer is rights or who.down_policy == "allow"
 
 
-def _connected(entry: Entry) -> None:
+def _connected(entry: CacheEntry) -> None:
     entry.lost_contact_at = None
 
 
@@ -479,7 +479,7 @@ def _question(request: RequestT, index: int, wait_s: float) -> RequestT:
     )
 
 
-def key_of(kind: Kind[RequestT, ReplyT], request: RequestT) -> bytes:
+def cache_key(kind: CacheType[RequestT, ReplyT], request: RequestT) -> bytes:
     """Return a 16-byte key for the request and its token, ignoring the freshness options."""
     plain = replace(
         request,

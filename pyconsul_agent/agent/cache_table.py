@@ -63,7 +63,7 @@ class LastRendering:
         return self._body
 
 
-class Entry(MutableRecord, eq=False):
+class CacheEntry(MutableRecord, eq=False):
     """One cached reply. `value` is meaningless until `valid` is set. `error`, if set, is newer than the value."""
 
     key: bytes
@@ -91,7 +91,7 @@ class Entry(MutableRecord, eq=False):
         since = self.lost_contact_at if self.refreshed else self.fetched_at
         return 0.0 if since is None else max(0.0, now - since)
 
-    def answers(self, asked: QueryOptions, now: float, *, first: bool) -> bool:
+    def satisfies(self, asked: QueryOptions, now: float, *, first: bool) -> bool:
         """Return whether the value satisfies the request. `first` is False once the caller has waited for a fetch."""
         if not self.valid:
             return False
@@ -114,28 +114,28 @@ class Entry(MutableRecord, eq=False):
         return wait * (1.0 + draw.random())
 
 
-class Table:
+class CacheTable:
     """The cache entries by key, least recently used first."""
 
     def __init__(self, limits: CacheLimits) -> None:
         self._limits = limits
-        self._entries: OrderedDict[bytes, Entry] = OrderedDict()
+        self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
         self._highest_indexes = BoundedCache[bytes, int](limits.entries_max)
         """The highest index of each evicted entry, kept in case the entry is recreated.
 
         This is needed because a snapshot restore can also cause an eviction.
         """
-        self.bytes_kept = 0
+        self.size_bytes = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def limit(self, rate: float, burst: int) -> None:
+    def set_rate_limit(self, rate: float, burst: int) -> None:
         """Apply new fetch rate limits after a reload."""
         old = self._limits
         self._limits = CacheLimits(rate, burst, old.entries_max, old.bytes_max)
 
-    def find(self, key: bytes, now: float) -> Entry | None:
+    def find(self, key: bytes, now: float) -> CacheEntry | None:
         """Return the entry for `key`, if any, and mark it as recently used."""
         entry = self._entries.get(key)
         if entry is not None:
@@ -143,16 +143,16 @@ class Table:
             self._entries.move_to_end(key)
         return entry
 
-    def add(self, key: bytes, now: float, *, refreshed: bool) -> tuple[Entry, list[Entry]]:
+    def add(self, key: bytes, now: float, *, refreshed: bool) -> tuple[CacheEntry, list[CacheEntry]]:
         """Add an entry without a value. Return it, and the entries that were evicted to make room."""
         fetch_limit = TokenBucket(self._limits.entry_fetch_rate, self._limits.entry_fetch_max_burst, now)
-        entry = Entry(key, refreshed, fetch_limit, now)
+        entry = CacheEntry(key, refreshed, fetch_limit, now)
         entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
-        self.bytes_kept += entry.weight
+        self.size_bytes += entry.weight
         return entry, self._shrink(now)
 
-    def arrived(self, entry: Entry, value: object, index: int, now: float) -> list[Entry]:
+    def store_value(self, entry: CacheEntry, value: object, index: int, now: float) -> list[CacheEntry]:
         """Store a fetched value. Return the evicted entries, which may include this one."""
         entry.value, entry.valid, entry.index = value, True, max(index, 1)
         entry.highest_index = max(entry.highest_index, entry.index)
@@ -162,29 +162,29 @@ class Table:
         entry.failures = 0 if index > 0 or not entry.refreshed else entry.failures + 1
         weight = BYTES_PER_ENTRY + BYTES_PER_ENCODED_BYTE * encoded_bytes(value)
         if not entry.gone:
-            self.bytes_kept += weight - entry.weight
+            self.size_bytes += weight - entry.weight
             entry.weight = weight
         return self._shrink(now)
 
-    def failed(self, entry: Entry, error: ConsulError, now: float) -> None:
+    def record_failure(self, entry: CacheEntry, error: ConsulError, now: float) -> None:
         """Record a failed fetch. The value is kept and starts to age."""
         entry.error = error
         entry.failures += 1
         if entry.lost_contact_at is None:
             entry.lost_contact_at = now
 
-    def drop(self, entry: Entry) -> None:
+    def drop(self, entry: CacheEntry) -> None:
         """Remove an entry from the table."""
         if not entry.gone:
             entry.gone = True
-            self.bytes_kept -= entry.weight
+            self.size_bytes -= entry.weight
             del self._entries[entry.key]
             if entry.highest_index:
                 self._highest_indexes.put(entry.key, entry.highest_index)
 
-    def expire(self, now: float) -> list[Entry]:
+    def expire(self, now: float) -> list[CacheEntry]:
         """Remove and return the entries that have not been used for `LAST_GET_TTL_S`."""
-        out: list[Entry] = []
+        out: list[CacheEntry] = []
         for entry in self._entries.values():
             if now - entry.used_at < LAST_GET_TTL_S:
                 break
@@ -193,15 +193,15 @@ class Table:
             self.drop(entry)
         return out
 
-    def _shrink(self, now: float) -> list[Entry]:
+    def _shrink(self, now: float) -> list[CacheEntry]:
         out = self.expire(now)
-        while len(self._entries) > self._limits.entries_max or self.bytes_kept > self._limits.bytes_max:
+        while len(self._entries) > self._limits.entries_max or self.size_bytes > self._limits.bytes_max:
             oldest = next(iter(self._entries.values()))
             self.drop(oldest)
             out.append(oldest)
         return out
 
-    def pause_s(self, entry: Entry, now: float) -> float:
+    def fetch_delay_s(self, entry: CacheEntry, now: float) -> float:
         """Return how long `entry_fetch_rate` delays a fetch. 0.0 means that it may start and has been counted."""
         rate = self._limits.entry_fetch_rate
         entry.fetch_limit.limit(rate, self._limits.entry_fetch_max_burst, now)  # a reload may have changed them

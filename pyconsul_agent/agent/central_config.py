@@ -72,7 +72,7 @@ class CentralConfig:
         self._changed.set()
         return service if defaults is None else replace(service, proxy=self._merged(service.proxy, defaults))
 
-    def given(self, service: NodeService) -> NodeService:
+    def as_registered(self, service: NodeService) -> NodeService:
         """Return a local service as it was registered, without the merged defaults."""
         found = self._registrations.get(service.id)
         return service if found is None else found.service
@@ -82,7 +82,7 @@ class CentralConfig:
         found = self._registrations.get(identity)
         return found is not None and not found.is_current
 
-    async def answered(self) -> None:
+    async def wait_for_defaults(self) -> None:
         """Wait for the first attempt to read the defaults of each registration. Each one is waited for only once."""
         if waiting := dict(self._unanswered):
             await asyncio.wait(waiting.values(), timeout=FIRST_ANSWER_WAIT_S)

@@ -23,7 +23,7 @@ def interval_s(members: int) -> float:
     return max(INTERVAL_S_MIN, members / RATE_PER_S)
 
 
-def servers_understand(members: Sequence[Member]) -> bool:
+def servers_support_coordinates(members: Sequence[Member]) -> bool:
     """Return whether there are live servers and all of them speak a protocol version that supports coordinates."""
     servers = [m for m in members if m.tags.get("role") == "consul" and m.status is MemberStatus.ALIVE]
     return bool(servers) and all(
@@ -49,7 +49,7 @@ async def send_coordinates(
         members = delegate.lan_members()
         pause = interval_s(len(members))
         await sleep(pause + rng.uniform(0, pause))
-        if not servers_understand(delegate.lan_members()):
+        if not servers_support_coordinates(delegate.lan_members()):
             continue
         request = CoordinateUpdateRequest(
             datacenter=datacenter, node=node, coord=delegate.lan_coordinate(), token=token()

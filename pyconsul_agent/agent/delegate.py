@@ -75,7 +75,7 @@ class Delegate(Caller, Snapshotter, Protocol):
         """Wait until another live LAN member is proven to own this node's ID, and return its name and address."""
 
     @property
-    def looks_for_others(self) -> bool:
+    def is_seeking_servers(self) -> bool:
         """Whether this agent knew servers before its restart, and rejoins them automatically."""
 
     def lan_coordinate(self) -> VivaldiCoordinate: ...
@@ -106,7 +106,7 @@ class Delegate(Caller, Snapshotter, Protocol):
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the cluster statistics that `consul info` prints, as section -> key -> text."""
 
-    def measures(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
+    def read_gauges(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
         """Return gauges as (name, value, labels). Called once per metrics interval."""
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:

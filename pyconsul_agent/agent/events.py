@@ -87,7 +87,7 @@ class Events:
         self.arrivals = Notifier()
         """Notified each time an event is stored."""
 
-    def take(self, serf_event: UserEvent) -> Event | None:
+    def ingest(self, serf_event: UserEvent) -> Event | None:
         """Store and return an event, or return None if its filters are invalid or exclude this agent.
 
         A remote execution event is returned but never stored; the caller decides whether to run it. Raises DecodeError.

@@ -40,7 +40,7 @@ class HealthView:
         self.index = 0
 
     @property
-    def question(self) -> SubscribeRequest:
+    def subscribe_request(self) -> SubscribeRequest:
         """The subscription request, which resumes from the last index if there is one."""
         asked = self._request
         topic = Topic.SERVICE_HEALTH_CONNECT if asked.connect else Topic.SERVICE_HEALTH

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
+from pyconsul_agent.agent.cache import CA_ROOTS, Cache, CacheResult
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
@@ -82,7 +82,9 @@ class LeafCertificates:
         self._pacer = Pacer()
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
 
-    async def get(self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()) -> Cached[IssuedCert]:
+    async def get(
+        self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()
+    ) -> CacheResult[IssuedCert]:
         """Return a leaf certificate and key for `service`, or for a mesh gateway if it is empty. Raises ConsulError.
 
         If the request has the leaf's own index, this waits for the next leaf.
@@ -101,7 +103,7 @@ class LeafCertificates:
             if leaf.modify_index != asked.min_query_index or left_s <= 0:
                 # As in Consul, only a blocking query that did not have to wait counts as a hit.
                 hit = leaf is known and asked.min_query_index not in (0, leaf.modify_index)
-                return Cached(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
+                return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
             await together(self._wait(for_news), entry.renewals.after(seen))  # another caller may renew it first

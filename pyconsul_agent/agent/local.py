@@ -72,7 +72,7 @@ class CheckEntry(MutableRecord):
     refused: bool = False
 
 
-class Write(Record):
+class SyncRequest(Record):
     """One request to the servers, and the entries that it syncs."""
 
     request: RegisterRequest | DeregisterRequest
@@ -81,7 +81,7 @@ class Write(Record):
     checks: tuple[str, ...] = ()
 
     @property
-    def removes(self) -> bool:
+    def is_deregistration(self) -> bool:
         """Whether this write is a deregistration."""
         return isinstance(self.request, DeregisterRequest)
 
@@ -351,11 +351,11 @@ class LocalState:
         """Whether `compare` must run before `plan`, so that tags that exist only in the catalog are not lost."""
         return any(entry.follows_tags and not entry.in_sync for entry in self.services.values())
 
-    def plan(self) -> list[Write]:
+    def plan(self) -> list[SyncRequest]:
         """Return the requests that would bring the catalog in sync, starting with the node."""
-        writes: list[Write] = []
+        writes: list[SyncRequest] = []
         if not self.node_in_sync:
-            writes.append(Write(self._register(self._tokens.agent), node=True))
+            writes.append(SyncRequest(self._register(self._tokens.agent), node=True))
         done: set[str] = set()
         for identity, entry in self.services.items():
             if entry.deleted:
@@ -398,7 +398,7 @@ class LocalState:
             token=token,
         )
 
-    def _write_service(self, entry: ServiceEntry, checks: list[HealthCheck]) -> Write:
+    def _write_service(self, entry: ServiceEntry, checks: list[HealthCheck]) -> SyncRequest:
         request = replace(
             self._register(self.secret_of(entry.token, from_config=entry.from_config)),
             service=entry.service,
@@ -406,9 +406,9 @@ class LocalState:
             checks=tuple(checks) if len(checks) > 1 else None,
             skip_node_update=self.node_in_sync,
         )
-        return Write(request, services=(entry.service.id,), checks=tuple(check.check_id for check in checks))
+        return SyncRequest(request, services=(entry.service.id,), checks=tuple(check.check_id for check in checks))
 
-    def _write_check(self, identity: str, entry: CheckEntry) -> Write:
+    def _write_check(self, identity: str, entry: CheckEntry) -> SyncRequest:
         service = self.services.get(entry.check.service_id)
         if service is not None and (service.deleted or (service.in_sync and service.follows_tags)):
             service = None
@@ -418,9 +418,9 @@ class LocalState:
             check=entry.check,
             skip_node_update=self.node_in_sync,
         )
-        return Write(request, checks=(identity,))
+        return SyncRequest(request, checks=(identity,))
 
-    def _remove(self, entry: ServiceEntry | CheckEntry, *, service_id: str = "", check_id: str = "") -> Write:
+    def _remove(self, entry: ServiceEntry | CheckEntry, *, service_id: str = "", check_id: str = "") -> SyncRequest:
         request = DeregisterRequest(
             datacenter=self.node.datacenter,
             node=self.node.name,
@@ -429,11 +429,11 @@ class LocalState:
             token=entry.token or self._tokens.agent,
         )
         services = (service_id,) if service_id else ()
-        return Write(request, services=services, checks=(check_id,) if check_id else ())
+        return SyncRequest(request, services=services, checks=(check_id,) if check_id else ())
 
-    def done(self, write: Write) -> None:
+    def mark_synced(self, write: SyncRequest) -> None:
         """Record that the servers accepted `write`. An entry that changed while it was in flight stays out of sync."""
-        if write.removes:
+        if write.is_deregistration:
             # Keep entries that were registered again while their removal was in flight.
             for identity in write.services:
                 if (gone := self.services.get(identity)) is not None and gone.deleted:
@@ -463,7 +463,7 @@ class LocalState:
                 # Output that arrived while the write was in flight has its own timer.
                 check_entry.in_sync = replace(check_entry.check, output=sent[identity].output) == sent[identity]
 
-    def accept_denial(self, write: Write) -> None:
+    def accept_denial(self, write: SyncRequest) -> None:
         """Record that ACLs denied `write`, so that it is not retried until the next full sync."""
         if write.node:
             self.node_in_sync = True

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from pyconsul_agent import hostport
-from pyconsul_agent.agent.cache import DATACENTERS, HEALTH_NODES, Kind
-from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
-from pyconsul_agent.agent.site_reads import SiteReads
+from pyconsul_agent.agent.cache import DATACENTERS, HEALTH_NODES, CacheType
+from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads
+from pyconsul_agent.agent.remote_cluster_reads import RemoteClusterReads
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import methods
@@ -37,9 +37,9 @@ from pyconsul_agent.xds.snapshot import (
     RoutedService,
 )
 
-SERVICE_LIST = Kind("catalog-service-list", methods.CATALOG_SERVICE_LIST)
-ENTRY_LIST = Kind("config-entries", methods.CONFIG_ENTRY_LIST)
-EXPORTS = Kind("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
+SERVICE_LIST = CacheType("catalog-service-list", methods.CATALOG_SERVICE_LIST)
+ENTRY_LIST = CacheType("config-entries", methods.CONFIG_ENTRY_LIST)
+EXPORTS = CacheType("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
 REMOTE_WAIT_S = 5.0
 """How long the first configuration waits for the gateways of a datacenter that does not respond."""
 IS_PROXY = 'Service.Kind == "connect-proxy"'
@@ -52,11 +52,11 @@ class MeshGatewayWatch:
     def __init__(
         self,
         reads: ProxyReads,
-        sites: SiteReads,
+        sites: RemoteClusterReads,
         asked: DCSpecificRequest,
         *,
         chain_of: Callable[[Upstream], CompiledDiscoveryChain | None],
-        leaf: Callable[[], Answer[IssuedCert]],
+        leaf: Callable[[], LatestResult[IssuedCert]],
         report: Callable[[str], None],
     ) -> None:
         self._reads = reads

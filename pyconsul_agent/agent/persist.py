@@ -2,7 +2,7 @@
 
 Definitions are named by the SHA-256 of their IDs. Writes block on the disk, so they run on a thread. Changes are
 queued, and the last change to each file wins. A caller that must not respond before its changes are durable awaits
-`kept`. Changes that arrive while the thread is busy form its next batch.
+`wait_persisted`. Changes that arrive while the thread is busy form its next batch.
 """
 
 from __future__ import annotations
@@ -81,13 +81,13 @@ def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) 
     A new ID is random or, with `of_host`, derived from the host if possible.
     """
     if configured:
-        return checked_node_id(configured.lower())
+        return validate_node_id(configured.lower())
     if not data_dir:
         return (host_node_id(env.files) if of_host else "") or env.uuid()
     path = f"{data_dir}/node-id"
     if env.files.exists(path):
         try:
-            return checked_node_id(plain_text(env.files.read(path)).strip().lower())
+            return validate_node_id(plain_text(env.files.read(path)).strip().lower())
         except ConfigError as error:
             raise ConfigError(f"{error} ({path})") from None
     fresh = (host_node_id(env.files) if of_host else "") or env.uuid()
@@ -96,7 +96,7 @@ def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) 
     return fresh
 
 
-def checked_node_id(text: str) -> str:
+def validate_node_id(text: str) -> str:
     """Return `text` if it is a UUID. Otherwise, raise ConfigError with Consul's error message."""
     if len(text) != 36:
         raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid string is wrong length")
@@ -163,7 +163,7 @@ class Persistence:
         self.queued = 0
         """The total number of changes queued so far."""
 
-    async def kept(self, since: int) -> None:
+    async def wait_persisted(self, since: int) -> None:
         """Wait until all changes queued so far are on disk. Raises the OSError of a change numbered above `since`.
 
         If `since` is the current value of `queued`, nothing is raised, even for changes that arrive during the wait.
@@ -469,4 +469,4 @@ def _as_wire(value: Any) -> Any:
     return value
 
 
-__all__ = ["Persistence", "SavedCheck", "SavedService", "TTLState", "checked_node_id", "lock_data_dir", "node_id"]
+__all__ = ["Persistence", "SavedCheck", "SavedService", "TTLState", "lock_data_dir", "node_id", "validate_node_id"]

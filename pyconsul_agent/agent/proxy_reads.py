@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.agent.cache import Cache, Kind, key_of
+from pyconsul_agent.agent.cache import Cache, CacheType, cache_key
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -40,9 +40,9 @@ SMALL_ROUND_READS = 50
 REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
 FAILURES_MAX = 3
 """How many times the first read may fail before the snapshot is built without it."""
-OUTAGES = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError)
+OUTAGE_ERRORS = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError)
 """The errors that say nothing about the requested data, only that no server could respond."""
-FORWARDED = "rpc error making call: "
+FORWARDED_ERROR_PREFIX = "rpc error making call: "
 """The prefix that each hop adds to an error, which makes the same cause read differently on different servers."""
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
-class Answer(MutableRecord, Generic[T]):
+class LatestResult(MutableRecord, Generic[T]):
     """The last successfully read value, and the failures since then."""
 
     value: T | None = None
@@ -93,7 +93,7 @@ class ProxyReads:
         self._rest: asyncio.TimerHandle | None = None
         self._has_news = False
         self._log = log
-        self._watches: dict[Hashable, tuple[Answer[Any], asyncio.Task[None]]] = {}
+        self._watches: dict[Hashable, tuple[LatestResult[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
         self._asked: dict[Hashable, bool] = {}
         """The requests made in this round, mapped to whether the snapshot must wait for the result."""
@@ -122,7 +122,7 @@ class ProxyReads:
             rest_s = min(len(self._asked) * REST_PER_READ_S, REST_MAX_S)
             self._rest = asyncio.get_running_loop().call_later(rest_s, self._end_rest)
 
-    def reused(self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
+    def memoize(self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
         """Return `compute(*arguments)`, or its result from the last round if its arguments and answers are the same.
 
         `compute` must depend only on its arguments and on what it reads through this object.
@@ -163,8 +163,8 @@ class ProxyReads:
         return [f"the {each.what} ({each.error or 'no response yet'})" for each in answers if each.value is None]
 
     def cached(
-        self, what: str, kind: Kind[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
-    ) -> Answer[ReplyT]:
+        self, what: str, kind: CacheType[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
+    ) -> LatestResult[ReplyT]:
         """Return the latest reply to a request that the cache keeps up to date. `what` names it in the log."""
         if not kind.refreshed:
             return self.polled(what, kind, asked, is_needed=is_needed)
@@ -173,9 +173,11 @@ class ProxyReads:
             index = 0 if last is None else max(last.index, 1)
             return (await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=WAIT))).value
 
-        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
+        return self.follow(cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
 
-    def polled(self, what: str, kind: Kind[RequestT, T], asked: RequestT, *, is_needed: bool = True) -> Answer[T]:
+    def polled(
+        self, what: str, kind: CacheType[RequestT, T], asked: RequestT, *, is_needed: bool = True
+    ) -> LatestResult[T]:
         """Return the latest reply to a request that cannot block, and so is repeated at intervals."""
 
         async def after(last: T | None) -> T:
@@ -183,7 +185,7 @@ class ProxyReads:
                 await sleep(QUERY_POLL_S)
             return (await self._cache.get(kind, replace(asked, max_query_time=WAIT))).value
 
-        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
+        return self.follow(cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local(asked))
 
     def _is_local(self, asked: QueryOptions) -> bool:
         return getattr(asked, "datacenter", "") in ("", self._datacenter)
@@ -196,14 +198,14 @@ class ProxyReads:
         *,
         is_needed: bool = True,
         is_local: bool = True,
-    ) -> Answer[T]:
+    ) -> LatestResult[T]:
         """Return the latest result of `after`, which is called repeatedly with its previous result.
 
         `is_local` says that the data is in this datacenter. The outage of another one must not hold up the proxy.
         """
         self._asked[key] = is_needed or self._asked.get(key, False)
         if key not in self._watches:
-            answer: Answer[T] = Answer(what=what)
+            answer: LatestResult[T] = LatestResult(what=what)
             reading = self._run(key, answer, after, is_local=is_local)
             task = self._tasks.start_task(reading, f"proxy {self._proxy_id}: {what}")
             self._watches[key] = answer, task
@@ -213,14 +215,14 @@ class ProxyReads:
         return answer
 
     async def _run(
-        self, key: Hashable, answer: Answer[T], after: Callable[[T | None], Awaitable[T]], *, is_local: bool
+        self, key: Hashable, answer: LatestResult[T], after: Callable[[T | None], Awaitable[T]], *, is_local: bool
     ) -> None:
         logged = ""
         while True:
             try:
                 value = await after(answer.value)
             except ConsulError as error:
-                cause = str(error).rpartition(FORWARDED)[2]
+                cause = str(error).rpartition(FORWARDED_ERROR_PREFIX)[2]
                 if isinstance(error, UnknownToken):
                     self._changed()  # the stream will end and log the error once
                 elif cause != logged and not isinstance(error, NoServers):
@@ -229,7 +231,7 @@ class ProxyReads:
                 answer.failures += 1
                 answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
-                answer.is_in_outage = is_local and isinstance(error, OUTAGES)
+                answer.is_in_outage = is_local and isinstance(error, OUTAGE_ERRORS)
                 if cause != logged or answer.failures == FAILURES_MAX:
                     self._changed()
                 logged = cause

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 from pyconsul_agent.agent.api_gateway_watch import read_gateway
-from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, Cached, Kind
+from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, CacheResult, CacheType
 from pyconsul_agent.agent.mesh_gateway_watch import MeshGatewayWatch
-from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
-from pyconsul_agent.agent.site_reads import CallPeering, SiteReads
+from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads
+from pyconsul_agent.agent.remote_cluster_reads import CallPeering, RemoteClusterReads
 from pyconsul_agent.agent.transparent_watch import TransparentWatch
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.record import Record, replace
@@ -48,19 +48,19 @@ from pyconsul_agent.xds.snapshot import (
     Transparent,
 )
 
-INTENTIONS = Kind("intention-match", methods.INTENTION_MATCH)
-CHAINS = Kind("compiled-discovery-chain", methods.DISCOVERY_CHAIN_GET)
-ENTRIES = Kind("config-entry", methods.CONFIG_ENTRY_GET)
-MESH_ENTRY = Kind("mesh-config-entry", methods.CONFIG_ENTRY_GET, public=True)
-GATEWAY_SERVICES = Kind("gateway-services", methods.CATALOG_GATEWAY_SERVICES)
-DEFAULTS = Kind("resolved-service-config", methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
+INTENTIONS = CacheType("intention-match", methods.INTENTION_MATCH)
+CHAINS = CacheType("compiled-discovery-chain", methods.DISCOVERY_CHAIN_GET)
+ENTRIES = CacheType("config-entry", methods.CONFIG_ENTRY_GET)
+MESH_ENTRY = CacheType("mesh-config-entry", methods.CONFIG_ENTRY_GET, public=True)
+GATEWAY_SERVICES = CacheType("gateway-services", methods.CATALOG_GATEWAY_SERVICES)
+DEFAULTS = CacheType("resolved-service-config", methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
 
 
 class ProxySources(Record, kw_only=True):
     """The data sources that all proxy watches share. `default_allow` applies when no intention matches."""
 
     cache: Cache
-    leaves: Callable[[str, DCSpecificRequest, tuple[str, ...]], Awaitable[Cached[IssuedCert]]]
+    leaves: Callable[[str, DCSpecificRequest, tuple[str, ...]], Awaitable[CacheResult[IssuedCert]]]
     call_peering: CallPeering
     exposed_checks: Callable[[str], Sequence[ExposePath]]
     datacenter: str
@@ -82,7 +82,7 @@ class ProxyWatch:
         self._token = token
         self._reads = ProxyReads(sources.cache, self._here, proxy_id, changed, log)
         self._problems: list[str] = []
-        self._sites = SiteReads(self._reads, sources.call_peering, self._here, token, self._report)
+        self._sites = RemoteClusterReads(self._reads, sources.call_peering, self._here, token, self._report)
         self._gateway_mode = MeshGatewayConfig()
         """The mesh gateway mode for upstreams that do not set their own."""
         self._has_served = False
@@ -257,15 +257,15 @@ class ProxyWatch:
         reply = self._reads.cached("services of the gateway", GATEWAY_SERVICES, asked).value
         return None if reply is None else [each for each in reply.services or () if each.gateway_kind == gateway.kind]
 
-    def _entry(self, kind: str, name: str) -> Answer[ConfigEntryResponse]:
+    def _entry(self, kind: str, name: str) -> LatestResult[ConfigEntryResponse]:
         asked = ConfigEntryQuery(datacenter=self._here, token=self._token, kind=kind, name=name)
         return self._reads.cached(f"{kind} {name}", ENTRIES, asked)
 
-    def _mesh_entry(self) -> Answer[ConfigEntryResponse]:
+    def _mesh_entry(self) -> LatestResult[ConfigEntryResponse]:
         asked = ConfigEntryQuery(datacenter=self._here, kind=kinds.MESH, name=kinds.MESH)
         return self._reads.cached("mesh entry", MESH_ENTRY, asked)
 
-    def _leaf(self, name: str, dns_names: tuple[str, ...] = ()) -> Answer[IssuedCert]:
+    def _leaf(self, name: str, dns_names: tuple[str, ...] = ()) -> LatestResult[IssuedCert]:
         async def after(last: IssuedCert | None) -> IssuedCert:
             index = 0 if last is None else last.modify_index
             asked = DCSpecificRequest(datacenter=self._here, token=self._token, min_query_index=index)
@@ -294,7 +294,7 @@ class ProxyWatch:
         found = []
         for upstream in upstreams:
             name = "upstream", upstream_id(upstream), upstream.local_bind_port
-            resolved, problems = self._reads.reused(name, self._upstream_and_problems, base, upstream)
+            resolved, problems = self._reads.memoize(name, self._upstream_and_problems, base, upstream)
             found.append(resolved)
             self._problems += problems
         return list(filter(None, found))

@@ -39,7 +39,7 @@ ReplyT = TypeVar("ReplyT")
 ResultT = TypeVar("ResultT")
 
 
-class Reads(Protocol):
+class ReadFastPath(Protocol):
     """The read fast path, implemented by both server and client nodes."""
 
     datacenter: str
@@ -96,7 +96,7 @@ SUSPENDING = _Suspending()
 class ReceivedReply:
     """The `Caller` for a handler that moves to the general path after the reply to its first call has arrived."""
 
-    def __init__(self, data: bytes, reads: Reads, servers: Caller) -> None:
+    def __init__(self, data: bytes, reads: ReadFastPath, servers: Caller) -> None:
         self._data: bytes | None = data
         self._reads = reads
         self._servers = servers

@@ -12,13 +12,13 @@ from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks import exposed
 from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.runners import (
+    CheckDependencies,
     DetachedProbes,
     Result,
-    Tools,
     TTLTimer,
     alias_result,
+    create_probe,
     output_limit,
-    probe_of,
     run_alias,
     run_probe,
 )
@@ -26,7 +26,7 @@ from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, SavedStatuse
 from pyconsul_agent.agent.checks.status import is_first_reason
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
-from pyconsul_agent.agent.rollback import Journal, Rollbacks
+from pyconsul_agent.agent.rollback import Rollbacks, UndoLog
 from pyconsul_agent.agent.service_defaults import complete_service as complete_service
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -94,7 +94,7 @@ class Registry:
         state: LocalState,
         persistence: Persistence,
         settings: CheckSettings,
-        tools: Tools,
+        tools: CheckDependencies,
         log: Log,
         *,
         sidecar_ports: tuple[int, int] = sidecars.PORTS,
@@ -129,7 +129,9 @@ class Registry:
     async def run(self) -> None:
         """Remove services that have been critical for too long, until cancelled."""
         while True:
-            await self._persistence.kept(self._persistence.queued)  # flush changes that no caller is waiting for
+            await self._persistence.wait_persisted(
+                self._persistence.queued
+            )  # flush changes that no caller is waiting for
             await sleep(REAP_INTERVAL_S)
             limits = {
                 identity: max(seconds(check.deregister_critical_service_after), seconds(definitions.REAP_AFTER_MIN))
@@ -152,29 +154,29 @@ class Registry:
             handle.cancel()
         self._deferrals.clear()
         await self._tasks.ended()
-        await self._persistence.kept(self._persistence.queued)
+        await self._persistence.wait_persisted(self._persistence.queued)
 
-    async def durably(self, work: Callable[[], T]) -> T:
+    async def run_durably(self, work: Callable[[], T]) -> T:
         """Run `work`, which changes the registry, and wait until its changes are durable.
 
         On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `work` raises,
         or OSError. After an OSError, the services and checks that it registered are rolled back.
         """
-        since, journal, is_lost = self._persistence.queued, Journal(), False
+        since, journal, is_lost = self._persistence.queued, UndoLog(), False
         try:
             result = self._rollbacks.record(journal, work)
         finally:
             try:
-                await self._persistence.kept(since)
+                await self._persistence.wait_persisted(since)
             except OSError:
                 is_lost = True
                 raise
             finally:
                 self._rollbacks.close(journal, undo=is_lost)
                 if is_lost:
-                    await self._persistence.kept(self._persistence.queued)
+                    await self._persistence.wait_persisted(self._persistence.queued)
         if self.central is not None:
-            await self.central.answered()
+            await self.central.wait_for_defaults()
         if self._synced is not None:
             await self._synced()
         return result
@@ -195,7 +197,7 @@ class Registry:
         service = complete_service(service)
         sidecar = self.sidecar_of(service, token)
         service = sidecars.without_sidecar(service)
-        wanted = definitions.with_ids(list(checks), service.id, service.service)
+        wanted = definitions.checks_with_ids(list(checks), service.id, service.service)
         for check in (*wanted, *(sidecar.checks if sidecar is not None else ())):
             self._admit(check, from_config)
         present = {check.check_id: check for check in self.state.checks_of(service.id)}
@@ -204,8 +206,8 @@ class Registry:
         if persist and not from_config:
             self._persistence.save_service(service, token)
         for check in wanted:
-            row = definitions.row(check, self.state.node.name, service_id=service.id, of_service=True)
-            row = definitions.timed(row, check) if self._settings.shows_timing else row
+            row = definitions.catalog_row(check, self.state.node.name, service_id=service.id, of_service=True)
+            row = definitions.with_timing(row, check) if self._settings.shows_timing else row
             before = present.get(check.check_id)
             if before is not None and not self.kept.is_unconfirmed(row.check_id):
                 row = replace(row, status=before.status, output=before.output)
@@ -247,9 +249,9 @@ class Registry:
 
     def remove_service(self, identity: str) -> bool:
         """Remove a service, its checks and its sidecar. Return False if the service does not exist."""
-        self._rollbacks.settle(("service", identity))
+        self._rollbacks.make_permanent(("service", identity))
         for check in self.state.checks_of(identity):
-            self._rollbacks.settle(("check", check.check_id))
+            self._rollbacks.make_permanent(("check", check.check_id))
             self.kept.forget(check.check_id)
             self._stop_runner(check.check_id)
             self._persistence.remove_check(check.check_id)
@@ -266,7 +268,7 @@ class Registry:
         self._admit(check, from_config)
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
-        row = definitions.row(check, self.state.node.name, service_id=service_id, from_config=from_config)
+        row = definitions.catalog_row(check, self.state.node.name, service_id=service_id, from_config=from_config)
         before, known = self.state.check(row.check_id), self._definitions.get(row.check_id)
         is_same = before is not None and known is not None and digest(known, before) == digest(check, row)
         if before is not None and is_same and not self.kept.is_unconfirmed(row.check_id):
@@ -296,7 +298,7 @@ class Registry:
         saved = None
         if check is not None and check.ttl > 0:
             now_unix = self._tools.clock.wall_ns() // 1_000_000_000
-            is_restored = not persist or self.kept.knows(check, row)
+            is_restored = not persist or self.kept.has_status(check, row)
             saved = self._persistence.load_state(identity, now_unix) if is_restored else None
             if saved is not None:
                 row = replace(row, status=saved.status, output=saved.output)
@@ -317,7 +319,7 @@ class Registry:
 
     def remove_check(self, identity: str) -> bool:
         """Remove a check. Return False if the check does not exist."""
-        self._rollbacks.settle(("check", identity))
+        self._rollbacks.make_permanent(("check", identity))
         self.kept.forget(identity)
         self._stop_runner(identity)
         self._persistence.remove_check(identity)
@@ -336,9 +338,12 @@ class Registry:
 
     def _note_service(self, identity: str) -> None:
         if (service := self.state.service(identity)) is None:
-            self._rollbacks.note(("service", identity), lambda: self.remove_service(identity))
+            self._rollbacks.record_undo(("service", identity), lambda: self.remove_service(identity))
             return
-        entry, given = self.state.services[identity], service if self.central is None else self.central.given(service)
+        entry, given = (
+            self.state.services[identity],
+            service if self.central is None else self.central.as_registered(service),
+        )
 
         def put_back() -> None:
             self.state.add_service(self._with_defaults(given), entry.token, from_config=entry.from_config)
@@ -347,7 +352,7 @@ class Registry:
             else:
                 self._persistence.save_service(given, entry.token)
 
-        self._rollbacks.note(("service", identity), put_back)
+        self._rollbacks.record_undo(("service", identity), put_back)
 
     def _note_check(self, identity: str) -> None:
         entry, definition = self.state.checks.get(identity), self._definitions.get(identity)
@@ -359,7 +364,7 @@ class Registry:
             if before is not None and (not before.check.service_id or self.state.service(before.check.service_id)):
                 self._put_check(before.check, definition, before.token, from_config=before.from_config, persist=True)
 
-        self._rollbacks.note(("check", identity), put_back)
+        self._rollbacks.record_undo(("check", identity), put_back)
 
     # --- maintenance ------------------------------------------------------------------------------------------
 
@@ -385,7 +390,7 @@ class Registry:
 
     # --- reload -----------------------------------------------------------------------------------------------
 
-    def admit_all(self, checks: Iterable[CheckType]) -> None:
+    def validate_all(self, checks: Iterable[CheckType]) -> None:
         """Raise ValueError if any of these configured checks is not allowed to run on this agent."""
         for check in checks:
             self._admit(check, from_config=True)
@@ -468,7 +473,7 @@ class Registry:
         """Return the coroutine that runs a check other than a TTL check."""
         if kinds_of(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
-            probe = self.exposed.probe(check, lambda routed: probe_of(routed, self._tools, limit))
+            probe = self.exposed.probe(check, lambda routed: create_probe(routed, self._tools, limit))
             first_s_max = FIRST_RUN_S if self.kept.is_unconfirmed(identity) else math.inf
             return run_probe(check, probe, self._report, self._tools.random, first_s_max=first_s_max)
         if check.alias_node:

@@ -69,28 +69,28 @@ def load(registry: Registry, definitions: Definitions) -> None:
     registry.restore_checks()
 
 
-def examine(registry: Registry, definitions: Definitions) -> Definitions:
-    """Raise ConfigError if `load` would, without changing anything. Return the definitions for `exchange`."""
+def validate_definitions(registry: Registry, definitions: Definitions) -> Definitions:
+    """Raise ConfigError if `load` would, without changing anything. Return the definitions for `reload_definitions`."""
     given, live = registry.state.given_services(), registry.state.live_services()
     definitions = _with_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
         with _naming(f"services[{number}]"):
-            registry.admit_all(checks_of(service))
+            registry.validate_all(checks_of(service))
             if (sidecar := registry.sidecar_of(service_of(service), service.token)) is not None:
-                registry.admit_all(sidecar.checks)
+                registry.validate_all(sidecar.checks)
     known = {identity for service in definitions.services for identity in ids_of(service)} | given
     for number, check in enumerate(definitions.checks):
         with _naming(f"checks[{number}]"):
-            registry.admit_all([check])
+            registry.validate_all([check])
             if check.service_id and check.service_id not in known:
                 raise ValueError(f'ServiceID "{check.service_id}" does not exist')
     return definitions
 
 
-def exchange(registry: Registry, definitions: Definitions) -> None:
+def reload_definitions(registry: Registry, definitions: Definitions) -> None:
     """Unload everything and load it again. Checks that remain keep their status and output.
 
-    `definitions` must come from `examine`. The catalog sees only the net changes.
+    `definitions` must come from `validate_definitions`. The catalog sees only the net changes.
     """
     before = registry.unload()
     load(registry, definitions)

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 Undo = Callable[[], object]
-Journal = dict[Hashable, Undo]
+UndoLog = dict[Hashable, Undo]
 """The undo action for each service or check that one request has changed."""
 
 
@@ -15,10 +15,10 @@ class Rollbacks:
     """The journals of the requests that are waiting for the disk, oldest first."""
 
     def __init__(self) -> None:
-        self._waiting: list[Journal] = []
-        self._recording: Journal | None = None
+        self._waiting: list[UndoLog] = []
+        self._recording: UndoLog | None = None
 
-    def record(self, journal: Journal, work: Callable[[], T]) -> T:
+    def record(self, journal: UndoLog, work: Callable[[], T]) -> T:
         """Run `work` and record its changes in `journal`. The caller must call `close` afterwards."""
         self._waiting.append(journal)
         self._recording = journal
@@ -27,20 +27,20 @@ class Rollbacks:
         finally:
             self._recording = None
 
-    def note(self, key: Hashable, undo: Undo) -> None:
+    def record_undo(self, key: Hashable, undo: Undo) -> None:
         """Record how to undo a change to `key`. Call this before a registration makes the change."""
         if self._recording is None:
-            self.settle(key)
+            self.make_permanent(key)
         else:
             self._recording.setdefault(key, undo)
 
-    def settle(self, key: Hashable) -> None:
+    def make_permanent(self, key: Hashable) -> None:
         """Make a change to `key` permanent, so that no earlier request can undo it."""
         for journal in self._waiting:
             if journal is not self._recording:
                 journal.pop(key, None)
 
-    def close(self, journal: Journal, *, undo: bool) -> None:
+    def close(self, journal: UndoLog, *, undo: bool) -> None:
         """Close a journal after its disk write, rolling it back if `undo` is set.
 
         An entry that a later request has changed again is rolled back only if that request fails too.

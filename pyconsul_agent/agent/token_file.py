@@ -15,11 +15,11 @@ from pyconsul_agent.acl.own_tokens import NAMES, OwnTokens
 from pyconsul_agent.env.base import Blocking, Files
 from pyconsul_agent.errors import ConfigError
 
-NAME = "acl-tokens.json"
+FILE_NAME = "acl-tokens.json"
 RECOVERY_NAME = "recovery.token"
 RECOVERY_FORM = patterns.pattern(r"[0-9a-f-]{36}")
 BYTES_MAX = 64 * 1024
-WRITTEN = {
+STORED_NAMES = {
     "replication": "replication",
     "recovery": "agent_master",
     "default": "default",
@@ -30,9 +30,9 @@ WRITTEN = {
 """The name of each kind of token in the file."""
 
 
-def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
+def load_tokens(files: Files, data_dir: str) -> dict[str, str]:
     """Load the persisted tokens, keyed by the names in `acl.own_tokens`. Raises ConfigError."""
-    path = f"{data_dir}/{NAME}"
+    path = f"{data_dir}/{FILE_NAME}"
     if not data_dir or not files.exists(path):
         return {}
     try:
@@ -67,15 +67,15 @@ class TokenFile:
         self._own = own
         self._files = files
         self._blocking = blocking
-        self._path = f"{data_dir}/{NAME}" if data_dir and keeps else ""
+        self._path = f"{data_dir}/{FILE_NAME}" if data_dir and keeps else ""
         self._turn = asyncio.Lock()
 
-    async def give(self, kind: str, secret: str) -> None:
+    async def set_secret(self, kind: str, secret: str) -> None:
         """Persist a new secret, and then start using it. On OSError, nothing is changed."""
         async with self._turn:
             if self._path:
                 given = {**self._own.overrides, kind: secret}
-                body = {WRITTEN[kind]: given[kind] for kind in WRITTEN if given.get(kind)}
+                body = {STORED_NAMES[kind]: given[kind] for kind in STORED_NAMES if given.get(kind)}
                 data = json.dumps(body).encode()
                 await self._blocking(lambda: self._files.write_atomic(self._path, data, mode=0o600))
             self._own.set_secret(kind, secret)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from pyconsul_agent.agent.cache import HEALTH_NODES, Kind
+from pyconsul_agent.agent.cache import HEALTH_NODES, CacheType
 from pyconsul_agent.agent.proxy_reads import ProxyReads
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import config_kinds as kinds
@@ -17,11 +17,11 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import DCSpecificRequest, IndexedServiceList, ServiceSpecificRequest
 from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ResolvedUpstream, Transparent
 
-ALLOWED_SERVICES = Kind("intention-upstreams", methods.INTERNAL_INTENTION_UPSTREAMS)
-ALLOWED_DESTINATIONS = Kind("intention-upstreams-destination", methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION)
-IMPORTED_SERVICES = Kind("peered-upstreams", methods.INTERNAL_PEERED_UPSTREAMS)
-GATEWAYS = Kind("service-gateways", methods.INTERNAL_SERVICE_GATEWAYS)
-DEFAULTS_ENTRY = Kind("config-entry", methods.CONFIG_ENTRY_GET)
+ALLOWED_SERVICES = CacheType("intention-upstreams", methods.INTERNAL_INTENTION_UPSTREAMS)
+ALLOWED_DESTINATIONS = CacheType("intention-upstreams-destination", methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION)
+IMPORTED_SERVICES = CacheType("peered-upstreams", methods.INTERNAL_PEERED_UPSTREAMS)
+GATEWAYS = CacheType("service-gateways", methods.INTERNAL_SERVICE_GATEWAYS)
+DEFAULTS_ENTRY = CacheType("config-entry", methods.CONFIG_ENTRY_GET)
 
 
 class TransparentWatch:
@@ -57,7 +57,9 @@ class TransparentWatch:
     def _request(self, service: str) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)
 
-    def _allowed(self, what: str, kind: Kind[ServiceSpecificRequest, IndexedServiceList], source: str) -> list[str]:
+    def _allowed(
+        self, what: str, kind: CacheType[ServiceSpecificRequest, IndexedServiceList], source: str
+    ) -> list[str]:
         reply = self._reads.cached(f"allowed {what} of {source}", kind, self._request(source)).value
         return sorted(each.name for each in reply.services or ()) if reply else []
 
@@ -68,7 +70,7 @@ class TransparentWatch:
         return sorted((each.peer, each.service_name.name) for each in reply.services or ()) if reply else []
 
     def _instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
-        return self._reads.reused(("instances", peer, service), self._read_instances, peer, service)
+        return self._reads.memoize(("instances", peer, service), self._read_instances, peer, service)
 
     def _read_instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
         asked = replace(self._request(service), connect=True, peer_name=peer)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX
 
 
@@ -19,6 +19,6 @@ class HTTPPoster:
     async def post(self, to: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
         """Send the request, and return the response's status and first OUTPUT_BYTES_MAX bytes. Raises NetError."""
         request = Request(url=to.url, method=to.method, headers=tuple(headers), body=body, skip_verify=to.skip_verify)
-        said = Head(OUTPUT_BYTES_MAX)
+        said = HeadBuffer(OUTPUT_BYTES_MAX)
         answer = await self._client.ask(request, said, timeout_s=to.timeout_s)
         return answer.status, said.data

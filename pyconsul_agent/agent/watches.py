@@ -35,7 +35,7 @@ HANDLER_IS_OLD = (
 )
 
 
-class Answer(Record):
+class WatchResponse(Record):
     """An API response. `index` is its X-Consul-Index, or 0 if the header is missing."""
 
     status: int
@@ -43,7 +43,7 @@ class Answer(Record):
     body: bytes
 
 
-Fetch = Callable[[Request], Awaitable[Answer]]
+Fetch = Callable[[Request], Awaitable[WatchResponse]]
 """A function that queries this agent's own API. Raises ConsulError."""
 
 
@@ -95,7 +95,7 @@ def parse_watches(
 
 
 class Watches:
-    """Runs the configured watches. `exchange` starts or replaces them, and `stop` stops them."""
+    """Runs the configured watches. `replace_watches` starts or replaces them, and `stop` stops them."""
 
     def __init__(self, fetch: Fetch, process: Process, poster: Poster, environ: Mapping[str, str], log: Log) -> None:
         self._fetch = fetch
@@ -109,7 +109,7 @@ class Watches:
     def __len__(self) -> int:
         return len(self._running)
 
-    def exchange(self, wanted: Sequence[Definition]) -> None:
+    def replace_watches(self, wanted: Sequence[Definition]) -> None:
         """Replace the running watches with `wanted`. Unchanged watches keep running."""
         left = Counter(definition.key for definition in wanted)
         kept = []
@@ -128,7 +128,7 @@ class Watches:
 
     async def stop(self) -> None:
         """Stop all watches and wait until their programs have exited. Idempotent."""
-        self.exchange(())
+        self.replace_watches(())
         await self._tasks.ended()
 
     async def _run(self, definition: Definition) -> None:

@@ -23,7 +23,7 @@ from typing import Protocol
 from pyconsul_agent.wire.read_shortcuts import Answered
 
 
-class Writes(Protocol):
+class WriteFastPath(Protocol):
     """The write fast path, implemented by both server and client nodes."""
 
     datacenter: str

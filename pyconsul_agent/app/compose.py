@@ -11,11 +11,11 @@ from pyconsul_agent.agent.cache import CA_ROOTS
 from pyconsul_agent.agent.coordinates import send_coordinates
 from pyconsul_agent.agent.events import Event, Events
 from pyconsul_agent.agent.joining import join_early
-from pyconsul_agent.agent.orders import OrderTaker
+from pyconsul_agent.agent.node_operations import NodeOperationWorker
 from pyconsul_agent.agent.persist import lock_data_dir, node_id
 from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
-from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
+from pyconsul_agent.agent.watches import Watches, WatchResponse, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.config_check import ConfigCheck
@@ -175,7 +175,7 @@ class Agent:
         self._containers = factories.make_containers(options, env, self._registry, tokens, node.tokens, log)
         self._external = factories.make_external_checks(options, env, node, self._client, self._tls, tokens, log)
         self._cache = factories.make_cache(options, env, node, log)
-        self._orders = OrderTaker(self._registry, node, lambda: tokens.agent, self._sync.server_appeared, log)
+        self._orders = NodeOperationWorker(self._registry, node, lambda: tokens.agent, self._sync.on_server_joined, log)
         node.reports.on_orders = self._orders.announce
 
     def _make_interfaces(self) -> None:
@@ -265,7 +265,7 @@ class Agent:
             await join_early(self._joins.lan, options.retry_join, self._log)
         self._start_background_tasks(options)
         await self._open_ports(options)
-        self._watches.exchange(watches)
+        self._watches.replace_watches(watches)
         self._tasks.start(self._reloader.run(), "reload")
         if self._config_check is not None:
             self._tasks.start(self._config_check.run(), "configuration check")
@@ -357,7 +357,7 @@ class Agent:
         self._tls.now = self._contexts(self.options)
 
     def _gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        yield from self.delegate.measures()
+        yield from self.delegate.read_gauges()
         yield from self._certificates.gauges()
 
     async def _on_disk(self) -> object:
@@ -426,7 +426,7 @@ class Agent:
             self._unlock()
             self._unlock = None
 
-    async def ask(self, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> Answer:
+    async def ask(self, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> WatchResponse:
         """Send a request from the embedding program to this agent's HTTP API, without a socket."""
         return await ask(self._pipeline, method, raw_target, body=body, token=token)
 
@@ -471,13 +471,13 @@ class Agent:
         self._self_endpoints.show(factories.make_identity(options, self.node_id, self.state))
         self._http.set_connections_per_client(fresh.limits.http_max_conns_per_client)
         apply_node_limits(self.delegate, fresh)
-        self._cache.limit(fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst)
+        self._cache.set_rate_limit(fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst)
         self._metrics.registry.set_filter(fresh.telemetry.prefix_filter)
         self._outside.show(factories.make_ui(options, self._env))
         self._pipeline.set_response_headers(fresh.http_config.response_headers)
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
-        self._watches.exchange(watches)
+        self._watches.replace_watches(watches)
         self._notify()
 
     def _failing_recursors(self) -> dict[str, str]:
@@ -533,8 +533,8 @@ class Agent:
     def _server_appeared(self) -> None:
         """On a client, resync and refresh the cache when a server appears. A server already has the state."""
         if not self.options.server:
-            self._sync.server_appeared()
-            self._cache.server_appeared()
+            self._sync.on_server_joined()
+            self._cache.on_server_joined()
 
     def _wan_server_appeared(self, datacenter: str) -> None:
         """Resync when the primary datacenter appears. Without it, the down policy may have denied our registrations."""

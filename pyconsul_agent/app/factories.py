@@ -16,15 +16,15 @@ from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.cache_table import CacheLimits
 from pyconsul_agent.agent.central_config import CentralConfig
-from pyconsul_agent.agent.checks.docker import Docker
-from pyconsul_agent.agent.checks.runners import Tools
+from pyconsul_agent.agent.checks.docker import DockerExecutor
+from pyconsul_agent.agent.checks.runners import CheckDependencies
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.agent.outgoing.client import Client
-from pyconsul_agent.agent.outgoing.providers import Providers
+from pyconsul_agent.agent.outgoing.providers import ProviderClient
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
-from pyconsul_agent.agent.token_file import TokenFile, kept_tokens, recovery_token
+from pyconsul_agent.agent.token_file import TokenFile, load_tokens, recovery_token
 from pyconsul_agent.app.debug_config import debug_config
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.settings import (
@@ -63,7 +63,7 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 
 if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.agent.checks.external import ExternalChecks
-    from pyconsul_agent.agent.containers.registration import Containers
+    from pyconsul_agent.agent.containers.registration import ContainerRegistrar
     from pyconsul_agent.agent.remote_exec import RemoteExec
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
@@ -106,7 +106,7 @@ def make_node(
     if options.server:
         from pyconsul_agent.server.node import ServerNode
 
-        providers = Providers(lambda trust: make_client(env, trust))
+        providers = ProviderClient(lambda trust: make_client(env, trust))
         config = server_config(options, node_id)
         if enrollment is not None:
             config = replace(config, keyring=enrollment.keyring, keyring_dir="", bootstrap=enrollment.is_founding)
@@ -159,7 +159,7 @@ def make_auto_encrypt(
 def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
     """Load the agent's own tokens, including those set over HTTP if they are persisted. Raises ConfigError."""
     keeps = options.acl.enabled and options.acl.enable_token_persistence
-    tokens = OwnTokens(own_secrets(options), kept_tokens(env.files, options.data_dir) if keeps else {})
+    tokens = OwnTokens(own_secrets(options), load_tokens(env.files, options.data_dir) if keeps else {})
     if options.acl.enabled and options.data_dir:
         try:
             tokens.add_recovery(recovery_token(env.files, options.data_dir, env.uuid))
@@ -243,14 +243,14 @@ def make_registry(
         log,
         sidecar_ports=(options.ports.sidecar_min_port, options.ports.sidecar_max_port),
         expose_ports=(options.ports.expose_min_port, options.ports.expose_max_port),
-        synced=sync.synced,
+        synced=sync.wait_synced,
         central=CentralConfig(state, node, log, options.presented) if options.enable_central_service_config else None,
     )
 
 
-def _check_tools(env: Env, node: Node, client: Client, tls: AgentTLS) -> Tools:
-    docker = Docker(client, env.environ.get("DOCKER_HOST", ""))
-    return Tools(
+def _check_tools(env: Env, node: Node, client: Client, tls: AgentTLS) -> CheckDependencies:
+    docker = DockerExecutor(client, env.environ.get("DOCKER_HOST", ""))
+    return CheckDependencies(
         env.clock, env.random, env.user_net, tls, env.process, env.user_resolver, env.blocking, client, docker, node
     )
 
@@ -284,20 +284,20 @@ def make_external_checks(
 
 def make_containers(
     options: Options, env: Env, registry: Registry, tokens: OwnTokens, resolver: TokenResolver, log: Log
-) -> Containers | None:
+) -> ContainerRegistrar | None:
     """Create the task that registers this host's containers, or return None if it is disabled."""
     if not options.register_containers:
         return None
-    from pyconsul_agent.agent.containers.registration import Containers, Judge
+    from pyconsul_agent.agent.containers.registration import ContainerRegistrar, ServiceAuthorizer
     from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
     from pyconsul_agent.interfaces.http.agent_rights import require_registration
 
-    async def judge_of(secret: str) -> Judge:
+    async def judge_of(secret: str) -> ServiceAuthorizer:
         who = await resolver.resolve(registry.state.secret_of(secret, from_config=False))
         return lambda service, checks: require_registration(who.authorizer, registry.state, service, checks)
 
     direct = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())  # never through a proxy
-    return Containers(
+    return ContainerRegistrar(
         DockerEngine(direct, env.environ.get("DOCKER_HOST", "")),
         registry,
         log.named("containers"),

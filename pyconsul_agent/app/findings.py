@@ -12,7 +12,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.agent.findings.kinds import KINDS
 from pyconsul_agent.agent.findings.ledger import FindingTracker
-from pyconsul_agent.agent.findings.strain import Strain
+from pyconsul_agent.agent.findings.overload import OverloadTracker
 from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.disk_probe import DiskProbe
 from pyconsul_agent.capabilities import (
@@ -89,7 +89,7 @@ class FindingSources(Record, kw_only=True):
     certificates: CertificateInspector
     tokens: OwnTokens
     sync: AntiEntropy
-    strain: Strain
+    strain: OverloadTracker
     http: Callable[[], HTTPServer]
     failing_recursors: Callable[[], dict[str, str]]
     failing_receivers: Callable[[], dict[str, str]]
@@ -206,7 +206,7 @@ class Findings:
             takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
-        self._ledger.take(seen, clock.monotonic())
+        self._ledger.evaluate(seen, clock.monotonic())
         node.reports.publish(
             self._ledger.told,
             leads=seen.server.leads,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from urllib.parse import quote, urlencode
 
-from pyconsul_agent.agent.watches import Answer, Fetch
+from pyconsul_agent.agent.watches import Fetch, WatchResponse
 from pyconsul_agent.interfaces.http.server.head import body_limit, body_too_large, head_too_large
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
@@ -22,7 +22,7 @@ REMOTE = "127.0.0.1"
 def own_api(pipeline: Pipeline) -> Fetch:
     """Return a function that queries this agent's API. Rules such as `http_config.block_endpoints` still apply."""
 
-    async def fetch(asked: Asked) -> Answer:
+    async def fetch(asked: Asked) -> WatchResponse:
         raw_query = urlencode(asked.query, doseq=True, errors="surrogateescape")
         raw_target = f"{quote(asked.path, errors='surrogateescape')}?{raw_query}"
         return await ask(pipeline, "GET", raw_target, token=asked.token)
@@ -30,7 +30,7 @@ def own_api(pipeline: Pipeline) -> Fetch:
     return fetch
 
 
-async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> Answer:
+async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> WatchResponse:
     """Send one request, with `raw_target` as in a request line. A streaming response is read to its end."""
     if len(raw_target) + len(token) > HEAD_BYTES_MAX:
         return _answer(head_too_large().response)
@@ -59,7 +59,7 @@ async def _whole(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 
-def _answer(response: Response) -> Answer:
+def _answer(response: Response) -> WatchResponse:
     given = {name.lower(): value for name, value in response.headers.items()}
     index = given.get("x-consul-index", "")
-    return Answer(response.status, int(index) if index.isdecimal() else 0, response.body)
+    return WatchResponse(response.status, int(index) if index.isdecimal() else 0, response.body)

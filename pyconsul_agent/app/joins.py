@@ -60,7 +60,7 @@ class Joins:
             tasks.start(self._retry_join(self.retry_lan, gave_up), "retry join lan")
         if options.server and options.retry_join_wan:
             tasks.start(self._retry_join(self.retry_wan, gave_up), "retry join wan")
-        if options.start_join and delegate.looks_for_others:
+        if options.start_join and delegate.is_seeking_servers:
             # This is a restart, so the configured members may have moved. The search for known servers will find them.
             tasks.start(self._join_again(options.start_join), "join")
         elif options.start_join:
@@ -129,10 +129,10 @@ def cloud_warnings(options: Options) -> list[str]:
 
 def _doubts(options: Options, key: str) -> Iterator[str]:
     for text in filter(is_cloud, getattr(options, key)):
-        from pyconsul_agent.agent.cloud.settings import ignored_settings, settings_of
+        from pyconsul_agent.agent.cloud.settings import ignored_settings, parse_settings
 
         try:
-            yield from ignored_settings(settings_of(text))
+            yield from ignored_settings(parse_settings(text))
         except ValueError as error:
             raise ConfigError(f"{key}: cloud auto-join: {error}") from None
 
@@ -148,22 +148,22 @@ def finder(options: Options, env: Env, log: Log) -> Find:
     configured = (*options.retry_join, *options.retry_join_wan)
     if not any(map(is_cloud, configured)):
         return _as_given
-    from pyconsul_agent.agent.cloud.azure import Interfaces
-    from pyconsul_agent.agent.cloud.command import printed_addresses
+    from pyconsul_agent.agent.cloud.azure import AzureProvider
+    from pyconsul_agent.agent.cloud.command import addresses_from_command
     from pyconsul_agent.agent.cloud.discovery import Discovery, Provider, aws_addresses
-    from pyconsul_agent.agent.cloud.gce import Instances
+    from pyconsul_agent.agent.cloud.gce import GCEProvider
     from pyconsul_agent.agent.cloud.kubeconfig import Credentials
-    from pyconsul_agent.agent.cloud.kubernetes import Pods
-    from pyconsul_agent.agent.cloud.rest import Rest
+    from pyconsul_agent.agent.cloud.kubernetes import KubernetesProvider
+    from pyconsul_agent.agent.cloud.rest import RESTClient
 
     credentials = Credentials(env.files, env.blocking, env.process, env.environ)
     without_proxy = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())
-    rest = Rest(make_client(env, AgentTLS()), without_proxy, env.random.random)
+    rest = RESTClient(make_client(env, AgentTLS()), without_proxy, env.random.random)
     providers: dict[str, Provider] = {
         "aws": functools.partial(aws_addresses, env.process, env.environ),
-        "azure": Interfaces(env.environ, rest),
-        "exec": functools.partial(printed_addresses, env.process, env.environ),
-        "gce": Instances(env, rest),
-        "k8s": Pods(credentials.access, functools.partial(make_client, env)),
+        "azure": AzureProvider(env.environ, rest),
+        "exec": functools.partial(addresses_from_command, env.process, env.environ),
+        "gce": GCEProvider(env, rest),
+        "k8s": KubernetesProvider(credentials.access, functools.partial(make_client, env)),
     }
     return Discovery(configured, providers, log).addresses

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
-from pyconsul_agent.agent.findings.strain import Strain
+from pyconsul_agent.agent.findings.overload import OverloadTracker
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -48,7 +48,7 @@ class Metrics:
         )
         self.http = HTTPMeter(self.registry, node=node, names_of_1_9=not options.disable_compat_1_9)
         self.parts = Instruments(self.registry, node=node)
-        self.strain = Strain()
+        self.strain = OverloadTracker()
         self._log = log
         self._lag_s = 0.0
         self._was_full = False

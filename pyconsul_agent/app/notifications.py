@@ -7,9 +7,9 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
 
-from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -96,7 +96,7 @@ class Notifications:
 
     async def _send(self, request: Request) -> None:
         try:
-            response = await self._client.ask(request, Head(RESPONSE_BYTES_READ), timeout_s=TIMEOUT_S)
+            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_READ), timeout_s=TIMEOUT_S)
         except NetTimeout:
             raise DeliveryError(f"no response within {TIMEOUT_S:.0f} s") from None
         except NetError as error:

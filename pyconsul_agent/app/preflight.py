@@ -10,7 +10,7 @@ import posixpath
 from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.agent.persist import checked_node_id
+from pyconsul_agent.agent.persist import validate_node_id
 from pyconsul_agent.agent.watches import parse_watches
 from pyconsul_agent.app.backup_s3 import ca_file_problem, check_s3
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
@@ -33,7 +33,7 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
     """Raise ConfigError, including the file and line, if these options would prevent any agent from starting."""
     with locating(options.origins):
         if options.node_id:
-            checked_node_id(options.node_id)
+            validate_node_id(options.node_id)
         bootstrap_entries(options.config_entries)
         parse_watches(options.watches, environ)
         dns_config(options, OwnTokens())

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.agent.registry import Registry
-from pyconsul_agent.agent.reload import Definitions, examine, exchange
+from pyconsul_agent.agent.reload import Definitions, reload_definitions, validate_definitions
 from pyconsul_agent.app.settings import request_rates
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
@@ -116,8 +116,8 @@ class Reloader:
             raise ConfigError("this agent has no configuration to reload")
         fresh = await self._blocking(self._reread)
         with locating(fresh.origins):
-            definitions = examine(self._registry, Definitions(fresh.services, fresh.checks))
+            definitions = validate_definitions(self._registry, Definitions(fresh.services, fresh.checks))
             for text in fresh.warnings:
                 self._log.warn(text)
             self._take_over(fresh)
-        exchange(self._registry, definitions)
+        reload_definitions(self._registry, definitions)

@@ -24,7 +24,7 @@ class UserEventHandler:
         if not event.name.startswith(USER_EVENT_PREFIX):
             return
         try:
-            taken = self._events.take(event)
+            taken = self._events.ingest(event)
         except DecodeError as error:
             self._log.warn("user event ignored", name=event.name, error=str(error))
             return

@@ -187,7 +187,7 @@ class ClientNode(LanMember):
             if event.kind is MemberEventKind.JOIN:
                 self._log.event("server_added", **fields)
             self._router.server_joined(ServerAddress(info.name, info.address, info.port, info.datacenter))
-            self._listeners.server_appeared()
+            self._listeners.on_server_joined()
         else:
             self._log.event("server_removed", **fields)
             self._router.server_left(info.name)
@@ -255,8 +255,8 @@ class ClientNode(LanMember):
             raise UnknownMember(f"agent: No node found with name '{node}'")
         await self._lan.force_leave(node, prune=prune)
 
-    def measures(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
-        return self._lan.measures()
+    def read_gauges(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
+        return self._lan.read_gauges()
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         """Return the servers that this client knows. Only the servers themselves know why they have no leader."""

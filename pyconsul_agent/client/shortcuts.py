@@ -16,7 +16,7 @@ from pyconsul_agent.wire.read_shortcuts import Answered
 
 
 class ClientReads:
-    """Implements `agent.read_shortcuts.Reads` by forwarding every read. `bucket` is `limits.rpc_rate`."""
+    """Implements `agent.read_shortcuts.ReadFastPath` by forwarding every read. `bucket` is `limits.rpc_rate`."""
 
     def __init__(
         self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
@@ -47,7 +47,7 @@ class ClientReads:
 
 
 class ClientWrites:
-    """Implements `agent.write_shortcuts.Writes` by relaying every write. `bucket` is `limits.rpc_rate`."""
+    """Implements `agent.write_shortcuts.WriteFastPath` by relaying every write. `bucket` is `limits.rpc_rate`."""
 
     def __init__(
         self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, TypeVar
 
-from pyconsul_agent.agent.watches import Answer
+from pyconsul_agent.agent.watches import WatchResponse
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.config.build import check
 from pyconsul_agent.config.configure import configure
@@ -156,7 +156,7 @@ class Instance:
             role="server" if self.options.server else "client",
         )
         self._stopping: asyncio.Task[None] | None = None
-        self._asked: set[asyncio.Future[Answer]] = set()
+        self._asked: set[asyncio.Future[WatchResponse]] = set()
         with files.locks:
             self._agent = Agent(
                 self.options, self._env, self._logs, lambda options: machine.storage(self._storage(options))
@@ -208,7 +208,7 @@ class Instance:
         """Wait until the agent fails or is asked to leave through its API. The caller must then call `stop`."""
         await self._agent.finished.wait()
 
-    async def ask(self, method: str, target: str, body: bytes, token: str) -> Answer:
+    async def ask(self, method: str, target: str, body: bytes, token: str) -> WatchResponse:
         """Send a request to the HTTP API in-process. Raises ConsulError if the agent stops before responding."""
         asked = asyncio.ensure_future(self._agent.ask(method, target, body=body, token=token))
         self._asked.add(asked)

@@ -143,11 +143,11 @@ class ServerDelegate(LanMember):
             sections["serf_wan"] = self._wan.stats()
         return sections
 
-    def measures(self) -> Iterable[Gauge]:
+    def read_gauges(self) -> Iterable[Gauge]:
         yield from self._measures.read()
         if self._wan is not None:
-            yield from self._wan.measures()
-        yield from self._lan.measures()
+            yield from self._wan.read_gauges()
+        yield from self._lan.read_gauges()
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         return self._leader_watch.diagnosis(brief=brief)

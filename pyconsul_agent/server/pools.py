@@ -90,7 +90,7 @@ class PoolWatcher:
             if kind is MemberEventKind.JOIN:
                 self._log.event("server_added", **fields)
             self._server_moved(info)
-            self._listeners.server_appeared()
+            self._listeners.on_server_joined()
             if self._bootstrapper.expect:
                 self._tasks.start(self._bootstrapper.consider(), "bootstrap")
             self._flood(info)

@@ -1,6 +1,6 @@
 """A server's fast path for simple reads, from both its own agent and remote agents.
 
-Implements `agent.read_shortcuts.Reads`.
+Implements `agent.read_shortcuts.ReadFastPath`.
 """
 
 from __future__ import annotations

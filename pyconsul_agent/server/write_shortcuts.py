@@ -1,6 +1,6 @@
 """The leader's fast path for simple KV writes, from both its own agent and remote agents.
 
-Implements `agent.write_shortcuts.Writes`.
+Implements `agent.write_shortcuts.WriteFastPath`.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from pyconsul_agent.agent.cloud import command
-from pyconsul_agent.agent.cloud.settings import settings_of
+from pyconsul_agent.agent.cloud.settings import parse_settings
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
 from tests.support.addresses import own
@@ -28,7 +28,9 @@ def script(directory, text):
 
 def printed(directory, arguments=""):
     environ = {"PATH": f"{directory}:{os.defpath}"}
-    return run_async(command.printed_addresses(RealProcess(), environ, settings_of(f"exec=list-servers {arguments}")))
+    return run_async(
+        command.addresses_from_command(RealProcess(), environ, parse_settings(f"exec=list-servers {arguments}"))
+    )
 
 
 def test_a_command_gets_its_arguments_and_only_its_standard_output_counts(tmp_path):

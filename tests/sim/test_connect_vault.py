@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from pyconsul_agent.agent.outgoing.request import BadRequest, Request, redirected
+from pyconsul_agent.agent.outgoing.request import BadRequest, Request, follow_redirect
 from pyconsul_agent.agent.outgoing.url import parse
 from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
@@ -173,7 +173,7 @@ def test_a_standby_is_followed_to_the_active_node():
 
 def test_no_redirect_takes_a_token_out_of_tls():
     with pytest.raises(BadRequest, match="from https to http"):
-        redirected(Request(url="", keeps_tls=True), parse("https://vault/v1/a"), 307, "http://vault/v1/a")
+        follow_redirect(Request(url="", keeps_tls=True), parse("https://vault/v1/a"), 307, "http://vault/v1/a")
 
 
 def test_a_root_rotated_inside_its_mount_is_followed_and_cross_signed_by_the_old_issuer():

@@ -51,7 +51,7 @@ def test_a_service_that_its_agent_no_longer_has_goes_at_once_after_a_restart(see
         assert await send(example, "/v1/catalog/register", row) == (200, "true")
         example.nodes["client1"].kill()
         server.kill()
-        with patch.object(AntiEntropy, "server_appeared"):  # its second sync may come too early as well
+        with patch.object(AntiEntropy, "on_server_joined"):  # its second sync may come too early as well
             server.start()
             await asyncio.sleep(10)
         assert await example.json("server1", "/v1/catalog/service/old") == []

@@ -5,7 +5,7 @@ import errno
 
 import pytest
 
-from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX, FIRST_RUN_S, OUTPUT
+from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX, FIRST_RUN_S, RESTORED_OUTPUT
 from pyconsul_agent.agent.persist import STATUSES_FILE
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import serve_streams
@@ -105,7 +105,7 @@ def test_an_instance_stays_in_the_answers_and_its_check_runs_at_once(source, kil
         await restart(run, kill=kill)
         await stays_passing(run)
         assert web.asked == asked + 1
-        assert OUTPUT not in {check["Output"] for check in (await passing(run))[0]["Checks"]}
+        assert RESTORED_OUTPUT not in {check["Output"] for check in (await passing(run))[0]["Checks"]}
 
     with_web(scenario, **({"acl": ACL} if "ACLs" in source else {}))
 
@@ -212,6 +212,6 @@ def test_a_scheduler_that_registers_everything_again_costs_no_answer(after_s):
         await asyncio.sleep(after_s)
         await register_all()
         await stays_passing(run)
-        assert (await run.json("client1", "/v1/agent/checks"))["up"]["Output"] != OUTPUT
+        assert (await run.json("client1", "/v1/agent/checks"))["up"]["Output"] != RESTORED_OUTPUT
 
     with_web(scenario)

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from pyconsul_agent.agent.checks.docker import Docker
-from pyconsul_agent.agent.checks.runners import Result, Tools, probe_of
+from pyconsul_agent.agent.checks.docker import DockerExecutor
+from pyconsul_agent.agent.checks.runners import CheckDependencies, Result, create_probe
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Env, Listener, serve_streams
 from pyconsul_agent.env.tls import AgentTLS
@@ -18,19 +18,19 @@ def client_of(env: Env, environ: dict[str, str] | None = None, tls: AgentTLS | N
 
 def tools_of(
     env: Env, *, docker: str = "", environ: dict[str, str] | None = None, tls: AgentTLS | None = None
-) -> Tools:
+) -> CheckDependencies:
     """Build the dependencies that checks need, without a connection to a cluster."""
     tls = tls or AgentTLS()
     client = client_of(env, environ, tls)
-    return Tools(
+    return CheckDependencies(
         env.clock, env.random, env.user_net, tls, env.process, env.user_resolver, env.blocking,
-        client, Docker(client, docker), None,  # type: ignore[arg-type]
+        client, DockerExecutor(client, docker), None,  # type: ignore[arg-type]
     )  # fmt: skip
 
 
 async def outcome(env: Env, check: CheckType, output_bytes_max: int = OUTPUT_BYTES_MAX, **options: object) -> Result:
     """Run a check once and return its outcome."""
-    return await probe_of(check, tools_of(env, **options), output_bytes_max)()  # type: ignore[arg-type]
+    return await create_probe(check, tools_of(env, **options), output_bytes_max)()  # type: ignore[arg-type]
 
 
 class WebServer:

@@ -14,7 +14,7 @@ INTERVAL_MIN = Duration(1_000_000_000)
 REAP_AFTER_MIN = Duration(60_000_000_000)
 
 
-def with_ids(checks: Sequence[CheckType], service_id: str, service_name: str) -> list[CheckType]:
+def checks_with_ids(checks: Sequence[CheckType], service_id: str, service_name: str) -> list[CheckType]:
     """Return a service's checks, filling in missing IDs and names as Consul does."""
     out = []
     for position, check in enumerate(checks, start=1):
@@ -25,7 +25,7 @@ def with_ids(checks: Sequence[CheckType], service_id: str, service_name: str) ->
     return out
 
 
-def row(
+def catalog_row(
     check: CheckType, node: str, *, service_id: str = "", of_service: bool = False, from_config: bool = False
 ) -> HealthCheck:
     """Build the catalog row for a check definition.
@@ -46,7 +46,7 @@ def row(
     )
 
 
-def timed(known: HealthCheck, check: CheckType) -> HealthCheck:
+def with_timing(known: HealthCheck, check: CheckType) -> HealthCheck:
     """Return the row with the interval and timeout from its definition."""
     interval, timeout = (format_duration(span) if span else "" for span in (check.interval, check.timeout))
     return replace(known, interval=interval, timeout=timeout)

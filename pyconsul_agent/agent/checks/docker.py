@@ -10,10 +10,10 @@ import json
 from typing import Any
 from urllib.parse import quote
 
-from pyconsul_agent.agent.checks.runners import Probe, Result, Tools
+from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, script_status, with_capture_note
-from pyconsul_agent.agent.outgoing.answer import Body, Head, Tail
-from pyconsul_agent.agent.outgoing.client import Answer, Client
+from pyconsul_agent.agent.outgoing.client import Client, ResponseHead
+from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, TailBuffer
 from pyconsul_agent.errors import NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
@@ -27,7 +27,7 @@ ANSWER_BYTES_MAX = 256 * 1024
 FRAME_HEADER_BYTES = 8
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `docker` check."""
     return tools.docker.probe(check, output_bytes_max=output_bytes_max)
 
@@ -36,20 +36,20 @@ class DockerFailed(Exception):
     """The Engine refused a request. The message becomes the check's output."""
 
 
-class Frames:
+class OutputDecoder:
     """Extracts a command's stdout and stderr from the Engine's frames (stream type, three zeros, length, data).
 
     Data that does not start like a frame, such as an error message, is passed through unchanged.
     """
 
-    def __init__(self, body: Body) -> None:
+    def __init__(self, body: BodySink) -> None:
         self._body = body
         self._head = b""
         self._left = 0
         self._plain = False
 
     def feed(self, data: bytes) -> None:
-        """Decode the next part of the response body. See `Body`."""
+        """Decode the next part of the response body. See `BodySink`."""
         while data:
             if self._plain or self._left:
                 piece, data = (data, b"") if self._plain else (data[: self._left], data[self._left :])
@@ -65,7 +65,7 @@ class Frames:
                 self._left, self._head = int.from_bytes(self._head[4:], "big"), b""
 
 
-class Docker:
+class DockerExecutor:
     """Runs check commands through the Docker Engine at `DOCKER_HOST`."""
 
     def __init__(self, client: Client, host: str = "") -> None:
@@ -107,7 +107,7 @@ class Docker:
             "Tty": False,
             "Cmd": list(check.script_args or ()),
         }
-        said = Head(ANSWER_BYTES_MAX)
+        said = HeadBuffer(ANSWER_BYTES_MAX)
         answer = await self._ask("POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_S, wanted)
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
@@ -116,10 +116,10 @@ class Docker:
 
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
         """Start an exec instance, wait for it to finish, and return its output."""
-        said = Tail(limit)
+        said = TailBuffer(limit)
         timeout_s = seconds(check.timeout) or DAY_S
         start = {"Detach": False, "Tty": False}
-        answer = await self._ask("POST", f"/exec/{run}/start", Frames(said), timeout_s, start)
+        answer = await self._ask("POST", f"/exec/{run}/start", OutputDecoder(said), timeout_s, start)
         _expect(answer, 200, f"start exec failed for container {check.docker_container_id}", said.data)
         if answer.problem:
             raise NetTimeout(answer.problem)
@@ -127,13 +127,13 @@ class Docker:
 
     async def _inspect(self, run: str) -> dict[str, Any]:
         """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
-        said = Head(ANSWER_BYTES_MAX)
+        said = HeadBuffer(ANSWER_BYTES_MAX)
         answer = await self._ask("GET", f"/exec/{run}/json", said, CALL_S)
         return _document(said.data) if answer.status == 200 else {}
 
     async def _ask(
-        self, method: str, path: str, body: Body, timeout_s: float, content: dict[str, Any] | None = None
-    ) -> Answer:
+        self, method: str, path: str, body: BodySink, timeout_s: float, content: dict[str, Any] | None = None
+    ) -> ResponseHead:
         """Send a request to the Engine. Raises NetError or DockerFailed."""
         # Imported lazily to keep startup fast.
         from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine
@@ -147,7 +147,7 @@ class Docker:
             raise DockerFailed(str(error)) from None
 
 
-def _expect(answer: Answer, status: int, words: str, said: bytes) -> None:
+def _expect(answer: ResponseHead, status: int, words: str, said: bytes) -> None:
     """Raise DockerFailed unless the response has the expected status."""
     if answer.status != status:
         text = said[:ERROR_BYTES_MAX].decode("utf-8", "replace")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import urlsplit
 
-from pyconsul_agent.agent.checks.runners import Probe, Result, host_and_port
+from pyconsul_agent.agent.checks.runners import Probe, Result, split_address
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.hostport import endpoint
@@ -93,7 +93,7 @@ def _path(check: CheckType) -> ExposePath | None:
     """Return the path to expose, without a listener port, or None if the check cannot be exposed."""
     try:
         if check.grpc and not check.grpc_use_tls:
-            port = host_and_port(check.grpc.partition("/")[0])[1]
+            port = split_address(check.grpc.partition("/")[0])[1]
             return ExposePath(path=GRPC_PATH, local_path_port=port, protocol="http2")
         url = urlsplit(check.http)
         if url.scheme == "http":

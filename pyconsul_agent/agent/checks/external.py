@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 
 from pyconsul_agent.agent.checks.external_check import SharedCheck, check_of, has_result, is_node_check
-from pyconsul_agent.agent.checks.external_group import Group
+from pyconsul_agent.agent.checks.external_group import CheckRunnerGroup
 from pyconsul_agent.agent.checks.node_probe import node_probe
-from pyconsul_agent.agent.checks.runners import Probe, Result, Tools, output_limit, probe_of, run_probe
+from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result, create_probe, output_limit, run_probe
 from pyconsul_agent.agent.checks.status import CRITICAL, Thresholds
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
@@ -85,14 +85,19 @@ class ExternalChecks:
     """Runs this agent's share of the external checks."""
 
     def __init__(
-        self, tools: Tools, settings: ExternalSettings, gate: VersionGate, token: Callable[[], str], log: Log
+        self,
+        tools: CheckDependencies,
+        settings: ExternalSettings,
+        gate: VersionGate,
+        token: Callable[[], str],
+        log: Log,
     ) -> None:
         self._tools = tools
         self._settings = settings
         self._gate = gate
         self._token = token
         self._log = log
-        self._group = Group(
+        self._group = CheckRunnerGroup(
             tools.caller,
             datacenter=settings.datacenter,
             node=settings.node,
@@ -319,7 +324,7 @@ class ExternalChecks:
         if shared.address:
             check, probe = NODE_PROBE, node_probe(shared.address, partial(self._ports_of, row.node), self._tools)
         elif (defined := check_of(row.definition)) is not None:
-            check, probe = defined, probe_of(defined, self._tools, output_limit(defined, settings.output_bytes_max))
+            check, probe = defined, create_probe(defined, self._tools, output_limit(defined, settings.output_bytes_max))
         else:
             if needs_runner(row):
                 shared.problem = external.NOT_RUNNABLE
@@ -356,7 +361,9 @@ class ExternalChecks:
 
     def _report(self, key: Key, _: str, status: str, output: str) -> None:
         if (shared := self._running.get(key)) is not None:
-            shared.take(Result(status, "" if self._settings.discards_output else output), self._tools.clock.monotonic())
+            shared.record_result(
+                Result(status, "" if self._settings.discards_output else output), self._tools.clock.monotonic()
+            )
             self._note_change(key, shared)
 
     def _note_change(self, key: Key, shared: SharedCheck) -> None:

@@ -98,7 +98,7 @@ class SharedCheck:
             row.definition,
         )
 
-    def take(self, result: Result, now: float) -> None:
+    def record_result(self, result: Result, now: float) -> None:
         """Record a result that has passed the thresholds."""
         self.result = result
         if result.status != CRITICAL:

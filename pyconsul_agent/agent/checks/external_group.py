@@ -27,7 +27,7 @@ SESSION_NAME = "External checks"
 TTL_S_MIN = 10.0
 
 
-class Group:
+class CheckRunnerGroup:
     """This agent's membership in the group that shares the external checks."""
 
     def __init__(self, caller: Caller, *, datacenter: str, node: str, token: Callable[[], str], ttl_s: float) -> None:

@@ -10,8 +10,8 @@ from urllib.parse import unquote
 
 import h2.events
 
-from pyconsul_agent.agent.checks.http2 import Wire, over_http2, split_target
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools
+from pyconsul_agent.agent.checks.http2 import HTTP2Client, run_over_http2, split_target
+from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
@@ -50,7 +50,7 @@ class RPCFailed(Exception):
         super().__init__(f"rpc error: code = {code} desc = {text}")
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `grpc` check, which queries the health of a service or of the whole server."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     target = check.grpc
@@ -59,7 +59,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
         try:
             service, host, port = split_target(target)
             async with timeout(timeout_s):
-                status = await over_http2(
+                status = await run_over_http2(
                     tools, host, port, check, lambda wire: _health(wire, service, target), tls=check.grpc_use_tls
                 )
         except RPCFailed as error:
@@ -77,7 +77,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
     return run
 
 
-async def _health(wire: Wire, service: str, target: str) -> int:
+async def _health(wire: HTTP2Client, service: str, target: str) -> int:
     """Call the health service and return the serving status. Raises RPCFailed."""
     name = service.encode()
     message = bytes_field(1, name) if name else b""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import h2.events
 
-from pyconsul_agent.agent.checks.http2 import Wire, over_http2, split_target
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools
+from pyconsul_agent.agent.checks.http2 import HTTP2Client, run_over_http2, split_target
+from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
@@ -15,7 +15,7 @@ from pyconsul_agent.structs.checks import CheckType
 PING = b"consul\0\0"
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for an `h2ping` check: an HTTP/2 PING, over TLS unless `h2ping_use_tls` is false."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     target = check.h2ping
@@ -23,7 +23,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
     async def run() -> Result:
         connected = False
 
-        async def ping(wire: Wire) -> None:
+        async def ping(wire: HTTP2Client) -> None:
             nonlocal connected
             connected = True
             await _ping(wire)
@@ -31,7 +31,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
         try:
             _, host, port = split_target(target)
             async with timeout(timeout_s):
-                await over_http2(tools, host, port, check, ping, tls=check.h2ping_use_tls)
+                await run_over_http2(tools, host, port, check, ping, tls=check.h2ping_use_tls)
         except (NetError, OSError, ValueError, TimeoutError) as error:
             if not connected:
                 late = f"dial tcp {target}: i/o timeout"
@@ -44,7 +44,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
     return run
 
 
-async def _ping(wire: Wire) -> None:
+async def _ping(wire: HTTP2Client) -> None:
     wire.h2.ping(PING)
     await wire.flush()
     while True:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools
+from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING, http_status
-from pyconsul_agent.agent.outgoing.answer import Head, Tail
-from pyconsul_agent.agent.outgoing.client import Answer, Client
+from pyconsul_agent.agent.outgoing.client import Client, ResponseHead
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer, TailBuffer
 from pyconsul_agent.env.base import Blocking
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import seconds
@@ -25,15 +25,15 @@ class _HeadAndTail:
     """Keeps the start of a body for expectations, and its end for the output."""
 
     def __init__(self, start_bytes: int, end_bytes: int) -> None:
-        self.start = Head(start_bytes)
-        self.end = Tail(end_bytes)
+        self.start = HeadBuffer(start_bytes)
+        self.end = TailBuffer(end_bytes)
 
     def feed(self, data: bytes) -> None:
         self.start.feed(data)
         self.end.feed(data)
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for an `http` check."""
     return http_probe(check, tools.http, output_bytes_max=output_bytes_max, blocking=tools.blocking)
 
@@ -41,7 +41,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
 def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, blocking: Blocking | None = None) -> Probe:
     """Create a probe that sends the check's request. Its output ends with the tail of the response body, if any."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
-    request = request_of(check)
+    request = build_request(check)
     shown = redacted_url(request.url)
     expect = check.expect or Expectation()
     start_bytes = expectations.BODY_BYTES_MAX if expect.body or expect.json else 0
@@ -61,7 +61,7 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
     return probe
 
 
-def _judged(expect: Expectation, answer: Answer, body: Head, *, follows: bool) -> tuple[str, list[str]]:
+def _judged(expect: Expectation, answer: ResponseHead, body: HeadBuffer, *, follows: bool) -> tuple[str, list[str]]:
     """Return the check's status and the failed expectations. The body is evaluated only if the status code passes."""
     if expect.status:
         if failure := expectations.status_failure(expect.status, answer.status, follows=follows):
@@ -76,7 +76,7 @@ def _judged(expect: Expectation, answer: Answer, body: Head, *, follows: bool) -
     return CRITICAL if failures else PASSING, failures
 
 
-def request_of(check: CheckType) -> Request:
+def build_request(check: CheckType) -> Request:
     """Build the HTTP request for a check definition."""
     headers = [(name, value) for name, values in (check.header or {}).items() for value in values or ()]
     given = {name.lower() for name, value in headers if value}

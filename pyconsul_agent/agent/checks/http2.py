@@ -12,7 +12,7 @@ import h2.connection
 import h2.events
 import h2.exceptions
 
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Tools, host_and_port, tls_of
+from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, split_address, tls_for_check
 from pyconsul_agent.env.dialing import open_by_name
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.structs.base import seconds
@@ -30,10 +30,10 @@ GOAWAY_BYTES = FRAME_HEADER_BYTES + 8
 def split_target(target: str) -> tuple[str, str, int]:
     """Split `host:port[/service]` into (service, host, port). Raises ValueError."""
     address, _, service = target.partition("/")
-    return service, *host_and_port(address)
+    return service, *split_address(address)
 
 
-class Wire:
+class HTTP2Client:
     """An HTTP/2 connection over a pair of streams. `events` waits for data from the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, scheme: str) -> None:
@@ -87,11 +87,17 @@ class Wire:
         return bytes(kept)
 
 
-async def over_http2(
-    tools: Tools, host: str, port: int, check: CheckType, work: Callable[[Wire], Awaitable[T]], *, tls: bool
+async def run_over_http2(
+    tools: CheckDependencies,
+    host: str,
+    port: int,
+    check: CheckType,
+    work: Callable[[HTTP2Client], Awaitable[T]],
+    *,
+    tls: bool,
 ) -> T:
     """Open a connection, run `work` on it, and close it. Raises NetError."""
-    context, name = await tls_of(check, host, tools, "h2") if tls else (None, "")
+    context, name = await tls_for_check(check, host, tools, "h2") if tls else (None, "")
     reader, writer = await open_by_name(
         tools.net,
         tools.resolver,
@@ -106,6 +112,6 @@ async def over_http2(
             agreed = writer.get_extra_info("ssl_object")
             if agreed is not None and agreed.selected_alpn_protocol() != "h2":
                 raise ConnectionLost("http2: unexpected ALPN protocol; want h2")
-        return await work(Wire(reader, writer, "https" if tls else "http"))
+        return await work(HTTP2Client(reader, writer, "https" if tls else "http"))
     finally:
         writer.close()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from pyconsul_agent.agent.checks.runners import Probe, Result, Tools
+from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.base import Net
 from pyconsul_agent.env.timeouts import timeout
@@ -23,7 +23,7 @@ USUAL_PORTS = (80, 443)
 TRACEROUTE_PORT = 33434
 
 
-def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], tools: Tools) -> Probe:
+def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], tools: CheckDependencies) -> Probe:
     """Create the probe. `ports_of` returns the node's service ports; it is called first and after each failure."""
     ports: Sequence[int] = ()
 

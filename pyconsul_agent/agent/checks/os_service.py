@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools
+from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.structs.base import seconds
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.checks import CheckType
 STATE_BYTES_MAX = 256
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for an `os_service` check."""
     return os_service_probe(check, tools.process)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.agent.checks.runners import Probe, Tools
+from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe
 from pyconsul_agent.agent.checks.script import command_probe
 from pyconsul_agent.agent.checks.status import OUTPUT_BYTES_MAX
 from pyconsul_agent.env import package_files
@@ -10,7 +10,7 @@ from pyconsul_agent.env.base import Process
 from pyconsul_agent.structs.checks import CheckType
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `python` check."""
     return python_probe(check, tools.process, output_bytes_max=output_bytes_max)
 

@@ -21,10 +21,10 @@ import inspect
 import sys
 from collections.abc import Sequence
 
-CODES = {"passing": 0, "warning": 1, "critical": 2}
+EXIT_CODES = {"passing": 0, "warning": 1, "critical": 2}
 
 
-def called(target: str) -> object:
+def call_function(target: str) -> object:
     """Call the function named by `module:function`, and return its result."""
     module, _, name = target.partition(":")
     function: object = importlib.import_module(module)
@@ -43,7 +43,7 @@ def called(target: str) -> object:
     return result
 
 
-def judged(result: object) -> tuple[str, str]:
+def to_check_result(result: object) -> tuple[str, str]:
     """Convert a function's return value to (status, output). Raises TypeError for an unsupported value."""
     if result is None or result is True:
         return "passing", ""
@@ -51,7 +51,7 @@ def judged(result: object) -> tuple[str, str]:
         return "critical", ""
     if isinstance(result, str):
         return "passing", result
-    if isinstance(result, tuple) and len(result) == 2 and result[0] in CODES:
+    if isinstance(result, tuple) and len(result) == 2 and result[0] in EXIT_CODES:
         return str(result[0]), str(result[1])
     raise TypeError(f"a check must return None, a bool, a string or (status, text), not {result!r:.200}")
 
@@ -59,13 +59,13 @@ def judged(result: object) -> tuple[str, str]:
 def main(arguments: Sequence[str]) -> int:
     """Run the check and return its exit code."""
     try:
-        status, output = judged(called(arguments[0]))
+        status, output = to_check_result(call_function(arguments[0]))
     except (Exception, SystemExit) as error:  # top-level handler: any error fails the check
         status, output = "critical", f"{type(error).__name__}: {error}"
     sys.stdout.flush()
     sys.stdout.buffer.write(output.encode("utf-8", "replace"))
     sys.stdout.buffer.flush()
-    return CODES[status]
+    return EXIT_CODES[status]
 
 
 if __name__ == "__main__":

@@ -34,13 +34,13 @@ async def run_remote_alias(
             index = 0
             if failures > 1:
                 report(check.check_id, CRITICAL, f"Failure checking aliased node or service: {error}")
-            await sleep(pause_s(failures))
+            await sleep(retry_delay_s(failures))
             continue
         failures = 0
         report(check.check_id, result.status, result.output)
 
 
-def pause_s(failures: int) -> float:
+def retry_delay_s(failures: int) -> float:
     """Return how long to wait after the given number of consecutive failures."""
     return RETRY_S if failures <= PATIENT_FAILURES else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
 

@@ -20,7 +20,7 @@ from pyconsul_agent.agent.checks.status import (
     PASSING,
     WARNING,
     Thresholds,
-    cut_head,
+    truncate_output,
 )
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.outgoing.client import Client
@@ -59,7 +59,7 @@ class DockerClient(Protocol):
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe: ...
 
 
-class Tools(Record):
+class CheckDependencies(Record):
     """The external dependencies of checks."""
 
     clock: Clock
@@ -74,16 +74,16 @@ class Tools(Record):
     caller: Caller
 
 
-MakeProbe = Callable[[CheckType, Tools, int], Probe]
+MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]
 
 
-def probe_of(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def create_probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a periodic check."""
     module = import_module(f"{__package__}.{kinds_of(check)[0].name}")
     return cast(MakeProbe, module.probe)(check, tools, output_bytes_max)
 
 
-def thresholds_of(check: CheckType) -> Thresholds:
+def create_thresholds(check: CheckType) -> Thresholds:
     """Return new threshold counters for a check definition."""
     return Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
 
@@ -102,7 +102,7 @@ async def run_probe(
     If `thresholds` is given, its counts are continued.
     """
     interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
-    thresholds = thresholds or thresholds_of(check)
+    thresholds = thresholds or create_thresholds(check)
     await sleep(rng.uniform(0, min(FIRST_RUN * interval_s, first_s_max)))
     while True:
         try:
@@ -148,7 +148,7 @@ def output_limit(check: CheckType, agent_limit: int) -> int:
     return min(check.output_max_size, agent_limit) if check.output_max_size > 0 else agent_limit
 
 
-def host_and_port(target: str) -> tuple[str, int]:
+def split_address(target: str) -> tuple[str, int]:
     """Split `host:port` or `[v6]:port`. Raises ValueError with Go's error message."""
     host, colon, port = target.rpartition(":")
     if not colon:
@@ -158,7 +158,9 @@ def host_and_port(target: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)
 
 
-async def tls_of(check: CheckType, host: str, tools: Tools, protocol: str) -> tuple[ssl.SSLContext, str]:
+async def tls_for_check(
+    check: CheckType, host: str, tools: CheckDependencies, protocol: str
+) -> tuple[ssl.SSLContext, str]:
     """Return a check's TLS context and expected server name for `host`. `protocol` is the ALPN name, or ""."""
     rules = tools.tls.now.checks
     context = await tools.blocking(lambda: rules.context(protocol, verify=not check.tls_skip_verify))
@@ -187,7 +189,7 @@ class TTLTimer:
 
     def update(self, status: str, output: str) -> str:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
-        output = cut_head(output, self._limit)
+        output = truncate_output(output, self._limit)
         self._last_output = output
         self._spoken.set()
         self._report(self._check.check_id, status, output)

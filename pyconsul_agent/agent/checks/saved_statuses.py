@@ -32,7 +32,7 @@ PAUSE_S = 0.25
 """The minimum interval between writes."""
 FIRST_RUN_S = 1.0
 """The period over which the first runs of checks with a restored status are spread."""
-OUTPUT = "Status from before the agent's restart; the check is running"
+RESTORED_OUTPUT = "Status from before the agent's restart; the check is running"
 
 
 def digest(check: CheckType, row: HealthCheck) -> str:
@@ -72,7 +72,7 @@ class SavedStatuses:
         if 0 <= self._clock.wall_ns() - written_ns <= AGE_S_MAX * NANOSECONDS_PER_SECOND:
             self._before = {key: status for key, status in self._written.items() if status in (PASSING, WARNING)}
 
-    def knows(self, check: CheckType, row: HealthCheck) -> bool:
+    def has_status(self, check: CheckType, row: HealthCheck) -> bool:
         """Return whether the file has a status for a check with this definition."""
         return bool(self._before) and digest(check, row) in self._before
 
@@ -86,7 +86,7 @@ class SavedStatuses:
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
             return row
         self._unconfirmed[row.check_id] = key, status
-        return replace(row, status=status, output=OUTPUT)
+        return replace(row, status=status, output=RESTORED_OUTPUT)
 
     def is_unconfirmed(self, identity: str) -> bool:
         """Return whether a check has a restored status but no result of its own yet."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.agent.checks.runners import Probe, Result, Tools
+from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, OUTPUT_BYTES_MAX, script_status, with_capture_note
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.structs.base import duration, seconds
@@ -14,7 +14,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 SCRIPT_TIMEOUT_S = 30.0
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `script` check."""
     return script_probe(check, tools.process, output_bytes_max=output_bytes_max)
 

@@ -47,7 +47,7 @@ def is_first_reason(status: str, before: str, output: str) -> bool:
     return status != PASSING and (not before or is_expectation)
 
 
-def cut_head(output: str, bytes_max: int) -> str:
+def truncate_output(output: str, bytes_max: int) -> str:
     """Truncate a TTL check's output to its first bytes, and append a notice if it was truncated."""
     data = output.encode("utf-8", "surrogateescape")
     if len(data) <= bytes_max:

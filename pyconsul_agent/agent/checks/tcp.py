@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools, host_and_port, tls_of
+from pyconsul_agent.agent.checks.runners import (
+    TIMEOUT_S,
+    CheckDependencies,
+    Probe,
+    Result,
+    split_address,
+    tls_for_check,
+)
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.dialing import open_by_name
 from pyconsul_agent.errors import NetError
@@ -10,7 +17,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `tcp` check.
 
     It connects to any of the host's addresses, performs a handshake if `tcp_use_tls` is set, and closes the connection.
@@ -19,8 +26,8 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
 
     async def run() -> Result:
         try:
-            host, port = host_and_port(check.tcp)
-            tls, name = await tls_of(check, host, tools, "") if check.tcp_use_tls else (None, "")
+            host, port = split_address(check.tcp)
+            tls, name = await tls_for_check(check, host, tools, "") if check.tcp_use_tls else (None, "")
             _, writer = await open_by_name(
                 tools.net, tools.resolver, host, port, timeout_s=timeout_s, tls=tls, server_name=name
             )

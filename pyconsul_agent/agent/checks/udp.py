@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from pyconsul_agent.agent.checks.runners import TIMEOUT_S, Probe, Result, Tools, host_and_port
+from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result, split_address
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.base import Address, Net, Resolver
 from pyconsul_agent.env.timeouts import timeout
@@ -13,7 +13,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
 
-def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `udp` check."""
     return udp_probe(check, tools.net, tools.resolver)
 
@@ -24,7 +24,7 @@ def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:
 
     async def probe() -> Result:
         try:
-            host, port = host_and_port(check.udp)
+            host, port = split_address(check.udp)
             async with timeout(timeout_s):
                 address = (await resolver.resolve(host))[0]
         except (NetError, ValueError) as error:

@@ -6,7 +6,15 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from urllib.parse import quote, urlencode
 
-from pyconsul_agent.agent.cloud.rest import MALFORMED, TRANSIENT, Call, Document, Rest, Service, Session
+from pyconsul_agent.agent.cloud.rest import (
+    PARSE_ERRORS,
+    TRANSIENT_STATUSES,
+    Call,
+    Document,
+    RESTClient,
+    Service,
+    Session,
+)
 from pyconsul_agent.agent.cloud.settings import Settings
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
@@ -16,10 +24,10 @@ API = Service(name="Azure Resource Manager")
 API_VERSION = "2018-10-01"
 """The Azure API version that supports listing the network interfaces of scale sets."""
 LOGIN = Service(name="Microsoft Entra ID")
-METADATA = Service(name="the instance metadata service", is_metadata=True, transient=TRANSIENT | {404, 410})
+METADATA = Service(name="the instance metadata service", is_metadata=True, transient=TRANSIENT_STATUSES | {404, 410})
 """The instance metadata service, which responds with 404 or 410 while it is being updated."""
 METADATA_URL = "http://169.254.169.254"
-VARIABLES = {
+ENV_VARS = {
     "tenant_id": ("ARM_TENANT_ID", "AZURE_TENANT_ID"),
     "client_id": ("ARM_CLIENT_ID", "AZURE_CLIENT_ID"),
     "subscription_id": ("ARM_SUBSCRIPTION_ID", "AZURE_SUBSCRIPTION_ID"),
@@ -47,10 +55,10 @@ CLOUDS = {
 }
 
 
-class Interfaces:
+class AzureProvider:
     """The `discovery.Provider` that lists Azure network interfaces."""
 
-    def __init__(self, environ: Mapping[str, str], rest: Rest) -> None:
+    def __init__(self, environ: Mapping[str, str], rest: RESTClient) -> None:
         self._environ = environ
         self._rest = rest
 
@@ -64,7 +72,7 @@ class Interfaces:
             page = await session.page(url)
             try:
                 found += _addresses(page, settings)
-            except MALFORMED:
+            except PARSE_ERRORS:
                 raise NetError(f"the response from {API.name} is not a list of network interfaces") from None
             if not page.get("nextLink"):
                 return found
@@ -73,7 +81,7 @@ class Interfaces:
                 raise NetError(f"{API.name} returned a next-page link to a different host, which was not followed")
 
     def _value(self, settings: Settings, key: str) -> str:
-        return next(filter(None, (settings.get(key), *map(self._environ.get, VARIABLES[key]))), "")
+        return next(filter(None, (settings.get(key), *map(self._environ.get, ENV_VARS[key]))), "")
 
     def _cloud(self, settings: Settings) -> Cloud:
         known = CLOUDS.get((self._environ.get("AZURE_ENVIRONMENT") or "AzurePublicCloud").lower())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Mapping, Sequence
 
-from pyconsul_agent.agent.cloud.rest import hiding
+from pyconsul_agent.agent.cloud.rest import redact_text
 from pyconsul_agent.agent.cloud.settings import Settings
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.errors import NetError
@@ -18,7 +18,7 @@ SECRET_CHARS_MIN = 8
 PORT_MAX = 65535
 
 
-async def printed_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
+async def addresses_from_command(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
     """Run the command without a shell, and return the addresses on its standard output.
 
     Implements `discovery.Provider`.
@@ -37,7 +37,7 @@ async def printed_addresses(process: Process, environ: Mapping[str, str], settin
     if result.timed_out:
         raise NetError(f"{program} did not finish within {COMMAND_S:.0f}s, and was killed")
     if result.exit_code != 0:
-        reason = hiding(result.errors.decode(errors="replace"), _possible_secrets(arguments))
+        reason = redact_text(result.errors.decode(errors="replace"), _possible_secrets(arguments))
         raise NetError(f"{program} exited with code {result.exit_code}: {reason or 'no error message'}")
     if result.truncated:
         raise NetError(f"{program} printed more than {OUTPUT_BYTES_MAX} bytes")

@@ -7,7 +7,7 @@ import json
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-from pyconsul_agent.agent.cloud.settings import CHOICES, Settings, choice, settings_of
+from pyconsul_agent.agent.cloud.settings import CHOICES, Settings, choice, parse_settings
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.env.log import Log
@@ -28,7 +28,7 @@ class Discovery:
 
     def __init__(self, configured: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
         """Parse the configured strings. Raises ValueError for an invalid one."""
-        self._settings = {text: settings_of(text) for text in configured if is_cloud(text)}
+        self._settings = {text: parse_settings(text) for text in configured if is_cloud(text)}
         self._providers = providers
         self._log = log
 

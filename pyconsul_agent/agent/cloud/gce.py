@@ -7,7 +7,7 @@ from functools import partial
 from urllib.parse import quote, urlencode
 
 from pyconsul_agent.agent.cloud.google_credentials import METADATA, GoogleCredentials
-from pyconsul_agent.agent.cloud.rest import MALFORMED, Document, Rest, Service, Session, hiding
+from pyconsul_agent.agent.cloud.rest import PARSE_ERRORS, Document, RESTClient, Service, Session, redact_text
 from pyconsul_agent.agent.cloud.settings import Settings, zone_matcher
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import NetError
@@ -23,10 +23,10 @@ NOT_RUNNING = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
 """The states of instances that are skipped. compat: Consul also tries to join instances in these states."""
 
 
-class Instances:
+class GCEProvider:
     """The `discovery.Provider` for Compute Engine. It lists all zones at once, whereas Consul lists each one."""
 
-    def __init__(self, env: Env, rest: Rest) -> None:
+    def __init__(self, env: Env, rest: RESTClient) -> None:
         self._rest = rest
         self._credentials = GoogleCredentials(env, rest)
 
@@ -42,13 +42,13 @@ class Instances:
             try:
                 found += _addresses(page, settings)
                 unreachable.update(each.rpartition("/")[2] for each in page.get("unreachables") or ())
-            except MALFORMED:
+            except PARSE_ERRORS:
                 raise NetError(f"the response from {API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
                 break
             query = {**QUERY, "pageToken": page["nextPageToken"]}
         if not found and (zones := sorted(filter(zone_matcher(settings), unreachable))):
-            raise NetError(f"{API.name} found no instances, but could not list {hiding(', '.join(zones), ())}")
+            raise NetError(f"{API.name} found no instances, but could not list {redact_text(', '.join(zones), ())}")
         return found
 
     async def _own_project(self) -> str:

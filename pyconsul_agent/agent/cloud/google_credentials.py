@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from pyconsul_agent.agent.cloud.rest import Call, Document, Rest, Service
+from pyconsul_agent.agent.cloud.rest import Call, Document, RESTClient, Service
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.issuing import load_key
 from pyconsul_agent.env.pem import plain_text
@@ -36,7 +36,7 @@ GCLOUD_FILE = ".config/gcloud/application_default_credentials.json"
 class GoogleCredentials:
     """Looks for credentials in the same order as Google's Application Default Credentials."""
 
-    def __init__(self, env: Env, rest: Rest) -> None:
+    def __init__(self, env: Env, rest: RESTClient) -> None:
         self._env = env
         self._rest = rest
 

@@ -29,7 +29,7 @@ PLUGIN_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
 PATHS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 """The keys whose values are paths relative to their kubeconfig."""
-STATIC = ("token", "tokenFile", "username", "client-certificate", "client-certificate-data")
+STATIC_CREDENTIAL_KEYS = ("token", "tokenFile", "username", "client-certificate", "client-certificate-data")
 """The keys of static credentials. If any is set, client-go does not run a plugin."""
 BRACES_MAX = 1000
 """The maximum number of positions in a plugin's output that are tried as the start of its ExecCredential."""
@@ -41,7 +41,7 @@ Entry = dict[str, Any]
 """A context's cluster and user merged into one dict, with the keys of a kubeconfig."""
 
 
-class Access(Record):
+class APIServerAccess(Record):
     """The address and credentials for an API server. `authorization` is the header's value, or empty."""
 
     server: str
@@ -61,11 +61,11 @@ class Credentials:
         self._process = process
         self._environ = environ
 
-    async def access(self, kubeconfig: str) -> Access:
+    async def access(self, kubeconfig: str) -> APIServerAccess:
         """Return the address and credentials, from `kubeconfig` if it is set. Raises NetError."""
         try:
             entry = await self._blocking(lambda: self._entry(kubeconfig))
-            if entry.get("exec") and not any(entry.get(key) for key in STATIC):
+            if entry.get("exec") and not any(entry.get(key) for key in STATIC_CREDENTIAL_KEYS):
                 entry |= await self._of_plugin(entry)
             return await self._blocking(lambda: self._access(entry))
         except OSError as error:
@@ -92,7 +92,7 @@ class Credentials:
         server = f"https://{endpoint(host, int(port))}"
         return {"server": server, "certificate-authority": f"{ACCOUNT}/ca.crt", "tokenFile": f"{ACCOUNT}/token"}
 
-    def _access(self, entry: Entry) -> Access:
+    def _access(self, entry: Entry) -> APIServerAccess:
         def source(key: str) -> str:
             return f"{key}-data" if entry.get(f"{key}-data") else str(entry.get(key) or "")
 
@@ -109,7 +109,7 @@ class Credentials:
         chain, key = pair(own, source("client-key") or own, read) if own else ([], "")
         server = entry["server"].rstrip("/")
         server = server if "://" in server else f"https://{server}"
-        return Access(
+        return APIServerAccess(
             server,
             usable(TLSMaterial(TLSSettings(), trusted, chain, key)),
             str(entry.get("tls-server-name") or ""),

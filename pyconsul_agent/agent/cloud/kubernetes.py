@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from pyconsul_agent.agent.cloud.kubeconfig import Access
+from pyconsul_agent.agent.cloud.kubeconfig import APIServerAccess
 from pyconsul_agent.agent.cloud.settings import Settings
-from pyconsul_agent.agent.outgoing.answer import Head
-from pyconsul_agent.agent.outgoing.client import Answer, Client
-from pyconsul_agent.agent.outgoing.providers import USER_AGENT, reason_in
+from pyconsul_agent.agent.outgoing.client import Client, ResponseHead
+from pyconsul_agent.agent.outgoing.providers import USER_AGENT, error_reason
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts
@@ -30,10 +30,12 @@ RETRIES_MAX = 5
 PAUSE_S_MAX = 30.0
 
 
-class Pods:
+class KubernetesProvider:
     """The `discovery.Provider` that lists pods. `access` returns fresh credentials for a kubeconfig path."""
 
-    def __init__(self, access: Callable[[str], Awaitable[Access]], client: Callable[[AgentTLS], Client]) -> None:
+    def __init__(
+        self, access: Callable[[str], Awaitable[APIServerAccess]], client: Callable[[AgentTLS], Client]
+    ) -> None:
         self._access = access
         self._client = client
 
@@ -59,10 +61,10 @@ class Pods:
             elif may_retry and (answer.status == 429 or (answer.status >= 500 and told)):
                 await sleep(min(float(told) if told.isdecimal() else backoff_s(retries, 1.0), PAUSE_S_MAX))
             else:
-                raise NetError(f"error listing pods: status {answer.status}{reason_in(body)}")
+                raise NetError(f"error listing pods: status {answer.status}{error_reason(body)}")
             retries += 1
 
-    async def _page(self, access: Access, settings: Settings, following: str) -> tuple[Answer, bytes]:
+    async def _page(self, access: APIServerAccess, settings: Settings, following: str) -> tuple[ResponseHead, bytes]:
         query = {
             "labelSelector": settings.get("label_selector"),
             "fieldSelector": settings.get("field_selector"),
@@ -77,7 +79,7 @@ class Pods:
             keeps_tls=True,
             skip_verify=access.skip_verify,
         )
-        body, tls = Head(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
+        body, tls = HeadBuffer(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
         answer = await self._client(tls).ask(request, body, timeout_s=ANSWER_S)
         if body.total > PAGE_BYTES_MAX:
             raise NetError(f"error listing pods: a page is larger than {PAGE_BYTES_MAX} bytes")
@@ -90,13 +92,13 @@ def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
     """Return a page's addresses and the continuation token. Raises NetError."""
     try:
         page = json.loads(body)
-        addresses = [address_of(pod, on_host=on_host) for pod in page["items"] or ()]
+        addresses = [pod_address(pod, on_host=on_host) for pod in page["items"] or ()]
         return list(filter(None, addresses)), str(page["metadata"].get("continue") or "")
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise NetError("error listing pods: the response is not a list of pods") from None
 
 
-def address_of(pod: Mapping[str, Any], *, on_host: bool) -> str:
+def pod_address(pod: Mapping[str, Any], *, on_host: bool) -> str:
     """Return a pod's join address, or "" if it is not running, not ready, or lacks an IP or the annotated port."""
     status = pod.get("status") or {}
     is_ready = all(each["status"] == "True" for each in status.get("conditions") or () if each["type"] == "Ready")

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-from pyconsul_agent.agent.outgoing.answer import Head
-from pyconsul_agent.agent.outgoing.client import Answer, Client
+from pyconsul_agent.agent.outgoing.client import Client, ResponseHead
 from pyconsul_agent.agent.outgoing.providers import REASON_CHARS_MAX, USER_AGENT
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
@@ -35,10 +35,10 @@ WAIT_S_MAX = 60.0
 If the requested delay is longer, lookups fail immediately until the remaining delay drops to this value.
 """
 RETRY_AFTER_S_MAX = 3600.0
-TRANSIENT = frozenset({408, 429, 500, 502, 503, 504})
+TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 RATE_LIMITS = ("rateLimitExceeded", "userRateLimitExceeded")
 """The error reasons with which Google reports rate limiting in a 403 response."""
-MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 """The exceptions raised by reading a JSON document with an unexpected structure."""
 
 Document = dict[str, Any]
@@ -58,7 +58,7 @@ class Service(Record, kw_only=True):
     name: str
     is_metadata: bool = False
     """Whether this is an instance metadata service, which is never accessed through a proxy."""
-    transient: frozenset[int] = TRANSIENT
+    transient: frozenset[int] = TRANSIENT_STATUSES
 
 
 class Call(Record, kw_only=True):
@@ -73,7 +73,7 @@ class Call(Record, kw_only=True):
     secrets: tuple[str, ...] = field(default=(), repr=False)
 
 
-class Rest:
+class RESTClient:
     """Sends requests with retries. `direct` is a client without a proxy. `jitter` returns a number from 0 to 1."""
 
     def __init__(self, client: Client, direct: Client, jitter: Callable[[], float]) -> None:
@@ -122,14 +122,14 @@ class Rest:
             raise NetError(f"the response from {service.name} has no access token")
         return token
 
-    async def _send(self, service: Service, call: Call) -> tuple[Answer, bytes]:
+    async def _send(self, service: Service, call: Call) -> tuple[ResponseHead, bytes]:
         headers = (("User-Agent", USER_AGENT), *call.headers)
         request = Request(url=call.url, headers=headers, follows=False)
         if call.form is not None:
             headers += (("Content-Type", "application/x-www-form-urlencoded"),)
             form = urlencode(call.form, errors="replace").encode()
             request = Request(url=call.url, method="POST", headers=headers, body=form, follows=False)
-        body = Head(RESPONSE_BYTES_MAX)
+        body = HeadBuffer(RESPONSE_BYTES_MAX)
         try:
             if service.is_metadata:
                 answer = await self._direct.ask(request, body, timeout_s=METADATA_RESPONSE_S)
@@ -147,7 +147,7 @@ class Rest:
 class Session:
     """Sends the cloud API requests for a single lookup. `log_in` returns a new access token."""
 
-    def __init__(self, rest: Rest, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
+    def __init__(self, rest: RESTClient, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
         self._rest = rest
         self._service = service
         self._log_in = log_in
@@ -173,7 +173,7 @@ class Session:
         return await self._rest.document(self._service, call)
 
 
-def hiding(text: str, secrets: Iterable[str]) -> str:
+def redact_text(text: str, secrets: Iterable[str]) -> str:
     """Return untrusted text as one short line, with the secrets removed."""
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
         text = text.replace(secret, "hidden")
@@ -183,7 +183,7 @@ def hiding(text: str, secrets: Iterable[str]) -> str:
 def _is_rate_limit(status: int, body: bytes) -> bool:
     try:
         return status == 403 and any(each["reason"] in RATE_LIMITS for each in json.loads(body)["error"]["errors"])
-    except MALFORMED:
+    except PARSE_ERRORS:
         return False
 
 
@@ -195,6 +195,6 @@ def _reason(body: bytes, secrets: Iterable[str]) -> str:
     try:
         document = json.loads(body)
         reason = document.get("error_description") or document["error"]
-        return f": {hiding(reason if isinstance(reason, str) else reason['message'], secrets)}"
-    except MALFORMED:
+        return f": {redact_text(reason if isinstance(reason, str) else reason['message'], secrets)}"
+    except PARSE_ERRORS:
         return ""

@@ -52,7 +52,7 @@ def _text(word: str) -> str:
     return unquote(word)
 
 
-def settings_of(text: str) -> Settings:
+def parse_settings(text: str) -> Settings:
     """Parse an auto-join string and verify that it can be used on this host. Raises ValueError."""
     if text.startswith(EXEC):
         return _settings_of_command(text.removeprefix(EXEC))

@@ -23,16 +23,16 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 from pyconsul_agent.wire.redaction import is_secret_name, redacted
 
-Which = Literal["published", "internal"]
+AddressMode = Literal["published", "internal"]
 """The ports to register: host ports with the node's address, or the container's own ports and address."""
 
 SOURCE = {"external-source": "docker"}
 """The metadata that marks a service as registered from a container."""
 PREFIX = "SERVICE_"
-OF_PORT = patterns.pattern(r"(\d+)_(.+)")
+PORT_KEY_PATTERN = patterns.pattern(r"(\d+)_(.+)")
 NAME = patterns.pattern(r"(?:\d+_)?NAME")
 INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
-OF_CHECKS = frozenset(
+CHECK_OPTION_KEYS = frozenset(
     {
         "CHECK_INTERVAL",
         "CHECK_TIMEOUT",
@@ -45,7 +45,7 @@ OF_CHECKS = frozenset(
         "CHECK_TLS_SKIP_VERIFY",
     }
 )
-KNOWN = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
+KNOWN_KEYS = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
 EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 COMMA = patterns.pattern(r"(?<!\\),")
 
@@ -67,7 +67,9 @@ class ContainerService(Record):
     ignored: tuple[str, ...] = ()
 
 
-def services_of(container: Mapping[str, Any], which: Which, *, node: str, address: str) -> list[ContainerService]:
+def container_services(
+    container: Mapping[str, Any], which: AddressMode, *, node: str, address: str
+) -> list[ContainerService]:
     """Return the services of a running container, given its `GET /containers/{id}/json`. Raises ValueError.
 
     `node` is this agent's name, which makes IDs unique in the cluster. `address` is where published ports are
@@ -77,7 +79,7 @@ def services_of(container: Mapping[str, Any], which: Which, *, node: str, addres
     state = container.get("State") or {}
     if given.get("IGNORE") or state.get("Restarting") or not state.get("Running", True):
         return []  # the engine lists a container as running while it waits for its restart
-    found = ports_of(container, which, address)
+    found = container_ports(container, which, address)
     if not found and any(text for key, text in given.items() if NAME.fullmatch(key)):
         is_mapped = which == "published" and container["HostConfig"].get("NetworkMode") != "host"
         raise ValueError(
@@ -88,7 +90,7 @@ def services_of(container: Mapping[str, Any], which: Which, *, node: str, addres
     return [_described(container, given, port, node, address, several=len(ports) > 1) for port in ports]
 
 
-def ports_of(container: Mapping[str, Any], which: Which, address: str) -> list[Port]:
+def container_ports(container: Mapping[str, Any], which: AddressMode, address: str) -> list[Port]:
     """Return a container's published or exposed ports. `address` is the node's address."""
     host, network = container["HostConfig"], container["NetworkSettings"]
     if host.get("NetworkMode") == "host":  # nothing is mapped: every port is the host's
@@ -139,9 +141,9 @@ def _is_public(variable: str, text: str) -> bool:
     Unlike a label, a variable may be intended only for the program in the container.
     """
     key = variable.removeprefix(PREFIX)
-    if of_port := OF_PORT.fullmatch(key):
+    if of_port := PORT_KEY_PATTERN.fullmatch(key):
         key = of_port[2]
-    if key in KNOWN or key.startswith("CHECK_"):
+    if key in KNOWN_KEYS or key.startswith("CHECK_"):
         return True
     is_document = "\n" in text or text.startswith("{")
     return not (is_secret_name(key) or is_document or meta_problem({key.lower(): text}) or redacted(text) != text)
@@ -151,7 +153,7 @@ def _of(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str
     """Return the settings for one port. A name that is shared by several ports gets the port number appended."""
     shared, own = {}, {}
     for name, text in given.items():
-        found = OF_PORT.fullmatch(name)
+        found = PORT_KEY_PATTERN.fullmatch(name)
         if found is None:
             shared[name] = f"{text}-{port.inside}" if several and name == "NAME" else text
         elif int(found[1]) == port.inside:
@@ -166,7 +168,7 @@ def _described(
     name = container["Name"].lstrip("/")
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
     udp = ":udp" if port.protocol == "udp" else ""
-    meta = {key.lower(): text for key, text in words.items() if key not in KNOWN and not key.startswith("CHECK_")}
+    meta = {key.lower(): text for key, text in words.items() if key not in KNOWN_KEYS and not key.startswith("CHECK_")}
     tags = tuple(tag.replace("\\,", ",") for tag in COMMA.split(words.get("TAGS", "")) if tag)
     service = NodeService(
         id=words.get("ID") or f"{node}:{name}:{port.inside}{udp}",
@@ -182,7 +184,7 @@ def _described(
         raise ValueError(problem)
     kind = next((kind for kind in CHECKS if words.get(kind)), "")
     asked = [key for key, text in words.items() if text and key.startswith("CHECK_")]
-    ignored = tuple(PREFIX + key for key in sorted(asked) if key != kind and key not in OF_CHECKS)
+    ignored = tuple(PREFIX + key for key in sorted(asked) if key != kind and key not in CHECK_OPTION_KEYS)
     if ignored and not kind:  # without a check the service would count as healthy
         raise ValueError(
             f"{ignored[0]} does not define a supported check: use one of {', '.join(PREFIX + each for each in CHECKS)}"

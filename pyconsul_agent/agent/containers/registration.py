@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from pyconsul_agent.agent.containers.description import SOURCE, ContainerService, Which, services_of
+from pyconsul_agent.agent.containers.description import SOURCE, AddressMode, ContainerService, container_services
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -22,11 +22,11 @@ from pyconsul_agent.errors import NetError, PermissionDenied, RPCError
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 
-CHANGES = ("start", "die", "rename", "connect", "disconnect")
-EVENTS = f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CHANGES)}))}"
+CONTAINER_EVENTS = ("start", "die", "rename", "connect", "disconnect")
+EVENTS = f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CONTAINER_EVENTS)}))}"
 BURST_S = 0.05
 """The delay that batches events. Containers often start and stop together, and one scan covers them all."""
-LOOK_AGAIN_S = 60.0
+RESYNC_INTERVAL_S = 60.0
 NAMED_MAX = 10_000
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 30.0
 
@@ -55,7 +55,7 @@ class Registry(Protocol):
     def remove_service(self, identity: str) -> bool: ...
 
 
-Judge = Callable[[NodeService, Iterable[CheckType]], None]
+ServiceAuthorizer = Callable[[NodeService, Iterable[CheckType]], None]
 """A function that raises PermissionDenied if a token may not write a service, its checks, or what they replace."""
 
 
@@ -88,7 +88,7 @@ class _Changes:
         return named
 
 
-class Containers:
+class ContainerRegistrar:
     """Maintains the containers' services in `registry`."""
 
     def __init__(
@@ -96,12 +96,12 @@ class Containers:
         engine: Engine,
         registry: Registry,
         log: Log,
-        which: Which,
+        which: AddressMode,
         *,
         node: str,
         address: str,
         token: Callable[[], str] = lambda: "",
-        judge_of: Callable[[str], Awaitable[Judge]] | None = None,
+        judge_of: Callable[[str], Awaitable[ServiceAuthorizer]] | None = None,
     ) -> None:
         """Set up the registration. `token` returns the secret that the services are registered with.
 
@@ -130,7 +130,7 @@ class Containers:
         while True:
             try:
                 async with self._engine.stream(EVENTS) as events:
-                    await self.look()
+                    await self.sync_services()
                     self._log.info("registering containers", which=self._which, services=len(self._known))
                     failures, was_there = 0, True
                     await self._follow(events)
@@ -147,9 +147,11 @@ class Containers:
         loop, changes = asyncio.get_running_loop(), _Changes()
         reading = asyncio.ensure_future(changes.read(events))
         try:
-            whole_at = loop.time() + LOOK_AGAIN_S
+            whole_at = loop.time() + RESYNC_INTERVAL_S
             while True:
-                pause_s = backoff_s(self._refusals - 1, RETRY_MIN_S, RETRY_MAX_S) if self._refusals else LOOK_AGAIN_S
+                pause_s = (
+                    backoff_s(self._refusals - 1, RETRY_MIN_S, RETRY_MAX_S) if self._refusals else RESYNC_INTERVAL_S
+                )
                 with suppress(TimeoutError):
                     async with timeout_at(min(loop.time() + pause_s, whole_at)):
                         await changes.news.wait()
@@ -158,13 +160,13 @@ class Containers:
                     return reading.result()
                 changed = changes.take()
                 if loop.time() >= whole_at:
-                    changed, whole_at = None, loop.time() + LOOK_AGAIN_S
-                await self.look(changed)
+                    changed, whole_at = None, loop.time() + RESYNC_INTERVAL_S
+                await self.sync_services(changed)
         finally:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
 
-    async def look(self, changed: Set[str] | None = None) -> None:
+    async def sync_services(self, changed: Set[str] | None = None) -> None:
         """Sync the services with the running containers.
 
         With `changed`, inspect only those and new ones. Raises NetError.
@@ -174,7 +176,7 @@ class Containers:
         self._inspected = await self._inspect(changed)
         for identity, container in self._inspected.items():
             try:
-                services = services_of(container, self._which, node=self._node, address=self._address)
+                services = container_services(container, self._which, node=self._node, address=self._address)
             except (ValueError, LookupError, TypeError) as error:
                 refused[identity] = f"{container.get('Name', '')}: {error}"
                 continue
@@ -234,7 +236,7 @@ class Containers:
         self._known, self._tokens_used = known, {name: self._tokens_used[name] for name in known}
         self._refusals = self._refusals + 1 if lacks_right else 0
 
-    async def _judge(self, token: str) -> Judge:
+    async def _judge(self, token: str) -> ServiceAuthorizer:
         """Return the token's authorization function, which denies everything if the token cannot be resolved."""
         try:
             return await self._judge_of(token) if self._judge_of else lambda service, checks: None

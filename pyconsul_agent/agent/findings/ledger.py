@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from pyconsul_agent.agent.findings.fault import Fault
-from pyconsul_agent.agent.findings.kinds import ENROLLED_ACTIONS, KINDS, OTHER
+from pyconsul_agent.agent.findings.kinds import ENROLLED_ACTIONS, KINDS, UNKNOWN_KIND
 from pyconsul_agent.agent.findings.rules import faults_of_peers, own_faults
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
@@ -30,7 +30,7 @@ Key = tuple[str, str, str]
 
 
 class FindingTracker:
-    """Tracks findings across observations. `findings` and `told` hold the results of the last `take`."""
+    """Tracks findings across observations. `findings` and `told` hold the results of the last `evaluate`."""
 
     def __init__(self) -> None:
         self._own_since: dict[Key, float] = {}
@@ -40,7 +40,7 @@ class FindingTracker:
         self.told: tuple[ReportedFault, ...] = ()
         """The faults to report to other agents, most severe first."""
 
-    def take(self, seen: Observations, now: float) -> None:
+    def evaluate(self, seen: Observations, now: float) -> None:
         """Evaluate one set of observations. `now` is monotonic time."""
         self._seen, faults = seen, own_faults(seen)
         self._own_since = since = _continued(self._own_since, faults, now)
@@ -88,7 +88,7 @@ def _continued(since: dict[Key, float], faults: Iterable[Fault], now: float) -> 
 
 
 def _finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
-    action = KINDS.get(fault.kind, OTHER).action
+    action = KINDS.get(fault.kind, UNKNOWN_KIND).action
     return Finding(
         kind=_line(fault.kind),
         severity=fault.severity,

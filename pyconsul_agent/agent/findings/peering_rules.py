@@ -13,7 +13,7 @@ from pyconsul_agent.structs.peering import PeeringState, StreamStatus
 LISTED_MAX = 10
 
 
-def peerings(seen: Observations) -> Iterator[Fault]:
+def peering_faults(seen: Observations) -> Iterator[Fault]:
     """Report problems with cluster peerings.
 
     These are only warnings, because this cluster still works and serves the last known state of its imported services.

@@ -21,7 +21,7 @@ PROXY_FAULTS_MAX = 8
 """The maximum number of proxy faults per kind. One bad `proxy-defaults` entry can affect hundreds of proxies."""
 
 
-def commits(seen: Observations) -> Iterator[Fault]:
+def commit_faults(seen: Observations) -> Iterator[Fault]:
     """Report a leader that commits late or not at all, and leaders that keep changing."""
     server = seen.server
     if server.commit_stalled_s:
@@ -35,7 +35,7 @@ def commits(seen: Observations) -> Iterator[Fault]:
         yield Fault("elections-repeated", WARNING, "", summary)
 
 
-def logs(seen: Observations) -> Iterator[Fault]:
+def raft_log_faults(seen: Observations) -> Iterator[Fault]:
     """Report servers whose Raft log belongs to another cluster, and damaged logs that were moved aside.
 
     When logs do not match, each side considers the other foreign. A side with a leader blames the other side, and a
@@ -73,7 +73,7 @@ def logs(seen: Observations) -> Iterator[Fault]:
         yield Fault("log-set-aside", WARNING, seen.node, summary, directory)
 
 
-def links(seen: Observations) -> Iterator[Fault]:
+def link_faults(seen: Observations) -> Iterator[Fault]:
     """Report each server that other servers cannot connect to, and a client that cannot reach a server."""
     by_target: dict[str, list[BrokenLink]] = {}
     for link in seen.server.broken_links:
@@ -91,7 +91,7 @@ def links(seen: Observations) -> Iterator[Fault]:
         yield Fault("link-broken", WARNING, seen.node, summary)
 
 
-def quota(seen: Observations) -> Iterator[Fault]:
+def quota_faults(seen: Observations) -> Iterator[Fault]:
     """Yield a fault if the leader refuses new data, or soon will."""
     if (status := seen.server.quota) is None:
         return
@@ -101,7 +101,7 @@ def quota(seen: Observations) -> Iterator[Fault]:
         yield Fault("quota-low", WARNING, "", f"New data will soon be refused: {status.cause}. {status.usage}".strip())
 
 
-def disk_writes(seen: Observations) -> Iterator[Fault]:
+def disk_write_faults(seen: Observations) -> Iterator[Fault]:
     """Report a data directory whose writes hang, fail or are slow."""
     if seen.disk_stalled_s:
         summary = f"The agent's data disk has not responded for {seen.disk_stalled_s:.0f} s."
@@ -116,7 +116,7 @@ def disk_writes(seen: Observations) -> Iterator[Fault]:
         )
 
 
-def applications(seen: Observations) -> Iterator[Fault]:
+def overload_faults(seen: Observations) -> Iterator[Fault]:
     """Report an agent that is rejecting or delaying application requests, or that is about to stop serving them."""
     if seen.lacks_descriptors:
         summary = "The agent has too many open files, and is refusing new connections."
@@ -163,7 +163,7 @@ def applications(seen: Observations) -> Iterator[Fault]:
         yield Fault("renewal-failing", WARNING, seen.node, summary)
 
 
-def notification_settings(seen: Observations) -> Iterator[Fault]:
+def notification_faults(seen: Observations) -> Iterator[Fault]:
     """Report a server that would send notifications elsewhere if it became the leader."""
     for peer in seen.peers if seen.notification_settings else ():
         if peer.report and peer.report.leads and peer.report.notifications not in ("", seen.notification_settings):
@@ -171,7 +171,7 @@ def notification_settings(seen: Observations) -> Iterator[Fault]:
             yield Fault("notifications-differ", WARNING, seen.node, summary)
 
 
-def proxies(seen: Observations) -> Iterator[Fault]:
+def proxy_faults(seen: Observations) -> Iterator[Fault]:
     """Report this agent's Envoy proxies that lack some or all of their configuration."""
     for kind, form in PROXY_SUMMARIES.items():
         faults = [each for each in seen.proxy_faults if each.kind == kind]

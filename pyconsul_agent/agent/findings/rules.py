@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from pyconsul_agent.agent.findings import progress_rules
 from pyconsul_agent.agent.findings.fault import Fault
-from pyconsul_agent.agent.findings.peering_rules import peerings
+from pyconsul_agent.agent.findings.peering_rules import peering_faults
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
@@ -27,7 +27,7 @@ SERVERS_ADVISED = 3
 LAPSES_WARNED = 3
 """The number of interruptions that triggers a warning. A restart or a pause causes just one."""
 KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
-ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
+ACL_MODE_DESCRIPTIONS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER = (
     "If this server lost its disk and was started with -init again, it has created a second cluster. In that case, "
     "erase its data and enroll it with a join token from the original cluster."
@@ -134,7 +134,9 @@ def _other_leader(seen: Observations) -> Iterator[Fault]:
             )
             yield Fault("several-leaders", CRITICAL, seen.node, summary, peer.name)
         elif peer.report.acls and peer.report.acls != seen.acls:
-            summary = f"This server's ACLs {ACL_WORDS[seen.acls]}, which differs from the leader, {peer.name}."
+            summary = (
+                f"This server's ACLs {ACL_MODE_DESCRIPTIONS[seen.acls]}, which differs from the leader, {peer.name}."
+            )
             yield Fault("acl-mismatch", WARNING, seen.node, summary, peer.name)
 
 
@@ -351,7 +353,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _gossip,
     _leader,
     _other_leader,
-    peerings,
+    peering_faults,
     _servers,
     _tolerance,
     _missing_servers,
@@ -361,14 +363,14 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     _backups,
     _takeover,
     _state,
-    progress_rules.commits,
-    progress_rules.logs,
-    progress_rules.links,
-    progress_rules.disk_writes,
-    progress_rules.quota,
-    progress_rules.applications,
-    progress_rules.notification_settings,
-    progress_rules.proxies,
+    progress_rules.commit_faults,
+    progress_rules.raft_log_faults,
+    progress_rules.link_faults,
+    progress_rules.disk_write_faults,
+    progress_rules.quota_faults,
+    progress_rules.overload_faults,
+    progress_rules.notification_faults,
+    progress_rules.proxy_faults,
     _unseen,
 )
 

@@ -12,9 +12,9 @@ import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
 
-from pyconsul_agent.agent.outgoing.answer import AnswerReader, Body, Head
 from pyconsul_agent.agent.outgoing.proxies import Proxies
-from pyconsul_agent.agent.outgoing.request import BadRequest, Request, message, redirected
+from pyconsul_agent.agent.outgoing.request import BadRequest, Request, encode_request, follow_redirect
+from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, ResponseParser
 from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import open_by_name
@@ -34,7 +34,7 @@ NO_END = "context deadline exceeded (Client.Timeout exceeded while reading body)
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Answer(Record):
+class ResponseHead(Record):
     """An HTTP response without its body. `problem` says why the body ended early, if it did."""
 
     status: int
@@ -57,7 +57,7 @@ class Client:
         self._proxies = Proxies(environ)
         self._tls = tls
 
-    async def ask(self, request: Request, body: Body, *, timeout_s: float) -> Answer:
+    async def ask(self, request: Request, body: BodySink, *, timeout_s: float) -> ResponseHead:
         """Send a request, follow redirects, and feed the final body to `body`.
 
         Raises NetError with Go's error message.
@@ -65,11 +65,13 @@ class Client:
         end = asyncio.get_running_loop().time() + timeout_s
         with ExitStack() as connection:
             answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
-            return Answer(answer.status, answer.status_text, answer.headers, await _finish(answer, reader, end) or "")
+            return ResponseHead(
+                answer.status, answer.status_text, answer.headers, await _finish(answer, reader, end) or ""
+            )
 
     async def begin(
-        self, request: Request, body: Body, connection: ExitStack, *, timeout_s: float
-    ) -> tuple[AnswerReader, asyncio.StreamReader]:
+        self, request: Request, body: BodySink, connection: ExitStack, *, timeout_s: float
+    ) -> tuple[ResponseParser, asyncio.StreamReader]:
         """Send a request like `ask`, but return once the headers have arrived.
 
         The caller reads the rest and closes `connection`.
@@ -84,7 +86,7 @@ class Client:
                 if not answer.location:
                     break
                 connection.close()
-                request, url = redirected(request, url, answer.status, answer.location)
+                request, url = follow_redirect(request, url, answer.status, answer.location)
             else:
                 raise ConnectionLost(f"stopped after {REDIRECTS_MAX} redirects")
         except NetError as error:
@@ -94,11 +96,11 @@ class Client:
         return answer, reader
 
     async def _exchange(
-        self, request: Request, url: URL, body: Body, connection: ExitStack, end: float
-    ) -> tuple[AnswerReader, asyncio.StreamReader]:
+        self, request: Request, url: URL, body: BodySink, connection: ExitStack, end: float
+    ) -> tuple[ResponseParser, asyncio.StreamReader]:
         """Send one request and read its status and headers. Raises NetError, BadURL, BadRequest or DecodeError."""
-        proxy = None if request.unix_path else self._proxies.of(url)
-        sent = message(request, url, proxy if url.scheme == "http" else None)
+        proxy = None if request.unix_path else self._proxies.for_url(url)
+        sent = encode_request(request, url, proxy if url.scheme == "http" else None)
         reader, writer = await self._connect(request, url, proxy, end)
         connection.callback(writer.close)
         try:
@@ -106,8 +108,8 @@ class Client:
                 if proxy is not None and url.scheme == "https":
                     await self._tunnel(request, url, proxy, (reader, writer))
                 writer.write(sent)
-                answer = AnswerReader(
-                    body, method=request.method, follows=request.follows, takes_gzip=request.takes_gzip
+                answer = ResponseParser(
+                    body, method=request.method, follows=request.follows, takes_gzip=request.accepts_gzip
                 )
                 await _until_begun(answer, reader)
         except TimeoutError:
@@ -145,7 +147,7 @@ class Client:
         to = endpoint(url.host, url.port)
         headers = (("Proxy-Authorization", proxy.credentials),) if proxy.credentials else ()
         writer.write("\r\n".join([f"CONNECT {to} HTTP/1.1", f"Host: {to}", *map(": ".join, headers), "", ""]).encode())
-        answer = AnswerReader(Head(0), method="CONNECT", follows=False, takes_gzip=False)
+        answer = ResponseParser(HeadBuffer(0), method="CONNECT", follows=False, takes_gzip=False)
         await _until_begun(answer, reader)
         if answer.status != 200:
             raise ConnectionLost(f"proxyconnect tcp: {answer.status_text}")
@@ -153,7 +155,7 @@ class Client:
         await writer.start_tls(context, server_hostname=name)
 
 
-async def _until_begun(answer: AnswerReader, reader: asyncio.StreamReader) -> None:
+async def _until_begun(answer: ResponseParser, reader: asyncio.StreamReader) -> None:
     """Read until the status and headers are complete. Raises ConnectionLost, DecodeError or OSError."""
     while not answer.begun:
         data = await reader.read(READ_BYTES)
@@ -162,7 +164,7 @@ async def _until_begun(answer: AnswerReader, reader: asyncio.StreamReader) -> No
         answer.feed(data)
 
 
-async def _finish(answer: AnswerReader, reader: asyncio.StreamReader, end: float) -> str | None:
+async def _finish(answer: ResponseParser, reader: asyncio.StreamReader, end: float) -> str | None:
     """Read the body. Return why it ended early, or None if it did not."""
     try:
         async with timeout_at(end):

@@ -10,9 +10,9 @@ import json
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-from pyconsul_agent.agent.outgoing.answer import BODY_BYTES_MAX, Body, Head
-from pyconsul_agent.agent.outgoing.client import READ_BYTES, Answer, Client
+from pyconsul_agent.agent.outgoing.client import READ_BYTES, Client, ResponseHead
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import BODY_BYTES_MAX, BodySink, HeadBuffer
 from pyconsul_agent.env.net_errors import reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
@@ -31,7 +31,7 @@ class BadHost(NetError):
 
 
 class _Unread(bytearray):
-    """A `Body` that buffers all bytes until they are consumed."""
+    """A `BodySink` that buffers all bytes until they are consumed."""
 
     def feed(self, data: bytes) -> None:
         self.extend(data)
@@ -46,11 +46,13 @@ class DockerEngine:
 
     async def version(self) -> str:
         """Return the API version as a path prefix, such as "/v1.43", or "" if the engine reports none."""
-        ping = await self._client.ask(self._request("GET", "/_ping"), Head(0), timeout_s=ANSWER_S)
+        ping = await self._client.ask(self._request("GET", "/_ping"), HeadBuffer(0), timeout_s=ANSWER_S)
         offered = ping.headers.get("api-version", "")
         return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
 
-    async def ask(self, method: str, path: str, body: Body, content: Any = None, timeout_s: float = ANSWER_S) -> Answer:
+    async def ask(
+        self, method: str, path: str, body: BodySink, content: Any = None, timeout_s: float = ANSWER_S
+    ) -> ResponseHead:
         """Send a request and return the response, whatever its status.
 
         `content` is sent as JSON. Errors use the wording of Go's client.

@@ -9,9 +9,9 @@ import json
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent import patterns
-from pyconsul_agent.agent.outgoing.answer import Head
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.env.pem import authorities
 from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, TLSMaterial, TLSSettings
 from pyconsul_agent.errors import NetError
@@ -25,7 +25,7 @@ _CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
 """The parts of a URL that may hold a password. They are removed because any client that logs in sees the errors."""
 
 
-class Providers:
+class ProviderClient:
     """Makes the HTTP requests to identity providers and Vault. Implements `server.acl.http_client.HTTPClient`."""
 
     def __init__(self, client: Callable[[AgentTLS], Client]) -> None:
@@ -40,7 +40,7 @@ class Providers:
         method = "GET" if body is None else "POST"
         status, answer = await self.request(method, url, headers, body or b"", tls=_trusting(ca_cert), verify=True)
         if status not in (200, 201):
-            raise NetError(f"{_CREDENTIALS.sub('', url)}: unexpected status {status}{reason_in(answer)}")
+            raise NetError(f"{_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(answer)}")
         return answer
 
     async def request(
@@ -49,7 +49,7 @@ class Providers:
         """Send an HTTP request and return the response. Implements `server.protocols.HTTPCall`."""
         named = (("User-Agent", USER_AGENT), *headers)
         request = Request(url=url, method=method, headers=named, body=body, keeps_tls=True, skip_verify=not verify)
-        found = Head(REPLY_BYTES_MAX)
+        found = HeadBuffer(REPLY_BYTES_MAX)
         try:
             answer = await self._client(tls).ask(request, found, timeout_s=TIMEOUT_S)
         except NetError as error:
@@ -62,7 +62,7 @@ class Providers:
         return answer.status, found.data
 
 
-def reason_in(answer: bytes) -> str:
+def error_reason(answer: bytes) -> str:
     """Extract the reason from an OAuth or Kubernetes error response.
 
     The rest of the body is never quoted, because the URL could point to any server.

@@ -20,7 +20,7 @@ class Proxies:
         self._proxies = {"http": _of(environ, "HTTP_PROXY"), "https": _of(environ, "HTTPS_PROXY")}
         self._spared = [entry.strip().lower() for entry in _of(environ, "NO_PROXY").split(",") if entry.strip()]
 
-    def of(self, url: URL) -> URL | None:
+    def for_url(self, url: URL) -> URL | None:
         """Return the proxy for a URL, or None for a direct connection. Raises BadURL for an unusable proxy."""
         proxy = self._proxies[url.scheme]
         if not proxy or url.host == "localhost" or _is_loopback(url.host):

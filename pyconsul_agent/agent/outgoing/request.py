@@ -38,12 +38,12 @@ class Request(GoStruct):
     """A Unix socket to connect to instead of the URL's host."""
 
     @property
-    def takes_gzip(self) -> bool:
+    def accepts_gzip(self) -> bool:
         """Whether the client may request gzip and decompress the response transparently."""
         return self.method != "HEAD" and not {"accept-encoding", "range"} & {name.lower() for name, _ in self.headers}
 
 
-def message(request: Request, url: URL, proxy: URL | None) -> bytes:
+def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
     """Encode the request for the host itself or for a proxy. Raises BadRequest."""
     if not _NAME.fullmatch(request.method):
         raise BadRequest(f'net/http: invalid method "{request.method}"')
@@ -62,12 +62,12 @@ def message(request: Request, url: URL, proxy: URL | None) -> bytes:
         lines.append(f"Authorization: {url.credentials}")
     if proxy is not None and proxy.credentials:
         lines.append(f"Proxy-Authorization: {proxy.credentials}")
-    if request.takes_gzip:
+    if request.accepts_gzip:
         lines.append("Accept-Encoding: gzip")
     return "\r\n".join([*lines, "Connection: close", "", ""]).encode("utf-8", "surrogateescape") + request.body
 
 
-def redirected(request: Request, url: URL, status: int, location: str) -> tuple[Request, URL]:
+def follow_redirect(request: Request, url: URL, status: int, location: str) -> tuple[Request, URL]:
     """Return the request and URL that follow a redirect. Raises BadURL or BadRequest.
 
     A custom `Host` header is kept only for a relative location, and credentials only within the same domain.

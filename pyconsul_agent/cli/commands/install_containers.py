@@ -6,7 +6,7 @@ import grp
 import stat
 from pathlib import Path
 
-from pyconsul_agent.agent.token_file import kept_tokens
+from pyconsul_agent.agent.token_file import load_tokens
 from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.config.options import Options
@@ -49,7 +49,7 @@ def _require_token(options: Options, files: Files) -> None:
     if tokens.config_file_service_registration or tokens.default:
         return
     with failing("Error", ConfigError):
-        persisted = kept_tokens(files, options.data_dir) if options.acl.enable_token_persistence else {}
+        persisted = load_tokens(files, options.data_dir) if options.acl.enable_token_persistence else {}
     if "registration" in persisted or "default" in persisted:
         return
     raise Failure(

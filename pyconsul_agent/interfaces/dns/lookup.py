@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
-from pyconsul_agent.agent.cache import HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE, Cache, Kind
+from pyconsul_agent.agent.cache import HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE, Cache, CacheType
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
@@ -50,7 +50,9 @@ from pyconsul_agent.wire.dns import AAAA, ANY, IN, NOERROR, NOTIMP, NXDOMAIN, SE
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
-CACHED: dict[str, Kind[Any, Any]] = {kind.method.name: kind for kind in (HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE)}
+CACHED: dict[str, CacheType[Any, Any]] = {
+    kind.method.name: kind for kind in (HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE)
+}
 """The results that `use_cache` reads from the cache, by RPC method. Reverse lookups never use the cache."""
 
 CHASE_DEPTH_MAX = 3

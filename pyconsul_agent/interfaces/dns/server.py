@@ -14,7 +14,7 @@ from ipaddress import ip_address
 
 from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.read_shortcuts import Reads
+from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_of, serve_streams
 from pyconsul_agent.env.deadlines import Deadlines
@@ -91,7 +91,7 @@ class DNSServer:
         local: LocalCatalog | None = None,
         cache: Cache | None = None,
         meter: DNSMeter | None = None,
-        reads: Reads | None = None,
+        reads: ReadFastPath | None = None,
         rows: Rows | None = None,
     ) -> None:
         self._net = net

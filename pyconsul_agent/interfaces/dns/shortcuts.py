@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads, decode_outcome
+from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, ReadFastPath, decode_outcome
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.read_cache import MIB, ReadCache
@@ -96,7 +96,7 @@ class DNSShortcuts:
 
     def __init__(
         self,
-        reads: Reads,
+        reads: ReadFastPath,
         rows: Rows | None,
         config: DNSConfig,
         clock: Clock,

@@ -13,7 +13,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.agent.checks.definition import with_ids
+from pyconsul_agent.agent.checks.definition import checks_with_ids
 from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
@@ -73,7 +73,7 @@ def require_registration(
         require_service_write(rights, service.proxy.destination_service_name)
         if (behind := state.service(service.proxy.destination_service_id)) is not None:
             _require_stored_write(rights, behind, behind.id)
-    for check in with_ids(list(checks), service.id, service.service):
+    for check in checks_with_ids(list(checks), service.id, service.service):
         require_check_definition(rights, state, check, coming=(identity, parent))
     require_mesh_write(rights, service, filter(None, [state.service(identity)]))
 

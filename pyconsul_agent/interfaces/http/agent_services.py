@@ -413,7 +413,7 @@ class AgentServices(Handlers):
     async def _durably(self, work: Callable[[], object]) -> None:
         """Apply a change and return once it is saved to disk."""
         try:
-            await self._registry.durably(work)
+            await self._registry.run_durably(work)
         except OSError as error:
             raise HTTPError(500, f"cannot save the change to disk: {reason_of(error)}") from None
 

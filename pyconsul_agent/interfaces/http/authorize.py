@@ -7,7 +7,7 @@ import re
 from pyconsul_agent.acl.access import VALID
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.agent.cache import Cache, Kind
+from pyconsul_agent.agent.cache import Cache, CacheType
 from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
@@ -19,7 +19,7 @@ from pyconsul_agent.structs.methods import INTENTION_MATCH
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.spiffe import parse_identity
 
-MATCHES = Kind("intention-match", INTENTION_MATCH)
+MATCHES = CacheType("intention-match", INTENTION_MATCH)
 
 
 class ConnectAuthorizeRequest(GoStruct):

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE, VALID
 from pyconsul_agent.acl.denials import require_allowed
-from pyconsul_agent.agent.cache import CA_ROOTS, Cache, Cached
+from pyconsul_agent.agent.cache import CA_ROOTS, Cache, CacheResult
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decoded
 from pyconsul_agent.interfaces.http.params import (
@@ -35,7 +35,7 @@ class LeafSource(Protocol):
 
     def __call__(
         self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()
-    ) -> Awaitable[Cached[IssuedCert]]: ...
+    ) -> Awaitable[CacheResult[IssuedCert]]: ...
 
 
 class CAEndpoints(CachingHandlers):

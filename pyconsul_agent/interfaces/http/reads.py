@@ -45,7 +45,7 @@ async def read(
 
 
 async def read_cached(
-    caller: Caller, agent_cache: cache.Cache, kind: cache.Kind[RequestT, ReplyT], asked: RequestT
+    caller: Caller, agent_cache: cache.Cache, kind: cache.CacheType[RequestT, ReplyT], asked: RequestT
 ) -> tuple[ReplyT, dict[str, str], Callable[[], bool] | None]:
     """Read as `read` does, or from the agent's cache if the request asks for that.
 

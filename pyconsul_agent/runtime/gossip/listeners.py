@@ -17,6 +17,6 @@ class Listeners(Record):
     """The agent's callbacks for user events, and for servers that appear or reappear."""
 
     user_event: Callable[[UserEvent], None]
-    server_appeared: Callable[[], None]
+    on_server_joined: Callable[[], None]
     wan_server_appeared: Callable[[str], None]
     """Called with the datacenter of a server that has appeared in the WAN pool."""

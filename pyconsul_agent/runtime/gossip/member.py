@@ -123,8 +123,8 @@ class LanMember:
         return self._lan.wrong_keys(lasting_s)
 
     @property
-    def looks_for_others(self) -> bool:
-        return self._search.looks_for_others
+    def is_seeking_servers(self) -> bool:
+        return self._search.is_seeking_servers
 
     @property
     def name_taken_by(self) -> str | None:

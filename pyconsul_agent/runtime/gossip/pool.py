@@ -472,7 +472,7 @@ class GossipPool:
         values["health_score"] = str(self._driver.swim.health_score)
         return dict(sorted(values.items()))
 
-    def measures(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+    def read_gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Return the gauges, or none if the pool is not running. Called once per metrics interval."""
         return self._meter.look(self.stats()) if self._owner is not None else iter(())
 

@@ -114,7 +114,7 @@ class ServerSearch:
             self._news.set()
 
     @property
-    def looks_for_others(self) -> bool:
+    def is_seeking_servers(self) -> bool:
         """Whether this agent knew other servers before its restart, and rejoins them automatically."""
         return self._looks
 

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent import cache as caches
-from pyconsul_agent.agent.cache import Cache, key_of
+from pyconsul_agent.agent.cache import Cache, cache_key
 from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, encoded_bytes
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
@@ -245,7 +245,7 @@ async def test_an_error_without_a_value_is_passed_on_and_nothing_is_kept(cache, 
     servers.error = RPCError("rpc error making call: No path to datacenter")
     with pytest.raises(RPCError, match="No path to datacenter"):
         await nodes(cache)
-    assert (len(cache), cache.bytes_kept) == (0, 0)
+    assert (len(cache), cache.size_bytes) == (0, 0)
     asked = len(servers.asked)
     await asyncio.sleep(1000)
     assert len(servers.asked) == asked
@@ -257,7 +257,7 @@ async def test_an_error_without_a_value_is_passed_on_and_nothing_is_kept(cache, 
 async def test_refreshing_ends_when_nobody_asked_for_three_days(cache, servers):
     await nodes(cache)
     await asyncio.sleep(LAST_GET_TTL_S + 1200)
-    assert (len(cache), cache.bytes_kept, servers.under_way) == (0, 0, 0)
+    assert (len(cache), cache.size_bytes, servers.under_way) == (0, 0, 0)
     asked = len(servers.asked)
     await asyncio.sleep(3600)
     assert len(servers.asked) == asked
@@ -279,15 +279,15 @@ async def test_bytes_are_bounded_and_what_is_too_large_is_answered_but_not_kept(
     servers.padding = "x" * 7_500
     for number in range(20):
         await nodes(cache, service_name=f"s{number}")
-        assert cache.bytes_kept <= 200_000
+        assert cache.size_bytes <= 200_000
     assert 3 < len(cache) < 8
     servers.padding = "x" * 100_000
     assert await nodes(cache) == ("n5", MISS)
     assert await nodes(cache) == ("n5", MISS)
-    assert (len(cache), cache.bytes_kept) == (0, 0)
+    assert (len(cache), cache.size_bytes) == (0, 0)
     servers.padding = ""
     await nodes(cache)
-    assert BYTES_PER_ENTRY < cache.bytes_kept < 2 * BYTES_PER_ENTRY
+    assert BYTES_PER_ENTRY < cache.size_bytes < 2 * BYTES_PER_ENTRY
 
 
 @scenario(entry_fetch_rate=0.1, entry_fetch_max_burst=2)
@@ -297,7 +297,7 @@ async def test_each_entry_is_fetched_no_more_often_than_the_limit_says(cache, se
         await nodes(cache)
         await asyncio.sleep(1)
     assert [at for at, _ in servers.asked] == pytest.approx([0.0, 0.0, 10.0, 20.0, 30.0], abs=1.1)
-    cache.limit(float("inf"), 2)
+    cache.set_rate_limit(float("inf"), 2)
     await asyncio.sleep(11)
     assert (await nodes(cache))[0] == "n39"
 
@@ -379,15 +379,15 @@ async def test_a_closed_cache_only_passes_questions_on(cache, servers):
 
 def test_the_key_holds_the_question_and_who_asks_but_not_how_fresh():
     def key(**changes):
-        return key_of(caches.SERVICE_NODES, replace(WEB, **changes))
+        return cache_key(caches.SERVICE_NODES, replace(WEB, **changes))
 
     freshness = ({"min_query_index": 7}, {"allow_stale": True}, {"max_age": duration(1)}, {"must_revalidate": True})
     assert {key(**each) for each in freshness} == {key()}
     others = ({"token": "t"}, {"filter": "x"}, {"datacenter": "dc2"}, {"service_tags": ("a",)}, {"connect": True})
     assert len({key(), *(key(**each) for each in others)}) == 6
-    assert key() != key_of(caches.HEALTH_NODES, WEB)
+    assert key() != cache_key(caches.HEALTH_NODES, WEB)
     query = PreparedQueryExecuteRequest(query_id_or_name="q")
-    by_ip = {key_of(caches.QUERY_EXECUTE, replace(query, source=QuerySource(ip=ip))) for ip in ("1.2.3.4", "::1")}
+    by_ip = {cache_key(caches.QUERY_EXECUTE, replace(query, source=QuerySource(ip=ip))) for ip in ("1.2.3.4", "::1")}
     assert len(by_ip) == 1, "addresses of clients would fill the cache"
 
 

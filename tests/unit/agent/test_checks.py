@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.agent.checks.definition import with_ids
+from pyconsul_agent.agent.checks.definition import checks_with_ids
 from pyconsul_agent.agent.checks.runners import TTLTimer, alias_result
 from pyconsul_agent.agent.checks.status import Thresholds
 from pyconsul_agent.structs.base import duration
@@ -41,9 +41,9 @@ def test_types_have_their_order():
 
 
 def test_ids_of_a_services_checks():
-    one = with_ids([CheckType(ttl=TEN)], "web1", "web")
+    one = checks_with_ids([CheckType(ttl=TEN)], "web1", "web")
     assert [(c.check_id, c.name) for c in one] == [("service:web1", "Service 'web' check")]
-    several = with_ids([CheckType(ttl=TEN), CheckType(check_id="own"), CheckType(ttl=TEN)], "web1", "web")
+    several = checks_with_ids([CheckType(ttl=TEN), CheckType(check_id="own"), CheckType(ttl=TEN)], "web1", "web")
     assert [c.check_id for c in several] == ["service:web1:1", "own", "service:web1:3"]
 
 

@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from pyconsul_agent.agent.checks.docker import Frames
-from pyconsul_agent.agent.checks.runners import probe_of
-from pyconsul_agent.agent.outgoing.answer import Tail
+from pyconsul_agent.agent.checks.docker import OutputDecoder
+from pyconsul_agent.agent.checks.runners import create_probe
+from pyconsul_agent.agent.outgoing.response_parser import TailBuffer
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
@@ -80,7 +80,7 @@ def runs(engine, count=1, *, container="c/1", limit=4096, host=f"tcp://{ENGINE}:
         env, there = (make_env(world, world.host(name)) for name in ("10.0.0.1", ENGINE))
         listener = await serve_streams(there.net, engine.serve, ENGINE, 2375)
         check = CheckType(docker_container_id=container, script_args=("sh", "-c", "x"), timeout=duration(timeout_s))
-        probe, results = probe_of(check, tools_of(env, docker=host), limit), []
+        probe, results = create_probe(check, tools_of(env, docker=host), limit), []
         for _ in range(count):
             results.append(await probe())
             await asyncio.sleep(pause_s)
@@ -116,8 +116,8 @@ def test_both_streams_are_shown_and_the_end_of_a_long_output_is_kept():
 def test_frames_may_come_in_any_pieces():
     whole = frame(1, b"one") + frame(2, b"") + frame(2, b"two")
     for size in range(1, len(whole) + 1):
-        tail = Tail(100)
-        frames = Frames(tail)
+        tail = TailBuffer(100)
+        frames = OutputDecoder(tail)
         for start in range(0, len(whole), size):
             frames.feed(whole[start : start + size])
         assert tail.data == b"onetwo", size

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from pyconsul_agent.agent.checks.grpc import serving_status
 from pyconsul_agent.agent.checks.http2 import split_target
-from pyconsul_agent.agent.checks.remote_alias import pause_s, run_remote_alias
+from pyconsul_agent.agent.checks.remote_alias import retry_delay_s, run_remote_alias
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.sim.env import make_env
@@ -199,4 +199,4 @@ def test_one_failure_of_the_servers_is_forgiven_and_retries_slow_down():
     reports, _ = follow(CheckType(check_id="a", alias_node="n2"), [failed, rows(4), *[failed] * 3])
     text = "Failure checking aliased node or service: No cluster leader"
     assert reports == [("passing", "No checks found."), ("critical", text), ("critical", text)]
-    assert [pause_s(failures) for failures in (1, 3, 4, 5, 99)] == [1, 1, 16, 32, 60]
+    assert [retry_delay_s(failures) for failures in (1, 3, 4, 5, 99)] == [1, 1, 16, 32, 60]

@@ -6,9 +6,9 @@ import json
 import pytest
 
 from pyconsul_agent.agent.cloud import rest
-from pyconsul_agent.agent.cloud.azure import Interfaces
-from pyconsul_agent.agent.cloud.gce import Instances
-from pyconsul_agent.agent.cloud.settings import settings_of
+from pyconsul_agent.agent.cloud.azure import AzureProvider
+from pyconsul_agent.agent.cloud.gce import GCEProvider
+from pyconsul_agent.agent.cloud.settings import parse_settings
 from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import stream_protocol
@@ -41,12 +41,12 @@ class Site(Clouds):
         super().__init__(f"http://127.0.0.1:{PORT}")
         self.env = env = make_env(world, world.network.add_host("10.0.0.1"), environ={**self.variables, **variables})
         self.proxied, self.direct = Recording(env), Recording(env)
-        shared = rest.Rest(self.proxied, self.direct, lambda: 0.0)
-        self._providers = {"gce": Instances(env, shared), "azure": Interfaces(env.environ, shared)}
+        shared = rest.RESTClient(self.proxied, self.direct, lambda: 0.0)
+        self._providers = {"gce": GCEProvider(env, shared), "azure": AzureProvider(env.environ, shared)}
         self.trouble = {}
 
     async def find(self, text):
-        settings = settings_of(text)
+        settings = parse_settings(text)
         return await self._providers[settings["provider"]](settings)
 
     async def error_of(self, text):

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from pyconsul_agent.agent.cloud.kubeconfig import ACCOUNT, Credentials
-from pyconsul_agent.agent.cloud.kubernetes import RETRIES_MAX, Pods, address_of
+from pyconsul_agent.agent.cloud.kubernetes import RETRIES_MAX, KubernetesProvider, pod_address
 from pyconsul_agent.app.factories import make_client
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.errors import NetError
@@ -41,7 +41,7 @@ class Site:
         self.server, self.host = server, world.network.add_host("10.0.0.1", name="a")
         self.env = env = make_env(world, self.host, environ=IN_POD)
         self.credentials = Credentials(env.files, env.blocking, env.process, env.environ)
-        self.pods = Pods(self.credentials.access, functools.partial(make_client, env))
+        self.pods = KubernetesProvider(self.credentials.access, functools.partial(make_client, env))
         server.pods = [pod("10.1.0.1")]
         self.write(f"{ACCOUNT}/token", f"{server.token}\n")
         for folder in (ACCOUNT, "/k"):
@@ -74,7 +74,7 @@ def simulate(scenario):
     ],
 )
 def test_the_address_of_a_pod(how, in_cluster, on_host):
-    assert [address_of(pod("10.1.0.1", **how), on_host=each) for each in (False, True)] == [in_cluster, on_host]
+    assert [pod_address(pod("10.1.0.1", **how), on_host=each) for each in (False, True)] == [in_cluster, on_host]
 
 
 def test_selectors_and_the_namespace_arrive_as_they_were_written():

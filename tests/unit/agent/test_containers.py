@@ -7,8 +7,8 @@ import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import UnrestrictedResolver
-from pyconsul_agent.agent.containers.description import services_of
-from pyconsul_agent.agent.containers.registration import Containers
+from pyconsul_agent.agent.containers.description import container_services
+from pyconsul_agent.agent.containers.registration import ContainerRegistrar
 from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
 from pyconsul_agent.app.factories import make_containers
 from pyconsul_agent.config.options import Options, Resolved
@@ -24,7 +24,7 @@ from tests.support.raft_cluster import Recorder
 
 
 def described(which="published", **how):
-    return services_of(container("web.0", **how), which, node="n1", address="10.0.0.1")
+    return container_services(container("web.0", **how), which, node="n1", address="10.0.0.1")
 
 
 def brief(found):
@@ -143,7 +143,7 @@ def following(tmp_path, scenario, registry, **how):
     async def whole():
         async with fake_engine(path, **how) as engine:
             engine.run("web.0", ports={"80/tcp": 8000})
-            containers = Containers(
+            containers = ContainerRegistrar(
                 engine_at(f"unix://{path}"), registry, log, "published", node="n1", address="10.0.0.1"
             )
             task = asyncio.create_task(containers.run())
@@ -192,7 +192,7 @@ def test_an_engine_that_was_never_there_leaves_nothing_of_an_earlier_start(tmp_p
     async def whole():
         registry, log = Registry(**{"mine": OWN, STALE.id: STALE}), Recorder()
         engine = engine_at(f"unix://{tmp_path}/none.sock")
-        task = asyncio.create_task(Containers(engine, registry, log, "published", node="n", address="a").run())
+        task = asyncio.create_task(ContainerRegistrar(engine, registry, log, "published", node="n", address="a").run())
         await until(lambda: registry.services.keys() == {"mine"})
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -205,12 +205,12 @@ def test_containers_are_registered_again_when_their_token_has_changed(tmp_path):
         registry, tokens = Registry(), iter("aab")
         async with fake_engine(tmp_path / "docker.sock") as engine:
             engine.run("web", ports={"80/tcp": 8000})
-            containers = Containers(
+            containers = ContainerRegistrar(
                 engine_at(f"unix://{engine.path}"), registry, Recorder(), "published",
                 node="n1", address="10.0.0.1", token=lambda: next(tokens),
             )  # fmt: skip
             for expected in ((1, "a"), (1, "a"), (2, "b")):
-                await containers.look()
+                await containers.sync_services()
                 assert (registry.added, registry.token) == expected
 
     run_async(whole())
@@ -258,7 +258,7 @@ def test_a_container_that_loses_its_network_loses_its_services(tmp_path):
 def test_a_port_that_is_published_on_one_address_is_registered_and_checked_there():
     made = container("web", ports={"80/tcp": 8000}, labels={"SERVICE_CHECK_TCP": "true"})
     made["NetworkSettings"]["Ports"]["80/tcp"][0]["HostIp"] = "10.7.0.1"
-    (found,) = services_of(made, "published", node="n1", address="10.0.0.1")
+    (found,) = container_services(made, "published", node="n1", address="10.0.0.1")
     assert (found.service.address, found.checks[0].tcp) == ("10.7.0.1", "10.7.0.1:8000")
 
 
@@ -284,9 +284,11 @@ def test_services_stay_when_the_engine_lists_a_container_and_then_falls_silent()
         return answers.pop(0)
 
     registry = Registry()
-    containers = Containers(SimpleNamespace(get=get), registry, Recorder(), "published", node="n1", address="10.0.0.1")
+    containers = ContainerRegistrar(
+        SimpleNamespace(get=get), registry, Recorder(), "published", node="n1", address="10.0.0.1"
+    )
     for _ in range(2):
-        run_async(containers.look())
+        run_async(containers.sync_services())
         assert registry.services.keys() == {"n1:web:80"}
 
 
@@ -329,7 +331,7 @@ def test_a_container_that_waits_for_its_restart_has_no_services(tmp_path):
 def test_of_several_bindings_that_one_is_registered_which_others_reach(bindings, address, port):
     made = container("web.0", ports={"80/tcp": 8000})
     made["NetworkSettings"]["Ports"]["80/tcp"] = [{"HostIp": ip, "HostPort": str(n)} for n, ip in enumerate(bindings)]
-    assert brief(services_of(made, "published", node="n1", address="10.0.0.1")) == [
+    assert brief(container_services(made, "published", node="n1", address="10.0.0.1")) == [
         ("n1:web.0:80", "web", address, port)
     ]
 
@@ -346,5 +348,5 @@ def test_a_named_service_without_a_port_is_told(network, lacks):
 def test_a_container_without_an_ipv4_address_is_registered_at_its_ipv6_address(others, address):
     given = container("web.0", ports={"80/tcp": 8000})
     given["NetworkSettings"]["Networks"] = {"v6": {"IPAddress": "", "GlobalIPv6Address": "fd00::5"}, **others}
-    (found,) = services_of(given, "internal", node="n1", address="10.0.0.1")
+    (found,) = container_services(given, "internal", node="n1", address="10.0.0.1")
     assert (found.service.address, found.service.port) == (address, 80)

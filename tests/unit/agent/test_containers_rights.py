@@ -8,8 +8,8 @@ import pytest
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.rules import parse_rules
-from pyconsul_agent.agent.checks.runners import Tools
-from pyconsul_agent.agent.containers.description import SOURCE, services_of
+from pyconsul_agent.agent.checks.runners import CheckDependencies
+from pyconsul_agent.agent.containers.description import SOURCE, container_services
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.agent.persist import Persistence
 from pyconsul_agent.agent.registry import CheckSettings, Registry
@@ -44,7 +44,7 @@ def test_a_container_touches_only_what_the_registration_token_may_write(tmp_path
     async def scenario():
         log, tokens = Recorder(), Tokens()
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
-        tools = Tools(RealClock(), random.Random(1), *[None] * 8)
+        tools = CheckDependencies(RealClock(), random.Random(1), *[None] * 8)
         registry = Registry(state, Persistence(RealFiles(), "", None, log), CheckSettings(), tools, log)
         registry.add_service(NodeService(id="payments", service="payments"), [])
         registry.add_service(NodeService(id="marked", service="marked", meta=SOURCE), [])
@@ -55,7 +55,7 @@ def test_a_container_touches_only_what_the_registration_token_may_write(tmp_path
         containers = make_containers(options, env, registry, OwnTokens(), tokens, log)
 
         async def names():
-            await containers.look()
+            await containers.sync_services()
             return {each.service for each in state.live_services().values()}
 
         async with fake_engine(tmp_path / "engine") as engine:
@@ -83,7 +83,7 @@ def test_a_container_touches_only_what_the_registration_token_may_write(tmp_path
 def described(variables=(), labels=None):
     made = container("web", ports=PORTS, labels=labels or {})
     made["Config"]["Env"] = list(variables)
-    return services_of(made, "published", node="n1", address="10.0.0.1")[0]
+    return container_services(made, "published", node="n1", address="10.0.0.1")[0]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ def taken(**parts):
     service = NodeService(id="web-1", service="web", tags=("v1", "blue"))
     events = Events("node1", lambda: {service.id: service})
     event = Event(id="1b5b2a4e-0000-4000-8000-000000000001", name="deploy", **parts)
-    events.take(UserEvent(lamport_time=7, name="consul:event", payload=event.encode(), coalesce=False))
+    events.ingest(UserEvent(lamport_time=7, name="consul:event", payload=event.encode(), coalesce=False))
     return [kept.name for kept in events.list()]
 
 
@@ -32,8 +32,8 @@ def test_filters_that_are_wrong_or_too_large_keep_nothing():
 def test_the_event_of_remote_execution_is_told_of_but_not_kept():
     service = Events("node1", dict)
     event = Event(id="", name="_rexec")
-    taken = service.take(UserEvent(lamport_time=1, name="x", payload=event.encode(), coalesce=False))
+    taken = service.ingest(UserEvent(lamport_time=1, name="x", payload=event.encode(), coalesce=False))
     assert taken is not None and taken.name == "_rexec"
     assert service.list() == []
     elsewhere = Event(id="", name="_rexec", node_filter="^node2$")
-    assert service.take(UserEvent(lamport_time=2, name="x", payload=elsewhere.encode(), coalesce=False)) is None
+    assert service.ingest(UserEvent(lamport_time=2, name="x", payload=elsewhere.encode(), coalesce=False)) is None

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.agent.containers.description import services_of
+from pyconsul_agent.agent.containers.description import container_services
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.errors import ConfigError
@@ -164,7 +164,7 @@ def test_a_file_has_expectations_and_its_mistakes_are_named():
 def test_a_container_has_expectations_in_a_label():
     def check_of(**labels):
         told = container("web.0", ports={"80/tcp": 8000}, labels=labels)
-        return services_of(told, "published", node="n1", address="10.0.0.1")[0].checks[0]
+        return container_services(told, "published", node="n1", address="10.0.0.1")[0].checks[0]
 
     assert check_of(SERVICE_CHECK_HTTP="/", SERVICE_CHECK_EXPECT=json.dumps(WRITTEN)).expect == READ
     with pytest.raises(ValueError, match="SERVICE_CHECK_EXPECT: json: unknown field"):

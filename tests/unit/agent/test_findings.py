@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyconsul_agent.agent.findings.kinds import HOLD_S, KINDS, OTHER
+from pyconsul_agent.agent.findings.kinds import HOLD_S, KINDS, UNKNOWN_KIND
 from pyconsul_agent.agent.findings.ledger import TEXT_MAX, FindingTracker
 from pyconsul_agent.runtime.gossip.reports import REPORT_BYTES_MAX, REPORT_TYPE, Reports
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -31,7 +31,7 @@ def judged(**seen):
     """A ledger that has seen the same for long enough."""
     ledger = FindingTracker()
     for now in (0.0, HOLD_S):
-        ledger.take(Observations(node="a", wall_s=NOW_S + now, **seen), now)
+        ledger.evaluate(Observations(node="a", wall_s=NOW_S + now, **seen), now)
     return ledger
 
 
@@ -114,7 +114,7 @@ def test_a_lone_enrolled_server_that_strangers_call_may_be_a_wiped_founder(peers
 def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
     ledger, lagging = FindingTracker(), leading(A, B, JudgedServer("c", True, lag="slow"))
     for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
-        ledger.take(Observations(node="a", wall_s=now, **seen), now)
+        ledger.evaluate(Observations(node="a", wall_s=now, **seen), now)
         assert len(ledger.findings) == count
     assert ledger.findings[0].since == "1970-01-01T00:00:10Z"
 
@@ -129,7 +129,7 @@ def test_other_agents_are_told_no_name_of_a_service_check_or_external_node():
 def test_what_a_peer_tells_is_made_safe_to_show():
     fault = ReportedFault(kind="later", severity="dire", node="b", summary="\x1b[2J\n" + "x" * 900, age_s=1 << 62)
     (finding,) = judged(peers=(heard("b", 0, fault),)).findings
-    assert (finding.severity, finding.action, len(finding.summary)) == ("unknown", OTHER.action, TEXT_MAX)
+    assert (finding.severity, finding.action, len(finding.summary)) == ("unknown", UNKNOWN_KIND.action, TEXT_MAX)
     assert finding.summary.isprintable()
 
 

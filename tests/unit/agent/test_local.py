@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent import antientropy
-from pyconsul_agent.agent.antientropy import AntiEntropy, scale
+from pyconsul_agent.agent.antientropy import AntiEntropy, scale_factor
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
@@ -38,7 +38,7 @@ def make(**options):
 def perform(state):
     writes = state.plan()
     for write in writes:
-        state.done(write)
+        state.mark_synced(write)
     return writes
 
 
@@ -118,9 +118,9 @@ def test_a_removed_service_stays_until_its_removal_is_confirmed_and_takes_its_ch
     assert state.service("web1") is None
     assert state.check("c") is None
     (write,) = state.plan()
-    assert write.removes
+    assert write.is_deregistration
     assert (write.request.service_id, write.request.token) == ("web1", "agent")
-    state.done(write)
+    state.mark_synced(write)
     assert state.plan() == []
     assert state.services == {} == state.checks
 
@@ -131,7 +131,7 @@ def test_a_change_during_a_write_stays_out_of_sync():
     writes = state.plan()
     state.add_service(replace(WEB, port=81))
     for write in writes:
-        state.done(write)
+        state.mark_synced(write)
     (again,) = state.plan()
     assert again.request.service.port == 81
 
@@ -264,7 +264,7 @@ def test_watchers_hear_of_a_services_checks_until_they_leave():
 
 @pytest.mark.parametrize(("members", "factor"), [(1, 1), (128, 1), (129, 2), (256, 2), (512, 3), (8192, 7)])
 def test_big_clusters_sync_slower(members, factor):
-    assert scale(members) == factor
+    assert scale_factor(members) == factor
 
 
 class Servers:
@@ -432,7 +432,7 @@ def test_a_failed_full_sync_is_retried_within_half_a_minute():
 def test_a_new_server_is_told_within_seconds():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
-        sync.server_appeared()
+        sync.on_server_joined()
         await asyncio.sleep(antientropy.SERVER_UP_STAGGER_S + 0.1)
         assert servers.reads == 2
 
@@ -443,7 +443,7 @@ def test_a_change_does_not_wait_for_the_sync_with_a_new_server():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         for _ in range(5):
-            sync.server_appeared()
+            sync.on_server_joined()
             await asyncio.sleep(0.01)
             state.add_service(WEB)
             await asyncio.sleep(0.01)
@@ -481,7 +481,7 @@ def delay(servers, seconds):
 async def waited_s(sync):
     loop = asyncio.get_running_loop()
     start = loop.time()
-    await sync.synced()
+    await sync.wait_synced()
     return round(loop.time() - start, 2)
 
 

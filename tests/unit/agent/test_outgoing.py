@@ -5,10 +5,10 @@ import gzip
 
 import pytest
 
-from pyconsul_agent.agent.outgoing import answer as answers
-from pyconsul_agent.agent.outgoing.answer import Head, Tail
+from pyconsul_agent.agent.outgoing import response_parser as answers
 from pyconsul_agent.agent.outgoing.proxies import Proxies
 from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer, TailBuffer
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
@@ -31,7 +31,7 @@ def ask(replies, *requests, environ=None, servers=(THERE,), names=None, timeout_
             await server.start(make_env(world, world.host(host)), host, 80)
         client, outcomes, began = client_of(here, environ), [], world.loop.time()
         for request in requests:
-            body = Tail(bytes_max)
+            body = TailBuffer(bytes_max)
             try:
                 answer = await client.ask(request, body, timeout_s=timeout_s)
                 outcomes.append((answer.status, body.data, answer.problem))
@@ -79,8 +79,8 @@ def test_the_status_counts_whatever_headers_and_body_are(reply, body, problem):
 def test_what_consul_takes_is_taken_however_its_bytes_arrive(case):
     reply = TAKEN[case]
     for size in (len(reply), 1 + len(reply) // 2000):
-        body = Tail(100)
-        reader = answers.AnswerReader(body, method="GET", follows=True, takes_gzip=True)
+        body = TailBuffer(100)
+        reader = answers.ResponseParser(body, method="GET", follows=True, takes_gzip=True)
         for start in range(0, len(reply), size):
             reader.feed(reply[start : start + size])
         assert (reader.begun, reader.status // 100, body.data) == (True, 2, b"" if case in WITHOUT_BODY else b"hi")
@@ -256,14 +256,14 @@ def test_redirects_end():
 )
 def test_who_is_asked_without_a_proxy(host, no_proxy, is_spared):
     proxies = Proxies({"http_proxy": "proxy.example:3128", "NO_PROXY": no_proxy})
-    assert (proxies.of(parse(f"http://{host}/")) is None) == is_spared
+    assert (proxies.for_url(parse(f"http://{host}/")) is None) == is_spared
 
 
 def test_proxies_that_cannot_be_used_are_named():
     with pytest.raises(BadURL, match="unsupported protocol scheme"):
-        Proxies({"HTTP_PROXY": "socks5://10.0.0.1"}).of(parse("http://a/"))
+        Proxies({"HTTP_PROXY": "socks5://10.0.0.1"}).for_url(parse("http://a/"))
     with pytest.raises(BadURL, match="proxies with the scheme https are not supported"):
-        Proxies({"HTTPS_PROXY": "https://10.0.0.1"}).of(parse("https://a/"))
+        Proxies({"HTTPS_PROXY": "https://10.0.0.1"}).for_url(parse("https://a/"))
 
 
 def test_a_proxy_is_asked_for_the_whole_url():
@@ -286,7 +286,7 @@ def test_a_proxy_that_opens_no_tunnel_is_named():
 
 
 def test_heads_and_tails():
-    for kind, kept in ((Head, b"abc"), (Tail, b"xyz")):
+    for kind, kept in ((HeadBuffer, b"abc"), (TailBuffer, b"xyz")):
         body = kind(3)
         for piece in (b"ab", b"cdefghijklm", b"n", b"opqrstuvwxyz"):
             body.feed(piece)
@@ -302,12 +302,12 @@ def test_many_may_wait_at_once():
         server, client = WebServer({"/hangs": None, "/": OK}), client_of(here)
         await server.start(there, THERE, 80)
         hanging = [
-            asyncio.create_task(client.ask(Request(url=f"http://{THERE}/hangs"), Head(0), timeout_s=50))
+            asyncio.create_task(client.ask(Request(url=f"http://{THERE}/hangs"), HeadBuffer(0), timeout_s=50))
             for _ in range(300)
         ]
         await asyncio.sleep(1)
         began = world.loop.time()
-        assert (await client.ask(Request(url=f"http://{THERE}/"), Head(0), timeout_s=5)).status == 200
+        assert (await client.ask(Request(url=f"http://{THERE}/"), HeadBuffer(0), timeout_s=5)).status == 200
         assert world.loop.time() - began < 0.1
         for task in hanging:
             task.cancel()

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from pyconsul_agent.agent.checks.runners import Tools
+from pyconsul_agent.agent.checks.runners import CheckDependencies
 from pyconsul_agent.agent.local import LocalState, NodeInfo
 from pyconsul_agent.agent.persist import FILE_BYTES_MAX, HOST_IDS, Persistence, TTLState, host_node_id
 from pyconsul_agent.agent.registry import CheckSettings, Registry
@@ -53,7 +53,7 @@ def test_the_same_state_of_a_check_is_written_once_and_again_after_its_removal(f
 
 
 def written(persistence):
-    asyncio.run(persistence.kept(0))
+    asyncio.run(persistence.wait_persisted(0))
 
 
 def service(identity, **more):
@@ -166,12 +166,12 @@ def test_nobody_is_told_before_it_is_on_disk_and_those_who_wait_share_a_job(fold
         worker = Held()
         persistence = kept(folder, worker=worker)
         save(persistence, "first")
-        waiting = [asyncio.create_task(persistence.kept(0))]
+        waiting = [asyncio.create_task(persistence.wait_persisted(0))]
         await turns()
         for name in ("a", "b", "c"):
             since = persistence.queued
             save(persistence, name)
-            waiting.append(asyncio.create_task(persistence.kept(since)))
+            waiting.append(asyncio.create_task(persistence.wait_persisted(since)))
         await turns()
         assert not any(task.done() for task in waiting)
         assert not list((folder / "services").iterdir())
@@ -179,7 +179,7 @@ def test_nobody_is_told_before_it_is_on_disk_and_those_who_wait_share_a_job(fold
         await asyncio.gather(*waiting)
         assert worker.jobs == 2
         assert len(list((folder / "services").iterdir())) == 4
-        await persistence.kept(0)
+        await persistence.wait_persisted(0)
         assert worker.jobs == 2, "nothing is left to write"
 
     asyncio.run(scenario())
@@ -204,13 +204,13 @@ def test_the_last_change_of_a_file_counts_though_a_waiter_goes_away(folder):
         worker = Held()
         persistence = kept(folder, worker=worker)
         save(persistence, "web")
-        gone = asyncio.create_task(persistence.kept(0))
+        gone = asyncio.create_task(persistence.wait_persisted(0))
         await turns()
         gone.cancel()
         await asyncio.gather(gone, return_exceptions=True)
         persistence.save_service(NodeService(id="web", service="web", port=2), "")
         worker.go.set()
-        await persistence.kept(0)
+        await persistence.wait_persisted(0)
         assert worker.jobs == 2
 
     asyncio.run(scenario())
@@ -237,13 +237,13 @@ def test_a_full_disk_is_told_to_whom_it_concerns(folder):
         for name in ("good", "bad", "fine"):
             since = persistence.queued
             save(persistence, name)
-            outcomes.append(asyncio.create_task(persistence.kept(since)))
+            outcomes.append(asyncio.create_task(persistence.wait_persisted(since)))
             await turns()
         worker.go.set()
         good, bad, fine = await asyncio.gather(*outcomes, return_exceptions=True)
         assert (good, type(bad), fine) == (None, OSError, None)
         assert [line[1] for line in log.lines] == ["Cannot save a definition to disk"]
-        await persistence.kept(persistence.queued)
+        await persistence.wait_persisted(persistence.queued)
 
     asyncio.run(scenario())
     assert sorted(saved.service.id for saved in kept(folder).services()) == ["fine", "good"]
@@ -256,10 +256,10 @@ def test_a_full_disk_is_no_matter_of_who_changed_nothing(folder):
         worker = Held()
         persistence = kept(folder, worker=worker, files=FullFor("bad"))
         save(persistence, "bad")
-        changer = asyncio.create_task(persistence.kept(0))
+        changer = asyncio.create_task(persistence.wait_persisted(0))
         await turns()
         save(persistence, "bad")
-        bystander = asyncio.create_task(persistence.kept(persistence.queued))
+        bystander = asyncio.create_task(persistence.wait_persisted(persistence.queued))
         await turns()
         save(persistence, "bad")  # the same file again, so its change began before the bystander came and ends after
         worker.go.set()
@@ -295,7 +295,7 @@ def registered(folder, scenario, *, log=None, **settings):
 
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
-        tools = Tools(_Clock(), random.Random(1), *[None] * 8)
+        tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
         registry = Registry(state, kept(folder, log), CheckSettings(**settings), tools, log or Recorder())
         scenario(registry)
         await registry.stop()
@@ -397,7 +397,7 @@ def test_services_critical_for_too_long_are_removed_unless_only_an_alias_says_so
         clock = _Clock()
         clock.boottime = world.loop.time
         registry = Registry(
-            state, kept(folder), CheckSettings(), Tools(clock, random.Random(1), *[None] * 8), Recorder()
+            state, kept(folder), CheckSettings(), CheckDependencies(clock, random.Random(1), *[None] * 8), Recorder()
         )
         soon = {"deregister_critical_service_after": duration(1)}
         registry.add_service(NodeService(id="a", service="a"), [CheckType(ttl=10 * MINUTE, **soon)])
@@ -417,10 +417,12 @@ def test_services_critical_for_too_long_are_removed_unless_only_an_alias_says_so
 def test_a_check_registered_during_the_shutdown_is_kept_but_not_run(folder):
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
-        tools = Tools(_Clock(), random.Random(1), *[None] * 8)
+        tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
         registry = Registry(state, kept(folder), CheckSettings(), tools, Recorder())
         await registry.stop()
-        await registry.durably(lambda: registry.add_service(NodeService(id="a", service="a"), [CheckType(ttl=MINUTE)]))
+        await registry.run_durably(
+            lambda: registry.add_service(NodeService(id="a", service="a"), [CheckType(ttl=MINUTE)])
+        )
         assert [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("check")] == []
 
     run_sim(1, whole)
@@ -459,12 +461,12 @@ def on_a_disk_that_fills(folder, scenario):
 
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
-        tools = Tools(_Clock(), random.Random(1), *[None] * 8)
+        tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
         registry = Registry(state, kept(folder, worker=later, files=FullFor("bad")), CheckSettings(), tools, Recorder())
 
         async def register(name, port, check):
             service, checks = NodeService(id=name, service=name, port=port), [CheckType(check_id=check, ttl=MINUTE)]
-            await registry.durably(lambda: registry.add_service(service, checks, replace_checks=True))
+            await registry.run_durably(lambda: registry.add_service(service, checks, replace_checks=True))
 
         await register("web", 1, "good")
         await scenario(registry, register)
@@ -483,7 +485,7 @@ def test_a_registration_that_finds_the_disk_full_changes_nothing(folder, names):
         tries = (register(name, port, "bad") for port, name in enumerate(names, 2))
         assert {type(each) for each in await asyncio.gather(*tries, return_exceptions=True)} == {OSError}
         with pytest.raises(OSError, match="No space"):
-            await registry.durably(lambda: registry.add_check(CheckType(check_id="bad", name="bad", ttl=MINUTE)))
+            await registry.run_durably(lambda: registry.add_check(CheckType(check_id="bad", name="bad", ttl=MINUTE)))
         registry.update_ttl("good", "passing", "still runs")
 
     assert on_a_disk_that_fills(folder, scenario) == ({"web": 1}, {"good"})
@@ -491,7 +493,7 @@ def test_a_registration_that_finds_the_disk_full_changes_nothing(folder, names):
 
 def test_a_failed_registration_does_not_bring_back_what_was_deregistered_meanwhile(folder):
     async def scenario(registry, register):
-        removal = registry.durably(lambda: registry.remove_service("web"))
+        removal = registry.run_durably(lambda: registry.remove_service("web"))
         await asyncio.gather(register("web", 2, "bad"), _after(0.5, removal), return_exceptions=True)
 
     assert on_a_disk_that_fills(folder, scenario) == ({}, set())

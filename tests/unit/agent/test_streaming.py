@@ -281,18 +281,18 @@ def event(index, name="web1", op=0):
 def test_nothing_is_shown_before_the_snapshot_ends():
     view = HealthView(WEB)
     assert not view.apply(event(5))
-    assert (view.question.index, view.question.topic) == (0, Topic.SERVICE_HEALTH)
+    assert (view.subscribe_request.index, view.subscribe_request.topic) == (0, Topic.SERVICE_HEALTH)
     assert view.apply(SubscribeEvent(index=5, end_of_snapshot=True))
-    assert (view.question.index, len(view.reply().nodes)) == (5, 1)
+    assert (view.subscribe_request.index, len(view.reply().nodes)) == (5, 1)
     assert not view.apply(SubscribeEvent(new_snapshot_to_follow=True))
-    assert view.question.index == 0
+    assert view.subscribe_request.index == 0
     assert view.apply(SubscribeEvent(index=0, end_of_snapshot=True))
     assert (view.index, view.reply().nodes) == (1, None)
 
 
 def test_batches_change_several_instances():
     view = HealthView(replace(WEB, connect=True))
-    assert view.question.topic == Topic.SERVICE_HEALTH_CONNECT
+    assert view.subscribe_request.topic == Topic.SERVICE_HEALTH_CONNECT
     view.apply(SubscribeEvent(index=5, end_of_snapshot=True))
     view.apply(event(6, "a"))
     view.apply(SubscribeEvent(index=7, event_batch=EventBatch(events=(event(7, "a", 1), event(7, "b"), event(7, "C")))))

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.agent.token_file import NAME, TokenFile, kept_tokens
+from pyconsul_agent.agent.token_file import FILE_NAME, TokenFile, load_tokens
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
 
@@ -43,28 +43,28 @@ def test_who_watches_hears_of_changes_only():
 def test_what_was_given_outlives_the_process_and_wins(tmp_path):
     own = OwnTokens({"default": "configured", "agent": "a"})
     file = token_file(own, tmp_path)
-    asyncio.run(file.give("default", "given"))
-    asyncio.run(file.give("recovery", "r"))
-    assert (tmp_path / NAME).stat().st_mode & 0o777 == 0o600
-    assert json.loads((tmp_path / NAME).read_text()) == {"agent_master": "r", "default": "given"}
-    after = OwnTokens({"default": "configured"}, kept_tokens(RealFiles(), str(tmp_path)))
+    asyncio.run(file.set_secret("default", "given"))
+    asyncio.run(file.set_secret("recovery", "r"))
+    assert (tmp_path / FILE_NAME).stat().st_mode & 0o777 == 0o600
+    assert json.loads((tmp_path / FILE_NAME).read_text()) == {"agent_master": "r", "default": "given"}
+    after = OwnTokens({"default": "configured"}, load_tokens(RealFiles(), str(tmp_path)))
     assert (after.default, after.recovery) == ("given", "r")
 
 
 def test_an_empty_token_gives_way_to_the_configuration_at_the_next_start(tmp_path):
     own = OwnTokens({"default": "configured"})
-    asyncio.run(token_file(own, tmp_path).give("default", ""))
+    asyncio.run(token_file(own, tmp_path).set_secret("default", ""))
     assert own.default == ""
-    assert kept_tokens(RealFiles(), str(tmp_path)) == {}
+    assert load_tokens(RealFiles(), str(tmp_path)) == {}
     own.configure({"default": "configured"}, keep_given=True)
     assert own.default == "configured"
 
 
 def test_without_persistence_nothing_is_written_and_a_reload_brings_the_configuration_back(tmp_path):
     own = OwnTokens({"default": "configured"})
-    asyncio.run(token_file(own, tmp_path, keeps=False).give("default", "given"))
+    asyncio.run(token_file(own, tmp_path, keeps=False).set_secret("default", "given"))
     assert own.default == "given"
-    assert not (tmp_path / NAME).exists()
+    assert not (tmp_path / FILE_NAME).exists()
     own.configure({"default": "configured"}, keep_given=False)
     assert own.default == "configured"
 
@@ -73,18 +73,18 @@ def test_a_token_that_cannot_be_kept_is_not_used(tmp_path):
     own = OwnTokens({"default": "configured"})
     file = token_file(own, tmp_path / "missing")
     with pytest.raises(OSError, match="missing"):
-        asyncio.run(file.give("default", "given"))
+        asyncio.run(file.set_secret("default", "given"))
     assert own.default == "configured"
 
 
 @pytest.mark.parametrize("text", ["", " \r\n"])
 def test_an_empty_file_holds_no_tokens(tmp_path, text):
-    (tmp_path / NAME).write_text(text)
-    assert kept_tokens(RealFiles(), str(tmp_path)) == {}
+    (tmp_path / FILE_NAME).write_text(text)
+    assert load_tokens(RealFiles(), str(tmp_path)) == {}
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"default": 1}', "[" * 10_000])
 def test_a_broken_file_stops_the_agent_and_shows_no_secret(tmp_path, text):
-    (tmp_path / NAME).write_text(text)
+    (tmp_path / FILE_NAME).write_text(text)
     with pytest.raises(ConfigError, match="cannot be read"):
-        kept_tokens(RealFiles(), str(tmp_path))
+        load_tokens(RealFiles(), str(tmp_path))

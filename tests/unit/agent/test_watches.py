@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.acl.access import ANYONE
-from pyconsul_agent.agent.watches import Answer, Watches, parse_watches
+from pyconsul_agent.agent.watches import Watches, WatchResponse, parse_watches
 from pyconsul_agent.app.in_process_http import ask as ask_in_process
 from pyconsul_agent.app.in_process_http import own_api
 from pyconsul_agent.env.base import ProcessResult
@@ -87,7 +87,7 @@ class API:
         return answer
 
     def say(self, index, value):
-        self.answers.put_nowait(Answer(200, index, json.dumps([{"Key": "a", "Value": value}]).encode()))
+        self.answers.put_nowait(WatchResponse(200, index, json.dumps([{"Key": "a", "Value": value}]).encode()))
 
 
 class Posts:
@@ -105,7 +105,7 @@ def run(scenario):
     async def whole(world):
         it = SimpleNamespace(api=API(), programs=Programs(), posts=Posts(), log=Recorder())
         it.watches = Watches(it.api, it.programs, it.posts, {"HOME": "/"}, it.log)
-        it.exchange = lambda *blocks: it.watches.exchange(parse_watches(blocks, {}))
+        it.exchange = lambda *blocks: it.watches.replace_watches(parse_watches(blocks, {}))
         await scenario(it)
         await it.watches.stop()
 
@@ -242,7 +242,7 @@ def test_a_program_is_killed_with_its_children_when_the_watch_ends(tmp_path, uvl
     async def scenario():
         api = API()
         watches = Watches(api, RealProcess(), None, dict(os.environ), Recorder())
-        watches.exchange(parse_watches([{"type": "key", "key": "a", "args": ["sh", "-c", script]}], {}))
+        watches.replace_watches(parse_watches([{"type": "key", "key": "a", "args": ["sh", "-c", script]}], {}))
         api.say(5, "x" * 300_000)
         async with asyncio.timeout(60):
             while not (tmp_path / "pids").exists():
@@ -272,7 +272,7 @@ def test_the_api_is_asked_as_a_client_would():
     async def ask(world):
         return await own_api(pipeline)(Request("/v1/kv/a b?%", {"index": "3", "tag": ["x", "y&z"]}, "secret"))
 
-    assert run_sim(1, ask) == Answer(200, 9, b"[]")
+    assert run_sim(1, ask) == WatchResponse(200, 9, b"[]")
     (request,) = seen
     assert request.path == "/v1/kv/a b?%"
     assert request.query.pairs == [("index", "3"), ("tag", "x"), ("tag", "y&z")]

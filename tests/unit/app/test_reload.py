@@ -279,7 +279,7 @@ def test_a_confirmed_removal_does_not_take_what_was_registered_again():
     state.remove_service("web")
     (removal,) = state.plan()
     state.add_service(NodeService(id="web", service="web", port=1))
-    state.done(removal)
+    state.mark_synced(removal)
     assert state.service("web").port == 1
     assert state.plan()[0].services == ("web",)
 

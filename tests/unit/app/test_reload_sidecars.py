@@ -58,7 +58,9 @@ def test_a_reload_does_not_assign_the_port_of_a_sidecar_that_came_over_http():
 def test_a_start_does_not_assign_the_port_of_a_sidecar_that_is_kept_on_disk():
     async def scenario(it):
         registry = it.agent._registry
-        await registry.durably(lambda: registry.add_service(NodeService(id="sent", service="sent", connect=ASKING), []))
+        await registry.run_durably(
+            lambda: registry.add_service(NodeService(id="sent", service="sent", connect=ASKING), [])
+        )
         registry.unload()
         load(registry, Definitions([ServiceDefinition(name="db", connect=ASKING)], []))
         assert ports(it) == {"sent": 21000, "db": 21001}

@@ -180,7 +180,7 @@ def optional_parts(options):
     with pytest.MonkeyPatch.context() as patch:
         for name in (
             "pyconsul_agent.agent.checks.external.ExternalChecks",
-            "pyconsul_agent.agent.containers.registration.Containers",
+            "pyconsul_agent.agent.containers.registration.ContainerRegistrar",
             "pyconsul_agent.app.factories.TokenFile",
             "pyconsul_agent.app.backups.Backups",
             "pyconsul_agent.app.backups.S3Bucket",

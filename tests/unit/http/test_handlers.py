@@ -506,7 +506,7 @@ def test_firing_sends_what_other_agents_understand():
     site = Site(lambda c, d: EventEndpoints(c, events, lambda: UUID, d), Internal_EventFire=EventFireResponse())
     response = site.do("PUT /v1/event/fire/deploy?node=^a", b"v1")
     assert json.loads(response.body)["LTime"] == 0
-    taken = Events("abc", dict).take(UserEvent(7, "consul:event:deploy", site.asked.payload, False))
+    taken = Events("abc", dict).ingest(UserEvent(7, "consul:event:deploy", site.asked.payload, False))
     assert (taken.name, taken.payload, taken.node_filter, taken.ltime) == ("deploy", b"v1", "^a", 7)
 
 
@@ -529,12 +529,12 @@ def test_a_watcher_of_events_waits_for_another_newest_one():
         site = Site(lambda c, d: EventEndpoints(c, events, lambda: UUID, d))
         assert (await site.ask("GET /v1/event/list")).headers["X-Consul-Index"] == "1"
         first = Event(id=UUID, name="a")
-        events.take(delivered(first))
+        events.ingest(delivered(first))
         assert (await site.ask("GET /v1/event/list?index=1")).body.count(b"ID") == 1
         watcher = asyncio.create_task(site.ask(f"GET /v1/event/list?index={first.index}"))
         await asyncio.sleep(100)
         assert not watcher.done()
-        events.take(delivered(Event(id=UUID[::-1], name="b")))
+        events.ingest(delivered(Event(id=UUID[::-1], name="b")))
         assert (await watcher).body.count(b"ID") == 2
         start = world.loop.time()
         await site.ask(f"GET /v1/event/list?name=a&index={first.index}&wait=3s")

@@ -217,7 +217,7 @@ PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query
 PURE_MODULES = {
     "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
     "agent.findings.kinds", "agent.findings.ledger", "agent.findings.rules",
-    "agent.outgoing.answer", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",
+    "agent.outgoing.response_parser", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",
     "server.peering.findings", "server.peering.instances", "server.peering.stream",
     "interfaces.dns.finish", "interfaces.dns.plan", "interfaces.dns.resolve",
 }  # fmt: skip

@@ -304,7 +304,7 @@ async def test_a_subscriber_gets_every_change_with_a_higher_index(connect, seed,
 
     def subscribed():
         view = HealthView(request)
-        feed = Feed(server.store, view.question.topic, "web", rights, lambda: 1 << 20)
+        feed = Feed(server.store, view.subscribe_request.topic, "web", rights, lambda: 1 << 20)
         index, events = whole(feed.snapshot())
         for event in (*events, encode_end_of_snapshot(index)):
             view.apply(EVENT.decode(event))

@@ -32,7 +32,7 @@ class AgentTokens:
         if name not in NAMES:
             raise HTTPError(404, f"Token {quote(name)} is unknown")
         try:
-            await self._file.give(NAMES[name], given.token)
+            await self._file.set_secret(NAMES[name], given.token)
         except OSError as error:
             raise HTTPError(500, f"failed to persist tokens: {error.strerror}") from None
         return Response()

@@ -13,7 +13,14 @@ from functools import partial
 from typing import Any, Final
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.read_shortcuts import SUSPENDING, NotPlain, PlainRead, Reads, ReceivedReply, decode_outcome
+from pyconsul_agent.agent.read_shortcuts import (
+    SUSPENDING,
+    NotPlain,
+    PlainRead,
+    ReadFastPath,
+    ReceivedReply,
+    decode_outcome,
+)
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.errors import ConsulError, RPCError
@@ -115,7 +122,7 @@ class ForwardedReads:
 
     def __init__(
         self,
-        reads: Reads,
+        reads: ReadFastPath,
         servers: Caller,
         handlers: Handlers,
         pipeline: Pipeline,

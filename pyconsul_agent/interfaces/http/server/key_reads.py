@@ -13,7 +13,7 @@ from binascii import b2a_base64
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.agent.read_shortcuts import Reads
+from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
@@ -81,7 +81,7 @@ class KeyReads:
 
     def __init__(
         self,
-        reads: Reads,
+        reads: ReadFastPath,
         others: ForwardedReads,
         pipeline: Pipeline,
         cache: RequestCache,

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.write_shortcuts import Writes
+from pyconsul_agent.agent.write_shortcuts import WriteFastPath
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, Done, Outcome
@@ -43,7 +43,7 @@ _HEAD = re.compile(
 class WritePath(Record):
     """A node's write fast path, together with a factory that creates the PUT handler for a given caller."""
 
-    writes: Writes
+    writes: WriteFastPath
     handler: Callable[[Caller], Handler]
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.read_shortcuts import Reads
+from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, Done, ForwardedReads, Handlers, Outcome
 from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
@@ -23,7 +23,7 @@ from pyconsul_agent.record import Record
 class ShortcutParts(Record):
     """The dependencies that a node provides to the fast paths."""
 
-    reads: Reads
+    reads: ReadFastPath
     servers: Caller
     handlers: Handlers
     writes: WritePath

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-from pyconsul_agent.agent.cache import HEALTH_NODES, Kind
-from pyconsul_agent.agent.proxy_reads import Answer, ProxyReads
+from pyconsul_agent.agent.cache import HEALTH_NODES, CacheType
+from pyconsul_agent.agent.proxy_reads import LatestResult, ProxyReads
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, UnknownMethod
@@ -30,7 +30,7 @@ from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 from pyconsul_agent.xds import clusters, peers
 from pyconsul_agent.xds.snapshot import PeerCallers, PeerTrust, ResolvedUpstream
 
-SERVICE_DUMP = Kind("service-dump", methods.INTERNAL_SERVICE_DUMP)
+SERVICE_DUMP = CacheType("service-dump", methods.INTERNAL_SERVICE_DUMP)
 NO_PEERING_POLL_S = 60.0
 """The polling interval for servers that do not support peering."""
 REREAD_S = 1.0
@@ -41,7 +41,7 @@ Instances = Sequence[CheckServiceNode]
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
-class SiteReads:
+class RemoteClusterReads:
     """Reads cross-datacenter and peering data with the proxy's token.
 
     Call `begin` at the start of each round. Methods return None while a read is pending.
@@ -81,7 +81,7 @@ class SiteReads:
         answer = self._reads.cached(f"instances of {service} at peer {peer}", HEALTH_NODES, asked)
         return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
 
-    def peerings(self) -> Answer[IndexedPeerings]:
+    def peerings(self) -> LatestResult[IndexedPeerings]:
         """Return the cluster's peerings. Requires `peering:read`."""
         return self._follow("peerings", methods.PEERING_STATES, DCSpecificRequest(token=self._token))
 
@@ -97,7 +97,7 @@ class SiteReads:
         messages = answer.value.messages if answer.value and not answer.is_denied else ()
         return peers.trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
-    def _follow(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> Answer[ReplyT]:
+    def _follow(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> LatestResult[ReplyT]:
         """Keep a result up to date with blocking queries.
 
         The cache cannot be used, because Consul servers offer these methods only over gRPC.

@@ -27,11 +27,11 @@ PAUSE_S = 0.1
 """The minimum delay between fetches. Any member can announce orders, so this limits the RPCs that it can trigger."""
 
 
-class OrderRefused(Exception):
+class NodeOperationRefused(Exception):
     """Raised when an operator's request cannot be applied to this agent's services."""
 
 
-class OrderTaker:
+class NodeOperationWorker:
     """Fetches operator requests (orders) from the leader whenever a packet announces them.
 
     `resync` starts a full sync with the catalog.
@@ -70,8 +70,8 @@ class OrderTaker:
         node = self._registry.state.node
         report = OrderReport(datacenter=node.datacenter, node=node.name, order_id=order.id)
         try:
-            report = replace(report, note=await self._registry.durably(lambda: self._apply(order)))
-        except OrderRefused as error:
+            report = replace(report, note=await self._registry.run_durably(lambda: self._apply(order)))
+        except NodeOperationRefused as error:
             report = replace(report, problem=str(error))
         except OSError as error:
             report = replace(report, problem=f"The agent on {node.name} cannot store the change: {reason_of(error)}")
@@ -82,10 +82,13 @@ class OrderTaker:
         await self._caller.call(ORDER_FINISH, replace(report, token=self._agent_token()))
 
     def _apply(self, order: Order) -> str:
-        """Apply an operator's request to the registry, and return a note for the operator. Raises OrderRefused."""
+        """Apply an operator's request to the registry, and return a note for the operator.
+
+        Raises NodeOperationRefused.
+        """
         registry, node = self._registry, self._registry.state.node.name
         if order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
-            raise OrderRefused(
+            raise NodeOperationRefused(
                 f"The agent on {node} does not recognize the operation {quote(order.action)}. Upgrade the agent."
             )
         enable = order.action == ENABLE_MAINTENANCE
@@ -96,7 +99,7 @@ class OrderTaker:
         if service is None and order.action == DEREGISTER:
             return ""
         if service is None or service.service != order.service_name:
-            raise OrderRefused(f"The agent on {node} no longer has the service {quote(order.service_id)}.")
+            raise NodeOperationRefused(f"The agent on {node} no longer has the service {quote(order.service_id)}.")
         if order.action != DEREGISTER:
             registry.set_service_maintenance(service.id, enable, order.reason, token="")
             return ""

@@ -18,7 +18,7 @@ LATE_WINDOW_S = 60.0
 LATE_SHOWN_S = 20.0
 
 
-class Strain:
+class OverloadTracker:
     """Samples the process's load and the rejection counters of its limits. All times are monotonic seconds."""
 
     def __init__(self) -> None:

@@ -16,16 +16,16 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 HEAD_BYTES_MAX = 10 * 1024 * 1024
 HEADERS_KEPT_MAX = 256
-"""The maximum number of stored headers. Further ones are ignored unless they are in `USED`."""
-USED = frozenset({"content-length", "transfer-encoding", "content-encoding", "content-type", "location"})
+"""The maximum number of stored headers. Further ones are ignored unless they are in `USED_HEADERS`."""
+USED_HEADERS = frozenset({"content-length", "transfer-encoding", "content-encoding", "content-type", "location"})
 CHUNK_LINE_BYTES_MAX = 4096
 BODY_BYTES_MAX = 64 * 1024 * 1024
 """The maximum body size that is read, so that an endless body cannot monopolize the process."""
 UNPACKED_BYTES = 256 * 1024
 SHOWN_BYTES_MAX = 64
 STATUS_TEXT_BYTES_MAX = 1024
-SWITCHING = 101
-WITHOUT_BODY = (SWITCHING, 204, 304)
+SWITCHING_PROTOCOLS = 101
+WITHOUT_BODY = (SWITCHING_PROTOCOLS, 204, 304)
 REDIRECTS = (301, 302, 303, 307, 308)
 
 _STATUS_LINE = patterns.pattern(rb"(?s)HTTP/(\d\.\d) +((\d{3}|\+\d\d)(?: .*)?)")
@@ -34,19 +34,19 @@ _CHUNK_SIZE = patterns.pattern(rb"(?s)([0-9A-Fa-f]{1,16})[ \t\r]*(?:;.*)?")
 _LENGTH = patterns.pattern(r"0*([0-9]{1,19})")
 
 T = TypeVar("T")
-Reading: TypeAlias = Generator[None, None, T]
+ParseSteps: TypeAlias = Generator[None, None, T]
 """A parsing step, which yields when it needs more bytes."""
 
 
-class Body(Protocol):
+class BodySink(Protocol):
     """A sink for a response body."""
 
     def feed(self, data: bytes) -> None:
         """Consume the next part of the body."""
 
 
-class Tail:
-    """A `Body` that keeps only the last bytes."""
+class TailBuffer:
+    """A `BodySink` that keeps only the last bytes."""
 
     def __init__(self, bytes_max: int) -> None:
         self._max = bytes_max
@@ -66,8 +66,8 @@ class Tail:
         return bytes(self._kept[-self._max :]) if self._max else b""
 
 
-class Head:
-    """A `Body` that keeps only the first bytes."""
+class HeadBuffer:
+    """A `BodySink` that keeps only the first bytes."""
 
     def __init__(self, bytes_max: int) -> None:
         self._max = bytes_max
@@ -80,11 +80,11 @@ class Head:
         self.data += data[: self._max - len(self.data)]
 
 
-class AnswerReader:
+class ResponseParser:
     """Parses one response. `begun` is set once the headers are complete, and `over` when no more data is needed."""
 
-    def __init__(self, body: Body, *, method: str, follows: bool, takes_gzip: bool) -> None:
-        """Create a reader. `takes_gzip` means that this client requested gzip, so it must decompress the body."""
+    def __init__(self, body: BodySink, *, method: str, follows: bool, takes_gzip: bool) -> None:
+        """Create a reader. `accepts_gzip` means that this client requested gzip, so it must decompress the body."""
         self._body = body
         self._has_body = method not in ("HEAD", "CONNECT")
         self._follows = follows
@@ -124,9 +124,9 @@ class AnswerReader:
                 raise
             self.problem, self.over = str(error), True
 
-    def _answer(self) -> Reading[None]:
+    def _answer(self) -> ParseSteps[None]:
         version = yield from self._head()
-        while 100 <= self.status < 200 and self.status != SWITCHING:  # skip interim 1xx responses
+        while 100 <= self.status < 200 and self.status != SWITCHING_PROTOCOLS:  # skip interim 1xx responses
             version = yield from self._head()
         is_chunked, length = self._is_chunked(version), self._length()
         self.begun, self.has_length = True, is_chunked or length is not None
@@ -139,7 +139,7 @@ class AnswerReader:
         else:
             yield from self._bytes(BODY_BYTES_MAX if length is None else length)
 
-    def _line(self, bytes_max: int, too_long: str) -> Reading[bytes]:
+    def _line(self, bytes_max: int, too_long: str) -> ParseSteps[bytes]:
         """Read one line, without its LF or CRLF."""
         searched = 0
         while (end := self._unread.find(b"\n", searched, bytes_max)) < 0:
@@ -152,13 +152,13 @@ class AnswerReader:
 
     # --- the head -------------------------------------------------------------------------------------------------
 
-    def _head_line(self) -> Reading[bytes]:
+    def _head_line(self) -> ParseSteps[bytes]:
         too_long = f"net/http: server response headers exceeded {HEAD_BYTES_MAX} bytes; aborted"
         line = yield from self._line(max(HEAD_BYTES_MAX - self._head_bytes, 0), too_long)
         self._head_bytes += len(line) + 1
         return line
 
-    def _head(self) -> Reading[bytes]:
+    def _head(self) -> ParseSteps[bytes]:
         """Read a status line and its headers, and return the HTTP version."""
         while not (line := (yield from self._head_line())):
             pass
@@ -184,7 +184,7 @@ class AnswerReader:
             raise DecodeError(f"malformed MIME header line: {_shown(line)}")
         name, value = spelled.decode().lower(), rest.strip(b" \t").decode("utf-8", "surrogateescape")
         if name not in self.headers:
-            if len(self.headers) < HEADERS_KEPT_MAX or name in USED:
+            if len(self.headers) < HEADERS_KEPT_MAX or name in USED_HEADERS:
                 self.headers[name] = value
         elif name == "content-length" and value != self.headers[name]:
             raise DecodeError("http: message cannot contain multiple Content-Length headers")
@@ -201,7 +201,7 @@ class AnswerReader:
 
     # --- the body -------------------------------------------------------------------------------------------------
 
-    def _chunks(self) -> Reading[None]:
+    def _chunks(self) -> ParseSteps[None]:
         """Read a chunked body up to its last chunk. Trailers are not read."""
         while not self.over:
             line = yield from self._line(CHUNK_LINE_BYTES_MAX, "header line too long")
@@ -213,7 +213,7 @@ class AnswerReader:
             if not self.over and (yield from self._line(2, "malformed chunked encoding")):
                 raise DecodeError("malformed chunked encoding")
 
-    def _bytes(self, count: int) -> Reading[None]:
+    def _bytes(self, count: int) -> ParseSteps[None]:
         while count and not self.over:
             while not self._unread:
                 yield
