@@ -245,10 +245,10 @@ def _imported(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    from pyconsul_agent.api.extras import dependencies
+    from pyconsul_agent.api.extras import require_dependencies
     from pyconsul_agent.env.gc_pause import without_collections
 
-    with without_collections(), dependencies(f"{__name__}.{name}"):
+    with without_collections(), require_dependencies(f"{__name__}.{name}"):
         found = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
     globals()[name] = found
     return found

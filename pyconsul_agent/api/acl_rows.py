@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
-from pyconsul_agent.api.rows import Document, go
+from pyconsul_agent.api.rows import Document, json_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,8 +20,8 @@ class Link:
 class Token:
     """An ACL token. `secret` is the value sent with requests, and is omitted from `repr`."""
 
-    accessor: str = field(metadata=go("AccessorID"))
-    secret: str = field(metadata=go("SecretID"), repr=False)
+    accessor: str = field(metadata=json_key("AccessorID"))
+    secret: str = field(metadata=json_key("SecretID"), repr=False)
     description: str
     policies: tuple[Link, ...]
     roles: tuple[Link, ...]
@@ -30,8 +30,8 @@ class Token:
     templated_policies: tuple[Document, ...]
     local: bool
     auth_method: str
-    created: datetime | None = field(metadata=go("CreateTime"))
-    expires: datetime | None = field(metadata=go("ExpirationTime"))
+    created: datetime | None = field(metadata=json_key("CreateTime"))
+    expires: datetime | None = field(metadata=json_key("ExpirationTime"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,11 +6,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Unpack
 
-from pyconsul_agent.api.calls import MISSING, Call, Options, ReadOptions, command, escaped, given, listed, reading
+from pyconsul_agent.api.calls import (
+    MISSING,
+    Call,
+    Options,
+    ReadOptions,
+    command,
+    omit_empty,
+    quote_name,
+    read_call,
+    to_name_list,
+)
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.health import HealthCheck, ServiceInfo, Status, checked_status
+from pyconsul_agent.api.health import HealthCheck, ServiceInfo, Status, validate_status
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import Document, by_name, document, go, many, optional
+from pyconsul_agent.api.rows import Document, json_key, list_parser, mapping_parser, optional_parser, parse_document
 
 AGENT = "/v1/agent"
 UNHEALTHY = (404, 429, 503)
@@ -24,10 +34,10 @@ class Member:
     """A member of a gossip pool."""
 
     name: str
-    address: str = field(metadata=go("Addr"))
+    address: str = field(metadata=json_key("Addr"))
     port: int
     tags: Mapping[str, str]
-    status_code: int = field(metadata=go("Status"), repr=False)
+    status_code: int = field(metadata=json_key("Status"), repr=False)
 
     @property
     def status(self) -> str:
@@ -39,7 +49,7 @@ class Member:
 class LocalHealth:
     """A local service and its checks. `status` is the aggregated check status, or "maintenance"."""
 
-    status: str = field(metadata=go("AggregatedStatus"))
+    status: str = field(metadata=json_key("AggregatedStatus"))
     service: ServiceInfo
     checks: tuple[HealthCheck, ...]
 
@@ -71,24 +81,24 @@ class LocalAgent(Group[M]):
         """
         definition = service_definition(name, port, address, id, tags, meta)
         if definition["ID"]:
-            escaped(definition["ID"])  # reject an ID that could not be deregistered later
+            quote_name(definition["ID"])  # reject an ID that could not be deregistered later
         body = {**definition, **check_definitions(checks), **(extra or {})}
-        return registering(options, body).with_query({"replace-existing-checks": True})
+        return register_call(options, body).with_query({"replace-existing-checks": True})
 
     @operation
     def deregister(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Deregister a service and its checks. Does nothing if the service does not exist."""
-        return removal("service", id, options)
+        return deregister_call("service", id, options)
 
     @operation
     def services(self, **options: Unpack[ReadOptions]) -> Call[Mapping[str, ServiceInfo]]:
         """Return the agent's services by ID."""
-        return reading(f"{AGENT}/services", by_name(ServiceInfo), options, filters=True)
+        return read_call(f"{AGENT}/services", mapping_parser(ServiceInfo), options, filters=True)
 
     @operation
     def service(self, id: str, **options: Unpack[ReadOptions]) -> Call[ServiceInfo | None]:
         """Return the local service with the given ID, or None if it does not exist."""
-        return reading(f"{AGENT}/service/{escaped(id)}", optional(ServiceInfo), options, accepted=MISSING)
+        return read_call(f"{AGENT}/service/{quote_name(id)}", optional_parser(ServiceInfo), options, accepted=MISSING)
 
     @operation
     def health(self, id: str, **options: Unpack[ReadOptions]) -> Call[LocalHealth | None]:
@@ -96,19 +106,23 @@ class LocalAgent(Group[M]):
 
         This works even if no server is reachable.
         """
-        return reading(f"{AGENT}/health/service/id/{escaped(id)}", optional(LocalHealth), options, accepted=UNHEALTHY)
+        return read_call(
+            f"{AGENT}/health/service/id/{quote_name(id)}", optional_parser(LocalHealth), options, accepted=UNHEALTHY
+        )
 
     @operation
     def health_by_name(self, name: str, **options: Unpack[ReadOptions]) -> Call[list[LocalHealth]]:
         """Return the health of all local instances of a service."""
-        return reading(f"{AGENT}/health/service/name/{escaped(name)}", many(LocalHealth), options, accepted=UNHEALTHY)
+        return read_call(
+            f"{AGENT}/health/service/name/{quote_name(name)}", list_parser(LocalHealth), options, accepted=UNHEALTHY
+        )
 
     @operation
     def register_check(
         self, name: str, check: Check, *, service_id: str = "", **options: Unpack[Options]
     ) -> Call[None]:
         """Add a check to a service, or to the node if `service_id` is omitted. The check ID defaults to `name`."""
-        body = {**_definition(check), "Name": name, **given(ServiceID=service_id)}
+        body = {**_definition(check), "Name": name, **omit_empty(ServiceID=service_id)}
         if "CheckID" in body:
             body["ID"] = body.pop("CheckID")
         return command("PUT", f"{AGENT}/check/register", options, body)
@@ -116,7 +130,7 @@ class LocalAgent(Group[M]):
     @operation
     def deregister_check(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a check; it is not an error if it does not exist."""
-        return removal("check", id, options)
+        return deregister_call("check", id, options)
 
     @operation
     def update_check(self, id: str, status: Status, output: str = "", **options: Unpack[Options]) -> Call[None]:
@@ -126,7 +140,7 @@ class LocalAgent(Group[M]):
     @operation
     def checks(self, **options: Unpack[ReadOptions]) -> Call[Mapping[str, HealthCheck]]:
         """Return the agent's checks by ID."""
-        return reading(f"{AGENT}/checks", by_name(HealthCheck), options, filters=True)
+        return read_call(f"{AGENT}/checks", mapping_parser(HealthCheck), options, filters=True)
 
     @operation
     def maintenance(
@@ -136,7 +150,7 @@ class LocalAgent(Group[M]):
 
         Services in maintenance mode are excluded from service discovery.
         """
-        path = f"{AGENT}/maintenance" if service_id is None else f"{AGENT}/service/maintenance/{escaped(service_id)}"
+        path = f"{AGENT}/maintenance" if service_id is None else f"{AGENT}/service/maintenance/{quote_name(service_id)}"
         return command("PUT", path, options, query={"enable": "true" if enable else "false", "reason": reason})
 
     @operation
@@ -145,32 +159,32 @@ class LocalAgent(Group[M]):
 
         For example, `info["Config"]["NodeName"]` is its node name.
         """
-        return reading(f"{AGENT}/self", document, options)
+        return read_call(f"{AGENT}/self", parse_document, options)
 
     @operation
     def host(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return memory, CPU and disk information about the agent's host."""
-        return reading(f"{AGENT}/host", document, options)
+        return read_call(f"{AGENT}/host", parse_document, options)
 
     @operation
     def version(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the agent's version and build."""
-        return reading(f"{AGENT}/version", document, options)
+        return read_call(f"{AGENT}/version", parse_document, options)
 
     @operation
     def metrics(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the agent's metrics for the last complete interval."""
-        return reading(f"{AGENT}/metrics", document, options)
+        return read_call(f"{AGENT}/metrics", parse_document, options)
 
     @operation
     def members(self, *, wan: bool = False, **options: Unpack[ReadOptions]) -> Call[list[Member]]:
         """List the members of the agent's LAN or WAN pool."""
-        return reading(f"{AGENT}/members", many(Member), options, {"wan": wan}, filters=True)
+        return read_call(f"{AGENT}/members", list_parser(Member), options, {"wan": wan}, filters=True)
 
     @operation
     def join(self, address: str, *, wan: bool = False, **options: Unpack[Options]) -> Call[None]:
         """Make the agent join a cluster by contacting the member at `address`."""
-        return command("PUT", f"{AGENT}/join/{escaped(address)}", options, query={"wan": wan})
+        return command("PUT", f"{AGENT}/join/{quote_name(address)}", options, query={"wan": wan})
 
     @operation
     def leave(self, **options: Unpack[Options]) -> Call[None]:
@@ -180,7 +194,7 @@ class LocalAgent(Group[M]):
     @operation
     def force_leave(self, node: str, *, prune: bool = False, **options: Unpack[Options]) -> Call[None]:
         """Mark a failed member as left. With `prune`, remove it from the member list entirely."""
-        return command("PUT", f"{AGENT}/force-leave/{escaped(node)}", options, query={"prune": prune})
+        return command("PUT", f"{AGENT}/force-leave/{quote_name(node)}", options, query={"prune": prune})
 
     @operation
     def reload(self, **options: Unpack[Options]) -> Call[None]:
@@ -195,7 +209,7 @@ class LocalAgent(Group[M]):
         **options: Unpack[Options],
     ) -> Call[None]:
         """Set one of the agent's own tokens."""
-        return command("PUT", f"{AGENT}/token/{escaped(kind)}", options, {"Token": secret})
+        return command("PUT", f"{AGENT}/token/{quote_name(kind)}", options, {"Token": secret})
 
 
 def service_definition(
@@ -215,7 +229,7 @@ def service_definition(
         "Name": name,
         "Port": port,
         "Address": address,
-        "Tags": listed("tags", tags),
+        "Tags": to_name_list("tags", tags),
         "Meta": dict(meta or {}),
     }
 
@@ -224,7 +238,7 @@ def check_definitions(checks: Sequence[Check]) -> Mapping[str, Any]:
     """Return the `Checks` field of a registration, or an empty mapping if there are no checks. Raises TypeError."""
     if isinstance(checks, Check | Mapping):
         raise TypeError("checks must be a list of Check, such as [Check.http(url)]")
-    return given(Checks=[_definition(check) for check in checks])
+    return omit_empty(Checks=[_definition(check) for check in checks])
 
 
 def _definition(check: Check) -> Document:
@@ -235,22 +249,22 @@ def _definition(check: Check) -> Document:
     return check.definition
 
 
-def registering(options: Options, definition: Document | None = None) -> Call[None]:
+def register_call(options: Options, definition: Document | None = None) -> Call[None]:
     """Build a call that registers a service."""
     return command("PUT", f"{AGENT}/service/register", options, definition)
 
 
-def removal(kind: str, id: str, options: Options) -> Call[None]:
+def deregister_call(kind: str, id: str, options: Options) -> Call[None]:
     """Build a call that deregisters a service or check.
 
     The 404 that newer Consul versions return for an unknown ID is treated as success.
     """
-    call = command("PUT", f"{AGENT}/{kind}/deregister/{escaped(id)}", options)
+    call = command("PUT", f"{AGENT}/{kind}/deregister/{quote_name(id)}", options)
     call.accepted = MISSING
     return call
 
 
 def check_update(id: str, status: Status, output: str, options: Options) -> Call[None]:
     """Build a call that updates a TTL check."""
-    body = {"Status": checked_status(status), "Output": output}
-    return command("PUT", f"{AGENT}/check/update/{escaped(id)}", options, body)
+    body = {"Status": validate_status(status), "Output": output}
+    return command("PUT", f"{AGENT}/check/update/{quote_name(id)}", options, body)

@@ -8,20 +8,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from pyconsul_agent.api.caller import BlockingCaller, finish
+from pyconsul_agent.api.caller import BlockingCaller, run_blocking
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.connection import Connection, checked_token, with_fallbacks
+from pyconsul_agent.api.connection import Connection, validate_token, with_fallbacks
 from pyconsul_agent.api.directory import BlockingDirectory
 from pyconsul_agent.api.discovery import Address
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import NoAnswer, PermissionDenied
-from pyconsul_agent.api.extras import dependencies
+from pyconsul_agent.api.extras import require_dependencies
 from pyconsul_agent.api.failover import Agents, Route
 from pyconsul_agent.api.kv_calls import read_tree
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.releases import Retries
-from pyconsul_agent.api.transport import Reply, limit_of
+from pyconsul_agent.api.releases import ReleaseRetrier
+from pyconsul_agent.api.transport import Reply, request_timeout
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.api.transports.lanes import Limits
 
@@ -69,11 +69,11 @@ class Consul(BlockingClient):
 
     def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
         self._connection, self._limits = connection, limits
-        self._timeout_s = None if timeout is None else seconds_of(timeout)
+        self._timeout_s = None if timeout is None else to_seconds(timeout)
         self._agents = Agents(connection)
         self._transports = [HTTPTransport(each, limits) for each in self._agents.connections]
         super().__init__(BlockingCaller(self))
-        self._retries = Retries(self._caller)
+        self._retries = ReleaseRetrier(self._caller)
         self._caller.connection, self._caller.retry_release = connection, self._retries.start
         self._directory = BlockingDirectory(self._caller, connection)
 
@@ -104,7 +104,7 @@ class Consul(BlockingClient):
         """Close the client's connections. Calls and watches in progress in other threads raise ConsulError."""
         for transport in self._transports:
             transport.close()
-        finish(self._retries.close())
+        run_blocking(self._retries.close())
         self._directory.close()
 
     def send(
@@ -114,8 +114,8 @@ class Consul(BlockingClient):
 
         `target` is the path and query string. Raises NoAnswer if no response is received.
         """
-        token = checked_token(token)
-        route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
+        token = validate_token(token)
+        route = Route(self._agents, method, target, request_timeout(target, timeout, self._timeout_s))
         while True:
             transport = self._transports[route.position]
             try:
@@ -152,7 +152,7 @@ class Consul(BlockingClient):
         `peer` to choose among the instances imported from a cluster peer.
         """
         limit = self._timeout_s if timeout is None else timeout
-        return finish(self._directory.pick(service, tag, dc, prefer, avoid, limit, peer))
+        return run_blocking(self._directory.pick(service, tag, dc, prefer, avoid, limit, peer))
 
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
         """Return a transport for `httpx.Client(transport=...)` that resolves service names in URLs.
@@ -184,10 +184,10 @@ class Consul(BlockingClient):
 
         keys = SettingsKeys(settings, prefix)
         call = read_tree(keys.folder, options)
-        reply = finish(self._caller.send_call(call, call.target(), call.timeout_s))
+        reply = run_blocking(self._caller.send_call(call, call.target(), call.timeout_s))
         entries = call.result(reply)
         try:
-            finish(keys.check_access(self._caller, entries, reply.is_filtered, options))
+            run_blocking(keys.check_access(self._caller, entries, reply.is_filtered, options))
         except PermissionDenied as error:
             LOG.warning("%s may be using defaults instead of values from Consul: %s", settings.__name__, error)
         else:
@@ -238,7 +238,7 @@ def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]
 
 @contextmanager
 def _renewed(connection: Connection, service: str) -> Iterator[ServiceTLS]:
-    with dependencies("mutual TLS"):
+    with require_dependencies("mutual TLS"):
         from pyconsul_agent.api import consul
         from pyconsul_agent.env.loop_thread import LoopThread
 

@@ -31,7 +31,7 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
     that uses the wrapper.
     """
     found = None
-    for frame in stack(caller):
+    for frame in walk_stack(caller):
         # Python 3.14 and later use LOAD_SPECIAL.
         if _instruction(frame) == "BEFORE_WITH" or _instruction(frame, -1) == "LOAD_SPECIAL":
             found = frame
@@ -47,7 +47,7 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
 def _owner(exits: object, caller: FrameType | None) -> FrameType | None:
     """Return the outermost frame in the chain of calls that passed the `ExitStack` down to `caller`."""
     owner = caller if caller is not None and "enter_context" in caller.f_code.co_names else None
-    for frame in stack(caller):
+    for frame in walk_stack(caller):
         if not any(value is exits for value in list(frame.f_locals.values())):
             break
         owner = frame
@@ -56,7 +56,7 @@ def _owner(exits: object, caller: FrameType | None) -> FrameType | None:
 
 def generator_of_block(caller: FrameType | None) -> FrameType | None:
     """Return the frame of the async generator that is entering a block, or None if a task is entering it directly."""
-    frame = next((frame for frame in stack(caller) if not _is_context_manager(frame)), None)
+    frame = next((frame for frame in walk_stack(caller) if not _is_context_manager(frame)), None)
     return frame if frame is not None and frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR else None
 
 
@@ -71,7 +71,7 @@ def task_in(generator: FrameType) -> asyncio.Task[Any] | None:
     return None
 
 
-def stack(frame: FrameType | None) -> Iterator[FrameType]:
+def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
     """Yield a frame and then each of its callers."""
     while frame is not None:
         yield frame

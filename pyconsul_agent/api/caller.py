@@ -13,8 +13,8 @@ from functools import cached_property
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from pyconsul_agent.api.calls import Call, Query, body_of, target_of
-from pyconsul_agent.api.errors import TokenNotFound, refusal
+from pyconsul_agent.api.calls import Call, Query, encode_body, request_target
+from pyconsul_agent.api.errors import TokenNotFound, error_for_response
 from pyconsul_agent.api.hidden_results import HiddenResults
 from pyconsul_agent.api.peer_reads import NODES, SERVICE_NAMES, peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Transport
@@ -86,7 +86,7 @@ class Caller:
         except TokenNotFound:
             if not call.is_acl_lookup:
                 raise
-            own = target_of("/v1/acl/token/self", {"dc": call.query.get("dc"), "stale": call.query.get("stale")})
+            own = request_target("/v1/acl/token/self", {"dc": call.query.get("dc"), "stale": call.query.get("stale")})
             if (await self.send_call(call, own, call.timeout_s)).status != HTTPStatus.OK:
                 raise
             return call.read(None)
@@ -111,10 +111,10 @@ class Caller:
 
         Names in `path` must already be quoted with `escaped`.
         """
-        target = target_of(path, query)
+        target = request_target(path, query)
         reply = await self.send(method, target, body)
         if not (200 <= reply.status < 300 or reply.status == NOT_FOUND):
-            raise refusal(method, target, reply.status, reply.body)
+            raise error_for_response(method, target, reply.status, reply.body)
         return reply
 
     async def get(self, path: str, query: Query | None = None) -> Reply:
@@ -122,9 +122,9 @@ class Caller:
 
     async def put(self, path: str, document: Any = None, query: Query | None = None) -> Reply:
         """PUT a JSON document, or an empty body for None. Raises APIError for any error status, including 404."""
-        reply = await self.ask("PUT", path, query, body_of(document))
+        reply = await self.ask("PUT", path, query, encode_body(document))
         if reply.status == NOT_FOUND:
-            raise refusal("PUT", path, reply.status, reply.body)
+            raise error_for_response("PUT", path, reply.status, reply.body)
         return reply
 
 
@@ -138,7 +138,9 @@ class _Stopped(BaseException):
 
 
 class BlockingCaller(Caller):
-    """A caller that blocks instead of suspending, so that `finish` can run its coroutines without an event loop."""
+    """A caller that blocks instead of suspending, so that `run_blocking` can run its coroutines without an event
+    loop.
+    """
 
     def __init__(self, transport: BlockingTransport, stopped: threading.Event | None = None) -> None:
         self.transport = transport
@@ -156,7 +158,7 @@ class BlockingCaller(Caller):
             raise _Stopped
 
 
-def finish(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only a BlockingCaller, and return its result."""
     try:
         work.send(None)
@@ -167,7 +169,7 @@ def finish(work: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("this coroutine needs an event loop")
 
 
-class Background:
+class BackgroundThread:
     """A daemon thread that runs one coroutine with its own caller until `stop` is called."""
 
     def __init__(self, name: str, caller: BlockingCaller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
@@ -177,7 +179,7 @@ class Background:
 
         def run() -> None:
             with suppress(_Stopped):
-                finish(work(own))
+                run_blocking(work(own))
 
         self._thread = threading.Thread(target=run, name=name, daemon=True)
         self._thread.start()

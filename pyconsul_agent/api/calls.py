@@ -10,18 +10,18 @@ from datetime import timedelta
 from typing import Any, Generic, SupportsIndex, TypedDict, TypeVar
 from urllib.parse import quote, urlencode
 
-from pyconsul_agent.api.connection import checked_token
-from pyconsul_agent.api.durations import Duration, duration_text, seconds_of
-from pyconsul_agent.api.errors import APIError, BadName, NotFound, refusal
+from pyconsul_agent.api.connection import validate_token
+from pyconsul_agent.api.durations import Duration, duration_text, to_seconds
+from pyconsul_agent.api.errors import APIError, BadName, NotFound, error_for_response
 from pyconsul_agent.api.peer_reads import peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, Reply
 
 T = TypeVar("T", covariant=True)
 Query = Mapping[str, str | int | bool | Sequence[str] | None]
 """Query parameters. None, False and empty values are omitted, and True is sent as "true"."""
-MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError)
+PARSE_ERRORS = (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError)
 MISSING = (NOT_FOUND,)
-LOCAL = ("/v1/agent/", "/v1/event/list")
+AGENT_LOCAL_PATHS = ("/v1/agent/", "/v1/event/list")
 WITHOUT_DC = (
     "/v1/catalog/datacenters",
     "/v1/coordinate/datacenters",
@@ -87,7 +87,7 @@ class Call(Generic[T]):
 
     def target(self, **more: str | int) -> str:
         """Return the path and query string for the request line."""
-        return target_of(self.path, {**self.query, **more})
+        return request_target(self.path, {**self.query, **more})
 
     def with_query(self, more: Query) -> Call[T]:
         """Return a copy of the call with additional query parameters."""
@@ -103,19 +103,21 @@ class Call(Generic[T]):
     def result(self, reply: Reply) -> T:
         """Parse the response and return the call's result. Raises APIError."""
         if not (200 <= reply.status < 300 or reply.status in self.accepted):
-            refused = refusal(self.method, self.target(), reply.status, reply.body)
+            refused = error_for_response(self.method, self.target(), reply.status, reply.body)
             if isinstance(refused, NotFound) and NOT_FOUND in self.accepted and self.is_raw:
                 return self.read(b"")  # older Consul versions return 500 when deleting a missing object
             raise refused
         if reply.status >= 400 and reply.status != NOT_FOUND and not reply.body.lstrip().startswith((b"{", b"[")):
-            raise refusal(self.method, self.target(), reply.status, reply.body)  # the status has its usual meaning
+            raise error_for_response(
+                self.method, self.target(), reply.status, reply.body
+            )  # the status has its usual meaning
         if self._is_foreign(reply):
-            raise refusal(self.method, self.target(), reply.status, reply.body)
+            raise error_for_response(self.method, self.target(), reply.status, reply.body)
         try:
             return self.read(reply.body if self.is_raw else None if reply.status == NOT_FOUND else reply.json())
         except UnicodeDecodeError:  # a binary value was requested as text
             raise
-        except MALFORMED as error:
+        except PARSE_ERRORS as error:
             raise APIError(f"{self.method} {self.path}: unusable response: {error}", reply.status) from None
 
     def _is_foreign(self, reply: Reply) -> bool:
@@ -130,7 +132,7 @@ class Call(Generic[T]):
         return reply.body.lstrip().startswith((b"<", b"404 page", b"Invalid URL path"))
 
 
-def reading(
+def read_call(
     path: str,
     read: Callable[[Any], T],
     options: ReadOptions,
@@ -153,17 +155,17 @@ def reading(
     return Call("GET", path, read, {**(query or {}), **shared}, b"", timeout_s, accepted, is_raw, token=token)
 
 
-def writing(
+def write_call(
     method: str, path: str, read: Callable[[Any], T], options: Options, body: Any = None, query: Query | None = None
 ) -> Call[T]:
     """Build a write call that returns JSON. `body` is either bytes or a JSON-serializable object."""
     shared, timeout_s, token = _shared(path, options, Options.__optional_keys__)
-    return Call(method, path, read, {**(query or {}), **shared}, body_of(body), timeout_s, token=token)
+    return Call(method, path, read, {**(query or {}), **shared}, encode_body(body), timeout_s, token=token)
 
 
 def command(method: str, path: str, options: Options, body: Any = None, query: Query | None = None) -> Call[None]:
     """Build a write call whose response body is ignored."""
-    call = writing(method, path, lambda _: None, options, body, query)
+    call = write_call(method, path, lambda _: None, options, body, query)
     call.is_raw = True
     return call
 
@@ -171,16 +173,16 @@ def command(method: str, path: str, options: Options, body: Any = None, query: Q
 def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tuple[Query, float | None, str | None]:
     """Validate the common options and return the query parameters, timeout and token."""
     check_names(options, known)
-    if options.get("dc") and path.startswith(LOCAL) and not path.startswith("/v1/agent/connect/ca/leaf/"):
+    if options.get("dc") and path.startswith(AGENT_LOCAL_PATHS) and not path.startswith("/v1/agent/connect/ca/leaf/"):
         raise ValueError(f"{path} is served by the agent itself, and cannot be sent to another datacenter")
     if options.get("dc") and path in WITHOUT_DC:
         raise ValueError(f"Consul does not support dc on {path}")
     query = dict(options)
     timeout, token = query.pop("timeout", None), query.pop("token", None)
-    return query, None if timeout is None else seconds_of(timeout), checked_token(token)
+    return query, None if timeout is None else to_seconds(timeout), validate_token(token)
 
 
-def common(options: Options) -> Options:
+def common_options(options: Options) -> Options:
     """Extract the options that every call accepts from a larger set of options."""
     return {"dc": options.get("dc", ""), "timeout": options.get("timeout"), "token": options.get("token")}
 
@@ -196,7 +198,7 @@ def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:
             raise TypeError(f"unexpected keyword argument {name!r}{hint}")
 
 
-def target_of(path: str, query: Query | None) -> str:
+def request_target(path: str, query: Query | None) -> str:
     """Return the path and query string for a request line."""
     pairs = {
         name: "true" if value is True else value
@@ -207,7 +209,7 @@ def target_of(path: str, query: Query | None) -> str:
     return f"{path}?{text}" if text else path
 
 
-def body_of(document: Any) -> bytes:
+def encode_body(document: Any) -> bytes:
     """Encode a request body as JSON. Bytes are sent unchanged, and None is an empty body. Raises TypeError."""
     if document is None or isinstance(document, bytes):
         return document or b""
@@ -224,18 +226,18 @@ def _plain(value: object) -> Any:
     raise TypeError(f"{type(value).__name__} cannot be sent as JSON")
 
 
-def given(**fields: Any) -> dict[str, Any]:
+def omit_empty(**fields: Any) -> dict[str, Any]:
     """Return only the non-empty fields, because older Consul versions reject unknown field names."""
     return {name: value for name, value in fields.items() if value}
 
 
 class Unchecked(str):
-    """A name that `escaped` does not validate, for callers that want the agent's own error message."""
+    """A name that `quote_name` does not validate, for callers that want the agent's own error message."""
 
     __slots__ = ()
 
 
-def escaped(name: str) -> str:
+def quote_name(name: str) -> str:
     """Quote a name, including any slashes, as a single path segment.
 
     Raises ValueError if the name would not reach the agent unchanged.
@@ -251,14 +253,14 @@ def escaped(name: str) -> str:
     return quote(name, safe="")
 
 
-def encoded(value: str | bytes) -> bytes:
+def encode_value(value: str | bytes) -> bytes:
     """Convert a KV value to bytes. Raises TypeError unless it is str or bytes."""
     if not isinstance(value, str | bytes):
         raise TypeError(f"a value must be str or bytes, not {type(value).__name__}")
     return value.encode() if isinstance(value, str) else value
 
 
-def listed(what: str, names: Sequence[str]) -> list[str]:
+def to_name_list(what: str, names: Sequence[str]) -> list[str]:
     """Convert a sequence of names to a list.
 
     Raises TypeError for a plain string, which would be split into characters.
@@ -268,16 +270,16 @@ def listed(what: str, names: Sequence[str]) -> list[str]:
     return list(names)
 
 
-def checked_index(cas: int | None) -> int | None:
+def validate_index(cas: int | None) -> int | None:
     """Validate a check-and-set index.
 
     Values such as False or "" raise TypeError, because they would be dropped from the query and make the write
     unconditional.
     """
-    return None if cas is None else unsigned("cas", cas)
+    return None if cas is None else validate_unsigned("cas", cas)
 
 
-def unsigned(name: str, number: int | str) -> int:
+def validate_unsigned(name: str, number: int | str) -> int:
     """Validate an index or flags value, given as an int or a string of digits. Raises TypeError or ValueError."""
     if isinstance(number, str) and number.isdecimal():
         number = int(number)

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any, Unpack
 
 from pyconsul_agent.api.agent import service_definition
-from pyconsul_agent.api.calls import Call, Options, ReadOptions, command, escaped, given, reading
+from pyconsul_agent.api.calls import Call, Options, ReadOptions, command, omit_empty, quote_name, read_call
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.health import Node, ServiceInfo, Status, checked_status, nearby
+from pyconsul_agent.api.health import Node, ServiceInfo, Status, node_query_params, validate_status
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import Document, by_name, documents, go, many, one
+from pyconsul_agent.api.rows import Document, json_key, list_parser, mapping_parser, parse_documents, parser_for
 
 CATALOG = "/v1/catalog"
 THRESHOLDS = ("SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCritical")
@@ -21,17 +21,17 @@ THRESHOLDS = ("SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCr
 class CatalogService:
     """A service instance in the catalog."""
 
-    name: str = field(metadata=go("ServiceName"))
-    id: str = field(metadata=go("ServiceID"))
+    name: str = field(metadata=json_key("ServiceName"))
+    id: str = field(metadata=json_key("ServiceID"))
     node: str
-    own_address: str = field(metadata=go("ServiceAddress"))
-    node_address: str = field(metadata=go("Address"))
-    port: int = field(metadata=go("ServicePort"))
-    tags: tuple[str, ...] = field(metadata=go("ServiceTags"))
-    meta: Mapping[str, str] = field(metadata=go("ServiceMeta"))
-    kind: str = field(metadata=go("ServiceKind"))
+    own_address: str = field(metadata=json_key("ServiceAddress"))
+    node_address: str = field(metadata=json_key("Address"))
+    port: int = field(metadata=json_key("ServicePort"))
+    tags: tuple[str, ...] = field(metadata=json_key("ServiceTags"))
+    meta: Mapping[str, str] = field(metadata=json_key("ServiceMeta"))
+    kind: str = field(metadata=json_key("ServiceKind"))
     datacenter: str
-    peer: str = field(default="", repr=False, metadata=go("PeerName"))
+    peer: str = field(default="", repr=False, metadata=json_key("PeerName"))
 
     @property
     def address(self) -> str:
@@ -53,26 +53,28 @@ class Catalog(Group[M]):
     @operation
     def datacenters(self, **options: Unpack[ReadOptions]) -> Call[list[str]]:
         """List the known datacenters, nearest first."""
-        return reading(f"{CATALOG}/datacenters", many(str), options)
+        return read_call(f"{CATALOG}/datacenters", list_parser(str), options)
 
     @operation
     def nodes(
         self, *, near: str = "", node_meta: Mapping[str, str] | None = None, **options: Unpack[ReadOptions]
     ) -> Call[list[Node]]:
         """List all nodes."""
-        return reading(f"{CATALOG}/nodes", many(Node), options, nearby(near, node_meta), filters=True)
+        return read_call(
+            f"{CATALOG}/nodes", list_parser(Node), options, node_query_params(near, node_meta), filters=True
+        )
 
     @operation
     def node(self, name: str, **options: Unpack[ReadOptions]) -> Call[NodeServices | None]:
         """Return a node and its services, or None if the node does not exist. `filter` applies to the services."""
-        return reading(f"{CATALOG}/node-services/{escaped(name)}", _node_services, options, filters=True)
+        return read_call(f"{CATALOG}/node-services/{quote_name(name)}", _node_services, options, filters=True)
 
     @operation
     def services(
         self, *, node_meta: Mapping[str, str] | None = None, **options: Unpack[ReadOptions]
     ) -> Call[Mapping[str, tuple[str, ...]]]:
         """Return a mapping from each service name to the tags of its instances."""
-        return reading(f"{CATALOG}/services", _tags_by_name, options, nearby("", node_meta), filters=True)
+        return read_call(f"{CATALOG}/services", _tags_by_name, options, node_query_params("", node_meta), filters=True)
 
     @operation
     def service(
@@ -89,13 +91,15 @@ class Catalog(Group[M]):
 
         With `connect`, list the instances that accept mutual TLS connections for the service.
         """
-        path = f"{CATALOG}/{'connect' if connect else 'service'}/{escaped(name)}"
-        return reading(path, many(CatalogService), options, {"tag": tag, **nearby(near, node_meta)}, filters=True)
+        path = f"{CATALOG}/{'connect' if connect else 'service'}/{quote_name(name)}"
+        return read_call(
+            path, list_parser(CatalogService), options, {"tag": tag, **node_query_params(near, node_meta)}, filters=True
+        )
 
     @operation
     def gateway_services(self, gateway: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
         """List the services associated with an ingress or terminating gateway."""
-        return reading(f"{CATALOG}/gateway-services/{escaped(gateway)}", documents, options)
+        return read_call(f"{CATALOG}/gateway-services/{quote_name(gateway)}", parse_documents, options)
 
     @operation
     def register(
@@ -119,7 +123,7 @@ class Catalog(Group[M]):
         `status` adds a check with a fixed status. Passing network `checks` marks the node as external, so that agents
         with `external_checks` enabled run them. Use `extra` to pass additional request fields by their Consul names.
         """
-        body: dict[str, Any] = {"Node": node, "Address": address, **given(NodeMeta=node_meta)}
+        body: dict[str, Any] = {"Node": node, "Address": address, **omit_empty(NodeMeta=node_meta)}
         if service:
             body["Service"] = service_definition(service, port, "", service_id, tags, meta)
             body["Service"]["Service"] = body["Service"].pop("Name")
@@ -128,7 +132,7 @@ class Catalog(Group[M]):
         if status is not None:
             own_id = service_id or service
             check = {"CheckID": f"service:{own_id}" if service else "node", "ServiceID": own_id, "Name": "external"}
-            body["Check"] = {**check, "Status": checked_status(status)}
+            body["Check"] = {**check, "Status": validate_status(status)}
         if checks:
             body["NodeMeta"] = {"external-node": "true", **(node_meta or {})}
             body["Checks"] = [_external(check, number, service_id or service) for number, check in enumerate(checks, 1)]
@@ -141,7 +145,7 @@ class Catalog(Group[M]):
         """Remove a service, a check, or, if neither is given, the node with all its services and checks."""
         if "" in (service_id, check_id):
             raise ValueError("an empty service_id or check_id would remove the whole node")
-        body = {"Node": node, **given(ServiceID=service_id, CheckID=check_id)}
+        body = {"Node": node, **omit_empty(ServiceID=service_id, CheckID=check_id)}
         return command("PUT", f"{CATALOG}/deregister", options, body)
 
 
@@ -162,7 +166,7 @@ def _external(check: Check, number: int, service_id: str) -> Document:
 
 
 def _node_services(value: Any) -> NodeServices | None:
-    return one(NodeServices)(value) if value and value.get("Node") else None
+    return parser_for(NodeServices)(value) if value and value.get("Node") else None
 
 
 def _tags_by_name(value: Any) -> Mapping[str, tuple[str, ...]]:
@@ -170,4 +174,4 @@ def _tags_by_name(value: Any) -> Mapping[str, tuple[str, ...]]:
 
     Consul's tag order varies between responses, which a watch would mistake for a change.
     """
-    return by_name(tuple[str, ...])({name: sorted(tags or ()) for name, tags in (value or {}).items()})
+    return mapping_parser(tuple[str, ...])({name: sorted(tags or ()) for name, tags in (value or {}).items()})

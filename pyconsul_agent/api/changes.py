@@ -12,11 +12,11 @@ from datetime import datetime
 from http import HTTPStatus
 from typing import Any, Literal, TypedDict, cast
 
-from pyconsul_agent.api.caller import BlockingCaller, Caller, finish
-from pyconsul_agent.api.calls import Call, Options, Query, ReadOptions, check_names, reading, writing
+from pyconsul_agent.api.caller import BlockingCaller, Caller, run_blocking
+from pyconsul_agent.api.calls import Call, Options, Query, ReadOptions, check_names, read_call, write_call
 from pyconsul_agent.api.errors import APIError, ChangesGone, RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.rows import Document, document
+from pyconsul_agent.api.rows import Document, parse_document
 from pyconsul_agent.api.transport import CONNECT_S, JITTER
 from pyconsul_agent.api.watching import PAUSE_S, PAUSE_S_MAX, POLL_S, WAIT_S, wait_text
 from pyconsul_agent.backoff import backoff_s
@@ -212,7 +212,7 @@ def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
         rewound = tuple((row["Key"], row["Reason"]) for row in answer.get("Rewound", ()))
         return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names, skipped, rewound)
 
-    call = writing("PUT", f"{PATH}/rollback", plan, options, query={**query, "values": True})
+    call = write_call("PUT", f"{PATH}/rollback", plan, options, query={**query, "values": True})
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
 
 
@@ -225,7 +225,7 @@ def forget_values(key: str, options: Options, *, recurse: bool = False) -> Call[
         raise ValueError("the key must not be empty")
     # Wrapping the prefix in a list sends it even if it is empty.
     query: Query = {"prefix": [key]} if recurse else {"key": key}
-    return writing("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query=query)
+    return write_call("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query=query)
 
 
 def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
@@ -246,7 +246,7 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
             raise APIError(f"the agent runs an older release, which cannot select changes by {narrowing[0]}")
         return _changes(answer)
 
-    call = reading(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
+    call = read_call(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
     call.is_blocking = False  # the index is a cursor, so a generic watch would skip changes
     return call
 
@@ -293,7 +293,7 @@ def _change(row: Any, history: str) -> Change:
 
 
 def _entry(row: Any) -> Document | None:
-    return document(row["Entry"]) if "Entry" in row else None
+    return parse_document(row["Entry"]) if "Entry" in row else None
 
 
 def _value(row: Any) -> bytes | None:
@@ -319,7 +319,7 @@ class Follower:
 
     def _ask_at_once(self) -> None:
         if isinstance(self._caller, BlockingCaller):
-            finish(self._try_to_begin(self._call.timeout_s))
+            run_blocking(self._try_to_begin(self._call.timeout_s))
             return
         import asyncio  # synchronous programs should not import asyncio
 

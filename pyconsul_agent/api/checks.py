@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self, TypedDict, Unpack
 
-from pyconsul_agent.api.calls import check_names, given, listed
-from pyconsul_agent.api.durations import Duration, duration_text, seconds_of
-from pyconsul_agent.api.health import Status, checked_status
+from pyconsul_agent.api.calls import check_names, omit_empty, to_name_list
+from pyconsul_agent.api.durations import Duration, duration_text, to_seconds
+from pyconsul_agent.api.health import Status, validate_status
 from pyconsul_agent.api.rows import Document, frozen
 
 INTERVAL = "10s"
@@ -73,7 +73,7 @@ class Check:
     @classmethod
     def ttl(cls, ttl: Duration, **options: Unpack[CheckOptions]) -> Self:
         """Create a check that becomes critical unless `agent.update_check` is called at least once every `ttl`."""
-        if not seconds_of(ttl):
+        if not to_seconds(ttl):
             raise ValueError(f"ttl must be a number of seconds above 0: {ttl!r}")
         return cls({"TTL": ttl, **_common(options, CheckOptions.__optional_keys__)})
 
@@ -82,7 +82,9 @@ class Check:
         """Create a check that mirrors the health of another service (given by ID) or another node."""
         if not (service or node):
             raise ValueError("an alias check requires a service or a node")
-        return cls({**given(AliasService=service, AliasNode=node), **_common(options, CheckOptions.__optional_keys__)})
+        return cls(
+            {**omit_empty(AliasService=service, AliasNode=node), **_common(options, CheckOptions.__optional_keys__)}
+        )
 
     @classmethod
     def http(
@@ -106,7 +108,7 @@ class Check:
         somewhere in the body. `expect_json` maps paths in a JSON body to their required values. HashiCorp Consul agents
         reject these three options.
         """
-        expect = given(Status=list(expect_status), Body=expect_body, JSON=dict(expect_json or {}))
+        expect = omit_empty(Status=list(expect_status), Body=expect_body, JSON=dict(expect_json or {}))
         header = {name: [value] for name, value in (headers or {}).items()}
         return cls._probe(
             options,
@@ -163,12 +165,12 @@ class Check:
 
         Exit code 0 is passing, and 1 is a warning. The agent must have `enable_script_checks` set.
         """
-        return cls._probe(options, Args=listed("arguments", arguments))
+        return cls._probe(options, Args=to_name_list("arguments", arguments))
 
     @classmethod
     def docker(cls, container: str, arguments: Sequence[str], **options: Unpack[ProbeOptions]) -> Self:
         """Create a check that runs a program in a Docker container. Exit code 0 is passing, and 1 is a warning."""
-        return cls._probe(options, DockerContainerID=container, Args=listed("arguments", arguments))
+        return cls._probe(options, DockerContainerID=container, Args=to_name_list("arguments", arguments))
 
     @classmethod
     def os_service(cls, name: str, /, **options: Unpack[ProbeOptions]) -> Self:
@@ -177,11 +179,11 @@ class Check:
 
     @classmethod
     def _probe(cls, options: ProbeOptions, **fields: Any) -> Self:
-        return cls({**given(**fields), "Interval": INTERVAL, **_common(options, ProbeOptions.__optional_keys__)})
+        return cls({**omit_empty(**fields), "Interval": INTERVAL, **_common(options, ProbeOptions.__optional_keys__)})
 
 
 def _common(options: Mapping[str, Any], known: frozenset[str]) -> dict[str, Any]:
     check_names(options, known)
     if "status" in options:
-        checked_status(options["status"])
+        validate_status(options["status"])
     return {_FIELDS[name]: value for name, value in options.items()}

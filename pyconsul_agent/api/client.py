@@ -10,15 +10,25 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.api.agent import LocalAgent, check_definitions, service_definition
 from pyconsul_agent.api.caller import BlockingCaller, Caller
-from pyconsul_agent.api.calls import MISSING, Call, Options, Query, ReadOptions, encoded, escaped, reading, unsigned
+from pyconsul_agent.api.calls import (
+    MISSING,
+    Call,
+    Options,
+    Query,
+    ReadOptions,
+    encode_value,
+    quote_name,
+    read_call,
+    validate_unsigned,
+)
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Follower, read_changes
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.elections import BlockingElection, Election
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.api.health import Health, Instance, read_instances
-from pyconsul_agent.api.holds import GRACE_S, LockHold, Terms
+from pyconsul_agent.api.holds import GRACE_S, LockHold, LockSettings
 from pyconsul_agent.api.kv import KV, BlockingKV
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry
 from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings, S
@@ -41,7 +51,7 @@ from pyconsul_agent.api.operator import Operator, Snapshots
 from pyconsul_agent.api.peerings import Peerings
 from pyconsul_agent.api.queries import Queries
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
-from pyconsul_agent.api.rows import first
+from pyconsul_agent.api.rows import first_item_parser
 from pyconsul_agent.api.semaphores import SemaphoreHold
 from pyconsul_agent.api.sessions import Sessions
 from pyconsul_agent.api.txn import Txn, TxnResult, transaction
@@ -132,7 +142,7 @@ class Calls(Group[M]):
         """
         query: Query = {"limit": limit, "newest": newest}
         if index is not None:
-            query = {**query, "index": unsigned("index", index), "wait": wait_text(seconds_of(wait))}
+            query = {**query, "index": validate_unsigned("index", index), "wait": wait_text(to_seconds(wait))}
         return read_changes(options, query)
 
     @following
@@ -141,12 +151,12 @@ class Calls(Group[M]):
 
         The watch retries during outages. Raises ChangesGone if the journal cannot continue from the watch's position.
         """
-        return Follower(self._caller, None if index is None else unsigned("index", index), options)
+        return Follower(self._caller, None if index is None else validate_unsigned("index", index), options)
 
     @operation
     def leader(self, service: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
         """Return the current leader's candidate name (see `leading`), or None if there is no leader."""
-        return reading(KV_PATH + escaped(LEADER_KEY.format(service)), _candidate, options, accepted=MISSING)
+        return read_call(KV_PATH + quote_name(LEADER_KEY.format(service)), _candidate, options, accepted=MISSING)
 
 
 if TYPE_CHECKING:
@@ -214,7 +224,7 @@ class Client(AwaitedCalls):
         last holder releases it.
         `grace` is how long the block may keep running after SIGTERM.
         """
-        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key, grace))
+        hold = LockHold(self._caller, key, encode_value(value), _terms(key, ttl, timeout, delete_key, grace))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def semaphore(
@@ -232,7 +242,7 @@ class Client(AwaitedCalls):
     ) -> Lock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(
-            self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key, grace)
+            self._caller, prefix, limit, encode_value(value), _terms(prefix, ttl, timeout, delete_key, grace)
         )
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
@@ -352,7 +362,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         passing True. With `delete_key`, the key is deleted when its last holder releases it.
         `grace` is how long the block may keep running after SIGTERM.
         """
-        hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key, grace))
+        hold = LockHold(self._caller, key, encode_value(value), _terms(key, ttl, timeout, delete_key, grace))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
     def semaphore(
@@ -370,7 +380,7 @@ class BlockingClient(BlockingCalls, blocking=True):
     ) -> BlockingLock:
         """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(
-            self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key, grace)
+            self._caller, prefix, limit, encode_value(value), _terms(prefix, ttl, timeout, delete_key, grace)
         )
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
@@ -476,19 +486,19 @@ def _interrupt(given: bool | None) -> bool:
     return given
 
 
-def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool, grace: Duration) -> Terms:
-    timeout_s = None if timeout is None else seconds_of(timeout)
-    return Terms(
+def _terms(name: str, ttl: Duration, timeout: Duration | None, deletes_key: bool, grace: Duration) -> LockSettings:
+    timeout_s = None if timeout is None else to_seconds(timeout)
+    return LockSettings(
         name,
-        seconds_of(ttl),
+        to_seconds(ttl),
         timeout_s,
         deletes_key=deletes_key,
         marks_session=True,
         retries_release=True,
-        grace_s=seconds_of(grace),
+        grace_s=to_seconds(grace),
     )
 
 
 def _candidate(rows: Any) -> str | None:
-    entry = first(Entry)(rows)
+    entry = first_item_parser(Entry)(rows)
     return entry.text if entry is not None and entry.session else None

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from urllib.parse import unquote, urlsplit
 
-from pyconsul_agent.api.reloading import Reloaded, can_reload
+from pyconsul_agent.api.reloading import ReloadingValue, can_reload
 from pyconsul_agent.env import address_file
 from pyconsul_agent.errors import ConfigError, DecodeError
 
-DEFAULT = "127.0.0.1:8500"
+DEFAULT_ADDRESS = "127.0.0.1:8500"
 FALSE = {"", "0", "f", "false"}
 TLS_FILES = ("CONSUL_CACERT", "CONSUL_CAPATH", "CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY")
 UUID_CHARACTERS = 36
@@ -45,8 +45,8 @@ class Connection:
     """The value of the `Authorization` header, for a reverse proxy in front of the agent."""
     fallbacks: tuple[Connection, ...] = ()
     """Other agents in the same datacenter to try if this agent does not respond."""
-    _token_file: Reloaded[str] | None = field(default=None, repr=False, compare=False)
-    _tls_files: Reloaded[ssl.SSLContext] | None = field(default=None, repr=False, compare=False)
+    _token_file: ReloadingValue[str] | None = field(default=None, repr=False, compare=False)
+    _tls_files: ReloadingValue[ssl.SSLContext] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Raise ConfigError for a malformed token, before an HTTP library can leak it in an error message."""
@@ -72,13 +72,13 @@ class Connection:
         return (self.tls or _tls({})) if self.url.startswith("https://") else None
 
 
-def identity_of(connection: Connection) -> tuple[object, ...]:
+def connection_key(connection: Connection) -> tuple[object, ...]:
     """Return a key that is equal for connections that see the same data, even after the token file is rotated."""
     token = connection.token if connection._token_file is None else connection._token_file.paths
     return connection.url, token, connection.authorization
 
 
-def checked_token(token: str | None) -> str | None:
+def validate_token(token: str | None) -> str | None:
     """Validate a per-call token; None means the client's token.
 
     Raises TypeError or ValueError without revealing the token.
@@ -130,7 +130,7 @@ def from_environment(
 
     Raises a ConfigError that identifies any invalid variable.
     """
-    text = url or environ.get("CONSUL_HTTP_ADDR") or address_file.url(environ) or DEFAULT
+    text = url or environ.get("CONSUL_HTTP_ADDR") or address_file.url(environ) or DEFAULT_ADDRESS
     if "://" not in text:
         is_tls = tls is not None or environ.get("CONSUL_HTTP_SSL", "").lower() not in FALSE
         text = f"{'https' if is_tls else 'http'}://{text}"
@@ -138,7 +138,7 @@ def from_environment(
     if not token:
         token = _token(environ)
         if paths := _reloadable(environ, ["CONSUL_HTTP_TOKEN_FILE"]):
-            token_file = Reloaded(_token, paths, token.strip())
+            token_file = ReloadingValue(_token, paths, token.strip())
     text, credentials = _without_credentials(text)
     authorization = _basic(credentials or environ.get("CONSUL_HTTP_AUTH", ""))
     if tls is not None and not text.startswith("https://"):
@@ -153,7 +153,7 @@ def from_environment(
     if tls is None:
         tls = _tls(environ)
         if paths := _reloadable(environ, TLS_FILES):
-            tls_files = Reloaded(
+            tls_files = ReloadingValue(
                 _tls, {**paths, "CONSUL_HTTP_SSL_VERIFY": environ.get("CONSUL_HTTP_SSL_VERIFY", "")}, tls
             )
     return replace(connection, tls=tls, server_name=environ.get("CONSUL_TLS_SERVER_NAME") or None, _tls_files=tls_files)

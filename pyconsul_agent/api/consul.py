@@ -12,14 +12,14 @@ import aiohttp
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
-from pyconsul_agent.api.connection import Connection, checked_token, with_fallbacks
+from pyconsul_agent.api.connection import Connection, validate_token, with_fallbacks
 from pyconsul_agent.api.discovery import Address
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import NoAnswer
 from pyconsul_agent.api.failover import Agents, Route
-from pyconsul_agent.api.releases import Retries
+from pyconsul_agent.api.releases import ReleaseRetrier
 from pyconsul_agent.api.resolver import AsyncDirectory, ServiceConnector, ServiceResolver
-from pyconsul_agent.api.transport import CLOSED, Reply, limit_of
+from pyconsul_agent.api.transport import CLOSED, Reply, request_timeout
 from pyconsul_agent.api.transports.aio import AiohttpTransport
 from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.errors import ConsulError
@@ -64,12 +64,12 @@ class Consul(Client):
 
     def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
         self._connection, self._limits = connection, limits
-        self._timeout_s = None if timeout is None else seconds_of(timeout)
+        self._timeout_s = None if timeout is None else to_seconds(timeout)
         self._agents = Agents(connection)
         self._transports: list[AiohttpTransport] = []
         self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
-        self._retries = Retries(self._caller)
+        self._retries = ReleaseRetrier(self._caller)
         self._caller.connection, self._caller.retry_release = connection, self._retries.start
         self._directory = AsyncDirectory(self._caller, connection)
 
@@ -118,8 +118,8 @@ class Consul(Client):
             raise ConsulError(f"{CLOSED}: it cannot be used outside of `async with` or after `aclose`")
         if not self._transports:
             self._transports = [AiohttpTransport(each, self._limits) for each in self._agents.connections]
-        transports, token = self._transports, checked_token(token)
-        route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
+        transports, token = self._transports, validate_token(token)
+        route = Route(self._agents, method, target, request_timeout(target, timeout, self._timeout_s))
         while True:
             transport = transports[route.position]
             try:

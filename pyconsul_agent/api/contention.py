@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import random
 
-GROWTH = 8
+GROWTH_FACTOR = 8
 DELAY_S_MAX = 1.0
 LOSSES_MAX = 4
 
 
-class Contention:
+class ContentionBackoff:
     """The backoff state of one client that is waiting for a lock."""
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class Contention:
     def note_lost_race(self, took_s: float) -> None:
         """Choose a new random delay. `took_s`, the failed attempt's duration, estimates the collision window."""
         self._losses = min(self._losses + 1, LOSSES_MAX)
-        self._left_s = random.uniform(0, min(took_s * GROWTH**self._losses, DELAY_S_MAX))  # noqa: S311
+        self._left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._losses, DELAY_S_MAX))  # noqa: S311
         self._free_since = None
 
     def delay_s(self, now: float, *, is_free: bool) -> float:

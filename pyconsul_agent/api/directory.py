@@ -11,15 +11,15 @@ from http import HTTPStatus
 from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from pyconsul_agent.api.caller import Background, BlockingCaller, Caller
-from pyconsul_agent.api.calls import Call, Query, reading
-from pyconsul_agent.api.connection import Connection, identity_of
+from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller
+from pyconsul_agent.api.calls import Call, Query, read_call
+from pyconsul_agent.api.connection import Connection, connection_key
 from pyconsul_agent.api.discovery import NONE_PASSING, Address, Destination, Destinations, ServiceName, service_name
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import NoInstance, PermissionDenied
-from pyconsul_agent.api.health import instances_of, read_instances
+from pyconsul_agent.api.health import parse_instances, read_instances
 from pyconsul_agent.api.local_copy import LocalCopy
-from pyconsul_agent.api.rows import many
+from pyconsul_agent.api.rows import list_parser
 from pyconsul_agent.api.tables import Table
 from pyconsul_agent.errors import ConsulError
 
@@ -30,7 +30,7 @@ FAILOVERS_MAX = 8
 TABLES_MAX = 256
 """The maximum number of cached lookup tables per client. Beyond this limit, the oldest table is evicted."""
 STOP_S = 5.0
-NEEDED = "it needs service:read and node:read"
+PERMISSION_HINT = "it needs service:read and node:read"
 NEEDED_FOR_PEERS = "it needs service:write on any service, or read on all services and nodes"
 
 _SHARED: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
@@ -80,7 +80,7 @@ class Directory:
         tags = tuple(filter(None, [tag] if isinstance(tag, str) else tag))
         name = ServiceName(service, tags, datacenter, "", peer)
         try:
-            found = await self._passing(name, "service", None if timeout is None else seconds_of(timeout))
+            found = await self._passing(name, "service", None if timeout is None else to_seconds(timeout))
         except NoInstance as error:
             site = f" of the peer {peer}" if peer else ""
             raise NoInstance(f"{'.'.join([*tags, service])}{site}: {error}") from None
@@ -97,7 +97,7 @@ class Directory:
             found = await self._elsewhere(name, via, end) or found
         if found:
             return found
-        needed = NEEDED_FOR_PEERS if name.peer else NEEDED
+        needed = NEEDED_FOR_PEERS if name.peer else PERMISSION_HINT
         if table.is_filtered:
             raise PermissionDenied(f"the token may not read the service's instances: {needed}", HTTPStatus.FORBIDDEN)
         doubt = "" if table.is_filtered is False else f", or the token may not read it: {needed}"
@@ -133,7 +133,7 @@ class Directory:
             return table
         table = Table(read(), service, self._shared_file(key) if service else None)
         if self._connection is not None:
-            table = _SHARED.setdefault((identity_of(self._connection), self.shared_prefix, owner, key), table)
+            table = _SHARED.setdefault((connection_key(self._connection), self.shared_prefix, owner, key), table)
         if (earlier := self._inherited.pop(key, None)) is not None:
             table.start_from(earlier)
         for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
@@ -143,7 +143,7 @@ class Directory:
     def _shared_file(self, key: Hashable) -> LocalCopy | None:
         if not self.shared_prefix or self._connection is None:
             return None
-        digest = hashlib.sha256(repr((identity_of(self._connection), key)).encode()).hexdigest()
+        digest = hashlib.sha256(repr((connection_key(self._connection), key)).encode()).hexdigest()
         return LocalCopy(self.shared_prefix + digest[:32])
 
     async def _value(self, table: Table[T], end: float) -> T:
@@ -205,7 +205,7 @@ class BlockingDirectory(Directory):
         return os.getpid()
 
     def _start(self, work: Work) -> Stoppable:
-        return Background("watch of a service", self._caller, work)
+        return BackgroundThread("watch of a service", self._caller, work)
 
     def close(self) -> None:
         """Stop the watches. The transport must already be closed, which wakes up their threads."""
@@ -217,16 +217,16 @@ def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinati
     is_nearest = name.place == "nearest"
 
     def read(rows: Any) -> Destinations:
-        found = (instance for instance in instances_of(rows) if not node or instance.node == node)
+        found = (instance for instance in parse_instances(rows) if not node or instance.node == node)
         return Destinations((((each.address, each.port), each.weight) for each in found), is_ordered=is_nearest)
 
     query: Query = {"passing": True, "tag": name.tags, "dc": name.datacenter, "near": "_agent" if is_nearest else ""}
-    return reading(read_instances(name.service, query, {}, via).path, read, {"peer": name.peer}, query)
+    return read_call(read_instances(name.service, query, {}, via).path, read, {"peer": name.peer}, query)
 
 
 def _read_node() -> Call[str]:
-    return reading("/v1/agent/self", lambda own: str(own["Config"]["NodeName"]), {})
+    return read_call("/v1/agent/self", lambda own: str(own["Config"]["NodeName"]), {})
 
 
 def _read_datacenters() -> Call[list[str]]:
-    return reading("/v1/catalog/datacenters", many(str), {})
+    return read_call("/v1/catalog/datacenters", list_parser(str), {})

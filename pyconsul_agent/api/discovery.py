@@ -17,8 +17,10 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.hostport import endpoint
 
-NAME = patterns.pattern(r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service(?:\.(?P<dc>[^.]+))?\.consul\.?", re.IGNORECASE)
-PEERED = patterns.pattern(
+NAME_PATTERN = patterns.pattern(
+    r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service(?:\.(?P<dc>[^.]+))?\.consul\.?", re.IGNORECASE
+)
+PEER_NAME_PATTERN = patterns.pattern(
     r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service\.(?P<peer>[^.]+)\.peer\.consul\.?", re.IGNORECASE
 )
 PLACED = patterns.pattern(
@@ -28,7 +30,7 @@ PLACED = patterns.pattern(
 )
 NAMES_MAX = 1024
 NONE_PASSING = "no instance is passing"
-IDEMPOTENT = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
+IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 """The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
 SENDS_MAX = 3
 """The maximum number of times a request is sent, so that a request that crashes servers cannot reach every instance."""
@@ -73,9 +75,9 @@ def service_name(host: str) -> ServiceName | None:
 
     Accepts `[tag.]name.service[.datacenter|.NAME.peer].consul`, and the `local`, `nearest` and `tagged` forms.
     """
-    if asked := PEERED.fullmatch(host):
+    if asked := PEER_NAME_PATTERN.fullmatch(host):
         return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), "", "", asked["peer"])
-    if asked := NAME.fullmatch(host):
+    if asked := NAME_PATTERN.fullmatch(host):
         return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), asked["dc"] or "", "")
     if asked := PLACED.fullmatch(host):
         tags = () if not asked["tag"] else (asked["tag"],) if asked["place"] else tuple(asked["tag"].split("."))
@@ -188,7 +190,7 @@ class Attempts:
         """Choose the first instance. `is_replayable` indicates whether the request body can be sent again."""
         self._found, self._others = found, iter(found)
         self.destination = next(self._others)
-        self._is_idempotent = method.upper() in IDEMPOTENT
+        self._is_idempotent = method.upper() in IDEMPOTENT_METHODS
         self._sends_left = SENDS_MAX if is_replayable else 1
 
     def note_timeout(self) -> None:

@@ -11,7 +11,7 @@ Duration = str | float | timedelta
 """A duration: a number of seconds, a timedelta, or a string with a unit such as "10m"."""
 
 
-def seconds_of(time: Duration) -> float:
+def to_seconds(time: Duration) -> float:
     """Convert a duration to seconds. Raises ValueError or TypeError."""
     if isinstance(time, timedelta):
         time_s = time.total_seconds()
@@ -33,4 +33,4 @@ def seconds_of(time: Duration) -> float:
 
 def duration_text(time: Duration) -> str:
     """Format a duration as a string that Consul accepts. Raises ValueError or TypeError."""
-    return format_duration(round(seconds_of(time) * 1e9))
+    return format_duration(round(to_seconds(time) * 1e9))

@@ -30,9 +30,9 @@ from http import HTTPStatus
 from typing import Any
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import Options, writing
+from pyconsul_agent.api.calls import Options, write_call
 from pyconsul_agent.api.errors import PermissionDenied
-from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, Terms
+from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, LockSettings
 from pyconsul_agent.api.kv_calls import TXN, Entry, write_key
 from pyconsul_agent.api.shielding import perform_idempotent
 from pyconsul_agent.error_codes import ErrorCode, find_code
@@ -51,7 +51,7 @@ class ElectionHold(LockHold):
     """The lock that one candidate holds for one term."""
 
     def __init__(
-        self, caller: Caller, key: str, value: bytes, terms: Terms, previous: ElectionHold | None = None
+        self, caller: Caller, key: str, value: bytes, terms: LockSettings, previous: ElectionHold | None = None
     ) -> None:
         """`previous` is the same candidate's last lock, under which it has stopped working."""
         super().__init__(caller, key, value, terms)
@@ -131,7 +131,7 @@ class ElectionHold(LockHold):
 
     async def _transact(self, steps: list[dict[str, Any]]) -> str:
         """Run a transaction and return its error messages. Raises PermissionDenied."""
-        call = writing("PUT", TXN, _failure, {"timeout": self._limit_s()}, steps)
+        call = write_call("PUT", TXN, _failure, {"timeout": self._limit_s()}, steps)
         failure = await self._caller.perform(replace(call, accepted=(HTTPStatus.CONFLICT,)))
         if find_code(failure, ErrorCode.PERMISSION_DENIED):
             raise PermissionDenied(failure, HTTPStatus.FORBIDDEN)

@@ -11,12 +11,12 @@ import threading
 from collections.abc import Callable
 from typing import Self
 
-from pyconsul_agent.api.caller import Caller, finish
-from pyconsul_agent.api.calls import encoded
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.caller import Caller, run_blocking
+from pyconsul_agent.api.calls import encode_value
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.election_holds import ElectionHold
 from pyconsul_agent.api.errors import LockConflict, RequestFailed
-from pyconsul_agent.api.holds import GRACE_S, Terms
+from pyconsul_agent.api.holds import GRACE_S, LockSettings
 from pyconsul_agent.api.jobs import Job, call_back, check_callback
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, shielded
@@ -47,7 +47,9 @@ class _Election:
         self.key = key
         self._caller = caller
         self._candidate = candidate
-        self._terms = Terms(key, seconds_of(ttl), marks_session=True, retries_release=True, grace_s=seconds_of(grace))
+        self._terms = LockSettings(
+            key, to_seconds(ttl), marks_session=True, retries_release=True, grace_s=to_seconds(grace)
+        )
         self._on_elected = check_callback("on_elected", on_elected, caller)
         self._on_lost = check_callback("on_lost", on_lost, caller)
         self._hold = self._new_hold(caller, None)
@@ -77,7 +79,7 @@ class _Election:
 
     def _new_hold(self, caller: Caller, previous: ElectionHold | None) -> ElectionHold:
         candidate = self._candidate or f"{socket.gethostname()}:{os.getpid()}"
-        return ElectionHold(caller, self.key, encoded(candidate), self._terms, previous)
+        return ElectionHold(caller, self.key, encode_value(candidate), self._terms, previous)
 
     def _start(self) -> None:
         if self._pid:
@@ -157,7 +159,7 @@ class _Election:
         await self._hold.copy_for(self._caller).give_up(IN_FLIGHT_S)  # a stopped thread makes no more requests
 
     async def _wait_until(self, is_leader: bool, timeout: Duration | None) -> bool:
-        end = self._caller.now() + (math.inf if timeout is None else seconds_of(timeout))
+        end = self._caller.now() + (math.inf if timeout is None else to_seconds(timeout))
         while self.is_leader != is_leader:
             job, left_s = self._job, end - self._caller.now()
             if is_leader and (job is None or job.is_done):
@@ -209,14 +211,14 @@ class BlockingElection(_Election):
     def __exit__(self, *_: object) -> None:
         atexit.unregister(self.__exit__)
         try:
-            finish(self._stop())
+            run_blocking(self._stop())
         finally:
             AT_SIGTERM.leave(self)
 
     def wait_elected(self, timeout: Duration | None = None) -> bool:
         """Wait until this process is the leader. Returns False if `timeout` expires first."""
-        return finish(self._wait_until(True, timeout))
+        return run_blocking(self._wait_until(True, timeout))
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until this process is no longer the leader. Returns False if `timeout` expires first."""
-        return finish(self._wait_until(False, timeout))
+        return run_blocking(self._wait_until(False, timeout))

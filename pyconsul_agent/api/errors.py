@@ -132,7 +132,7 @@ def is_passing(error: RequestFailed) -> bool:
     return not isinstance(error, BadRequest) and (error.status >= 500 or error.status == HTTPStatus.TOO_MANY_REQUESTS)
 
 
-def no_answer(url: str, method: str, target: str, cause: Exception, *, was_sent: bool = True) -> NoAnswer:
+def no_response_error(url: str, method: str, target: str, cause: Exception, *, was_sent: bool = True) -> NoAnswer:
     """Convert a transport failure to a NoAnswer or RequestTimeout exception."""
     is_late = isinstance(cause, TimeoutError)
     reason = "timed out" if is_late else str(cause) or type(cause).__name__
@@ -208,7 +208,7 @@ _REWORDED: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
 _OF_THE_JOURNAL = ("/v1/changes", "/v1/changes/rollback")
 
 
-def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
+def error_for_response(method: str, target: str, status: int, body: bytes) -> APIError:
     """Return the exception that corresponds to an HTTP error response."""
     if target.partition("?")[0] in _OF_THE_JOURNAL and (gone := _gone(status, body)) is not None:
         gone.method, gone.target, gone.body = method, target, body

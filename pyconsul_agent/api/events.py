@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Unpack
 
-from pyconsul_agent.api.calls import Call, Options, ReadOptions, encoded, escaped, reading, writing
+from pyconsul_agent.api.calls import Call, Options, ReadOptions, encode_value, quote_name, read_call, write_call
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import go, many, one
+from pyconsul_agent.api.rows import json_key, list_parser, parser_for
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class Event:
     node_filter: str
     service_filter: str
     tag_filter: str
-    lamport_time: int = field(metadata=go("LTime"))
+    lamport_time: int = field(metadata=json_key("LTime"))
 
 
 class Events(Group[M]):
@@ -39,9 +39,11 @@ class Events(Group[M]):
     ) -> Call[Event]:
         """Send an event to the agents whose node, services and tags match these regular expressions."""
         query = {"node": node, "service": service, "tag": tag}
-        return writing("PUT", f"/v1/event/fire/{escaped(name)}", one(Event), options, encoded(payload), query)
+        return write_call(
+            "PUT", f"/v1/event/fire/{quote_name(name)}", parser_for(Event), options, encode_value(payload), query
+        )
 
     @operation
     def recent(self, name: str = "", **options: Unpack[ReadOptions]) -> Call[list[Event]]:
         """List the last 256 events that this agent has received, oldest first, optionally only those with `name`."""
-        return reading("/v1/event/list", many(Event), options, {"name": name})
+        return read_call("/v1/event/list", list_parser(Event), options, {"name": name})

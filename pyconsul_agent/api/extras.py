@@ -21,15 +21,15 @@ DEPENDENCIES = (
 
 
 @contextmanager
-def dependencies(feature: str) -> Iterator[None]:
+def require_dependencies(feature: str) -> Iterator[None]:
     """Wrap imports that need more than the blocking client, and raise a helpful error if a dependency is missing."""
     try:
         yield
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(lack_of(feature, error), name=error.name) from None
+        raise ModuleNotFoundError(missing_dependency_message(feature, error), name=error.name) from None
 
 
-def lack_of(feature: str, error: ModuleNotFoundError) -> str:
+def missing_dependency_message(feature: str, error: ModuleNotFoundError) -> str:
     """Return a message that explains how to install a missing dependency. Re-raises `error` for any other module."""
     if error.name not in DEPENDENCIES:
         raise error
@@ -40,7 +40,7 @@ def lack_of(feature: str, error: ModuleNotFoundError) -> str:
 
 
 @contextmanager
-def extra(name: str, module: str) -> Iterator[None]:
+def require_extra(name: str, module: str) -> Iterator[None]:
     """Wrap imports of an optional module. If it is missing, raise an error that says which extra to install."""
     try:
         yield

@@ -13,28 +13,28 @@ from contextvars import ContextVar
 from http import HTTPStatus
 
 from pyconsul_agent.api.connection import Connection
-from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import NoAnswer, NoLeader, RequestTimeout, refusal
+from pyconsul_agent.api.durations import Duration, to_seconds
+from pyconsul_agent.api.errors import NoAnswer, NoLeader, RequestTimeout, error_for_response
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.transport import Reply, blocked_s, shortened
+from pyconsul_agent.api.transport import Reply, blocked_s, with_remaining_wait
 from pyconsul_agent.env import boot_clock
 
-HOME = 0
+HOME_POSITION = 0
 """The position of the client's own agent in its list of addresses."""
 LEADER_PATH = "/v1/status/leader"
 PROBE_S = 1.0
 """The timeout of a probe. A probe also takes at most a quarter of the timeout of the request that it delays."""
 PROBE_INTERVAL_S = 5.0
-PATIENCE_S = 3.0
+FAILOVER_TIMEOUT_S = 3.0
 """How long an agent may be silent while there is another one to try."""
-PATIENCE_S_MIN = 0.5
+FAILOVER_TIMEOUT_S_MIN = 0.5
 """The lower limit for that time when a short timeout is divided among the agents."""
 
 _PINNED: ContextVar[int | None] = ContextVar("pinned_agent", default=None)
 
 
 @contextmanager
-def at_agent(position: int) -> Iterator[None]:
+def pin_to_agent(position: int) -> Iterator[None]:
     """Within the block, send requests only to the address at `position`."""
     outer = _PINNED.set(position)
     try:
@@ -54,11 +54,11 @@ class Agents:
 
     def __init__(self, connection: Connection) -> None:
         self.connections = (connection, *connection.fallbacks)
-        self.active = HOME
+        self.active = HOME_POSITION
         self._probe_at = 0.0
         self._failed: set[int] = set()
         """The addresses that have failed since the last response. Retrying them during an outage is not logged."""
-        self._logged = HOME
+        self._logged = HOME_POSITION
 
     def note_failure(self, position: int, reason: object) -> None:
         """Fail over from the address at `position`, unless another request has already done so."""
@@ -87,7 +87,7 @@ class Agents:
 
     def claim_probe(self) -> bool:
         """Return whether the caller should probe the home agent now. At worst, two threads both do."""
-        if self.active == HOME or boot_clock.now() < self._probe_at:
+        if self.active == HOME_POSITION or boot_clock.now() < self._probe_at:
             return False
         self._probe_at = boot_clock.now() + PROBE_INTERVAL_S
         return True
@@ -107,12 +107,12 @@ class Route:
         """How long the agent may be silent before the attempt is abandoned, or None for the transport's own limits."""
         self.is_probe = False
         count, pinned = len(agents.connections), _PINNED.get()
-        self.position = (pinned or HOME) % count
+        self.position = (pinned or HOME_POSITION) % count
         self._is_fixed = count == 1 or pinned is not None or _concerns_the_agent(target)
         if self._is_fixed:
             return
         self._began = boot_clock.now()
-        self._limit_s = math.inf if timeout is None else seconds_of(timeout)
+        self._limit_s = math.inf if timeout is None else to_seconds(timeout)
         self._untried: list[int] = []
         self._slow: int | None = None
         """The first agent that was abandoned for its silence. It gets the remaining time if all others fail."""
@@ -130,10 +130,10 @@ class Route:
     def _aim(self, position: int, elapsed_s: float) -> None:
         left_s = max(self._limit_s - elapsed_s, 0)
         self.is_probe, self.position = False, position
-        self.method, self.target = self._method, shortened(self._target, elapsed_s)
+        self.method, self.target = self._method, with_remaining_wait(self._target, elapsed_s)
         self.timeout = None if left_s == math.inf else left_s
         share_s = (left_s - blocked_s(self.target)) / (len(self._untried) + 1)
-        self.patience_s = min(max(share_s, PATIENCE_S_MIN), PATIENCE_S) if self._untried else None
+        self.patience_s = min(max(share_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S) if self._untried else None
 
     def advance(self, error: NoAnswer) -> bool:
         """Set up the next attempt after one that got no response.
@@ -168,18 +168,18 @@ class Route:
         elapsed_s = boot_clock.now() - self._began
         if self.is_probe:
             if knows_leader(reply):
-                self._agents.use(HOME, "it is available again")
+                self._agents.use(HOME_POSITION, "it is available again")
             self._start(elapsed_s)
             return False
         if reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            error = refusal(self._method, self._target, reply.status, reply.body)
+            error = error_for_response(self._method, self._target, reply.status, reply.body)
             if isinstance(error, NoLeader):
                 self._agents.note_failure(self.position, error)
-        elif reply.status == HTTPStatus.FORBIDDEN and self.position != HOME and _creates_session(self._target):
+        elif reply.status == HTTPStatus.FORBIDDEN and self.position != HOME_POSITION and _creates_session(self._target):
             # A session belongs to the node of the agent that creates it, and the token may be limited to its own node.
             # The denied request had no effect. The home agent decides, so that a lock waits for it instead of failing.
             self._untried, self._slow = [], None
-            self._aim(HOME, elapsed_s)
+            self._aim(HOME_POSITION, elapsed_s)
             return False
         else:
             self._agents.note_response(self.position)

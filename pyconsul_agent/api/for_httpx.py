@@ -8,21 +8,21 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.caller import run_blocking
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.discovery import ABANDONED_S, Attempts, Destination, is_service, name_instance
-from pyconsul_agent.api.extras import extra
+from pyconsul_agent.api.extras import require_extra
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.errors import ConsulError
 
-with extra("httpx", "httpx"):
+with require_extra("httpx", "httpx"):
     import httpx
 
 T = TypeVar("T")
 
 ADDRESSES_MAX = 4096
-UNCONNECTED = (httpx.ConnectError, httpx.ConnectTimeout)
-FAILURES = (*UNCONNECTED, httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
+CONNECT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout)
+TRANSPORT_ERRORS = (*CONNECT_ERRORS, httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 
 
 class _Pools(Generic[T]):
@@ -54,13 +54,13 @@ class ServiceTransport(httpx.BaseTransport):
         pool = self._pools.of(request.url.scheme, host)
         if not is_service(host):
             return pool.handle_request(request)
-        attempts = finish(_attempts(self._directory, host, request))
+        attempts = run_blocking(_attempts(self._directory, host, request))
         while True:
             try:
                 with _observed(attempts, host):
                     return pool.handle_request(_addressed(request, host, attempts.destination))
-            except FAILURES as error:
-                if not attempts.advance(was_connected=not isinstance(error, UNCONNECTED)):
+            except TRANSPORT_ERRORS as error:
+                if not attempts.advance(was_connected=not isinstance(error, CONNECT_ERRORS)):
                     raise
 
     def close(self) -> None:
@@ -87,8 +87,8 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
             try:
                 with _observed(attempts, host):
                     return await pool.handle_async_request(_addressed(request, host, attempts.destination))
-            except FAILURES as error:
-                if not attempts.advance(was_connected=not isinstance(error, UNCONNECTED)):
+            except TRANSPORT_ERRORS as error:
+                if not attempts.advance(was_connected=not isinstance(error, CONNECT_ERRORS)):
                     raise
 
     async def aclose(self) -> None:

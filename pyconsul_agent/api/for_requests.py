@@ -6,19 +6,24 @@ from traceback import walk_tb
 from typing import Any
 from urllib.parse import urlsplit
 
-from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.caller import run_blocking
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.discovery import Attempts, Destination, is_service, name_instance
-from pyconsul_agent.api.extras import extra
+from pyconsul_agent.api.extras import require_extra
 from pyconsul_agent.errors import ConsulError
 
-with extra("requests", "requests"):
+with require_extra("requests", "requests"):
     import requests
     from requests.adapters import HTTPAdapter
     from urllib3 import Retry
     from urllib3 import exceptions as failures
 
-FAILURES = (requests.ConnectionError, requests.ReadTimeout, requests.exceptions.InvalidURL, failures.LocationValueError)
+TRANSPORT_ERRORS = (
+    requests.ConnectionError,
+    requests.ReadTimeout,
+    requests.exceptions.InvalidURL,
+    failures.LocationValueError,
+)
 """Errors that may lead to trying another instance. The last two occur if an instance has an invalid address."""
 
 
@@ -60,7 +65,7 @@ class ServiceAdapter(HTTPAdapter):
             addressed = _Addressed(request, attempts.destination)
             try:
                 response = HTTPAdapter.send(sender, addressed, stream, timeout, verify, cert, {})
-            except FAILURES as error:
+            except TRANSPORT_ERRORS as error:
                 if _is_timeout(error):
                     attempts.note_timeout()
                 name_instance(error, host, attempts.destination)
@@ -89,7 +94,7 @@ class ServiceAdapter(HTTPAdapter):
         try:
             lookup = self._directory.destinations(host, timeout_s=connect if isinstance(connect, int | float) else None)
             is_replayable = isinstance(request.body, bytes | str | None)
-            return Attempts(finish(lookup), request.method or "", is_replayable=is_replayable)
+            return Attempts(run_blocking(lookup), request.method or "", is_replayable=is_replayable)
         except ConsulError as error:
             raise requests.ConnectionError(f"{host}: {error}", request=request) from error
 

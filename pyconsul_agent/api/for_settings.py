@@ -11,12 +11,12 @@ from typing import Annotated, Any, Generic, Literal, TypeGuard, TypeVar, Union, 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.errors import PermissionDenied, TokenNotFound
-from pyconsul_agent.api.extras import extra
-from pyconsul_agent.api.kv_calls import Entry, fits_a_path, read_key
+from pyconsul_agent.api.extras import require_extra
+from pyconsul_agent.api.kv_calls import Entry, is_url_safe_key, read_key
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.errors import ConfigError
 
-with extra("settings", "pydantic_settings"):
+with require_extra("settings", "pydantic_settings"):
     from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 from pydantic import AliasChoices, AliasPath, BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
@@ -80,7 +80,7 @@ class SettingsKeys(Generic[S]):
             raise self._partly_hidden()
         present = {entry.key for entry in entries}
         listed = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
-        vanished = [key for key in earlier if key not in present and fits_a_path(key)]
+        vanished = [key for key in earlier if key not in present and is_url_safe_key(key)]
         missing = _missing_keys(self._model, self.folder, listed, is_thorough=bool(is_filtered))
         keys = list(dict.fromkeys([*missing, *vanished]))
         if is_filtered and len(keys) > PROBES_MAX:
@@ -112,7 +112,7 @@ def _missing_keys(
     """
     for name, field in model.model_fields.items():
         for key in (folder + alias for alias in _aliases(field) or [name]):
-            if not fits_a_path(key):
+            if not is_url_safe_key(key):
                 continue
             is_listed = key.lower() in listed
             is_folder = any(other.startswith(f"{key.lower()}/") for other in listed)

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Unpack
 
-from pyconsul_agent.api.calls import Call, Query, ReadOptions, escaped, reading
+from pyconsul_agent.api.calls import Call, Query, ReadOptions, quote_name, read_call
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import Document, FrozenDict, go, many
+from pyconsul_agent.api.rows import Document, FrozenDict, json_key, list_parser
 
 Status = Literal["passing", "warning", "critical"]
 """The status of a health check."""
@@ -19,7 +19,7 @@ STATUSES: tuple[Status, ...] = ("passing", "warning", "critical")
 class HealthCheck:
     """A health check and its latest result. `service_id` is empty for a node check."""
 
-    id: str = field(metadata=go("CheckID"))
+    id: str = field(metadata=json_key("CheckID"))
     name: str
     node: str
     status: str
@@ -28,27 +28,27 @@ class HealthCheck:
     service_id: str
     service_name: str
     type: str
-    peer: str = field(default="", repr=False, metadata=go("PeerName"))
+    peer: str = field(default="", repr=False, metadata=json_key("PeerName"))
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
     """A node in the catalog. `peer` is the cluster peer it was imported from, or empty for a local node."""
 
-    name: str = field(metadata=go("Node"))
+    name: str = field(metadata=json_key("Node"))
     id: str
     address: str
     datacenter: str
     tagged_addresses: Mapping[str, str]
     meta: Mapping[str, str]
-    peer: str = field(default="", repr=False, metadata=go("PeerName"))
+    peer: str = field(default="", repr=False, metadata=json_key("PeerName"))
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceInfo:
     """A service registration. An empty `address` means that the service uses its node's address."""
 
-    name: str = field(metadata=go("Service"))
+    name: str = field(metadata=json_key("Service"))
     id: str
     address: str
     port: int
@@ -118,40 +118,42 @@ class Health(Group[M]):
         `near` sorts them by distance from a node; use "_agent" for the local node. `via="connect"` returns the
         service's mutual TLS endpoints instead, and `via="ingress"` returns its ingress gateways.
         """
-        return read_instances(service, {"passing": passing, "tag": tag, **nearby(near, node_meta)}, options, via)
+        return read_instances(
+            service, {"passing": passing, "tag": tag, **node_query_params(near, node_meta)}, options, via
+        )
 
     @operation
     def service_checks(self, service: str, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
         """List the checks of every instance of a service."""
-        return reading(f"/v1/health/checks/{escaped(service)}", many(HealthCheck), options, filters=True)
+        return read_call(f"/v1/health/checks/{quote_name(service)}", list_parser(HealthCheck), options, filters=True)
 
     @operation
     def node_checks(self, node: str, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
         """List the checks of a node and of its services."""
-        return reading(f"/v1/health/node/{escaped(node)}", many(HealthCheck), options, filters=True)
+        return read_call(f"/v1/health/node/{quote_name(node)}", list_parser(HealthCheck), options, filters=True)
 
     @operation
     def checks(self, status: Status | None = None, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
         """List the checks in the datacenter, optionally filtered by status."""
-        state = "any" if status is None else checked_status(status)
-        return reading(f"/v1/health/state/{state}", many(HealthCheck), options, filters=True)
+        state = "any" if status is None else validate_status(status)
+        return read_call(f"/v1/health/state/{state}", list_parser(HealthCheck), options, filters=True)
 
 
 def read_instances(service: str, query: Query, options: ReadOptions, via: str = "service") -> Call[list[Instance]]:
     """Build a call that lists a service's instances."""
     if via not in ("service", "connect", "ingress"):
         raise ValueError(f"via must be service, connect or ingress: {via!r}")
-    return reading(f"/v1/health/{via}/{escaped(service)}", instances_of, options, query, filters=True)
+    return read_call(f"/v1/health/{via}/{quote_name(service)}", parse_instances, options, query, filters=True)
 
 
-def instances_of(rows: Any) -> list[Instance]:
+def parse_instances(rows: Any) -> list[Instance]:
     """Parse instances from JSON objects with `Node`, `Service` and `Checks` fields."""
-    return [instance_of(row.node, row.service, row.checks) for row in many(_Row)(rows)]
+    return [build_instance(row.node, row.service, row.checks) for row in list_parser(_Row)(rows)]
 
 
-def instance_of(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...]) -> Instance:
+def build_instance(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...]) -> Instance:
     """Combine a node, a service and their checks into an Instance."""
-    status = worst(check.status for check in checks)
+    status = worst_status(check.status for check in checks)
     weight = service.weights.get(status.title(), int(status != "critical"))
     return Instance(
         service.name,
@@ -169,19 +171,19 @@ def instance_of(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...
     )
 
 
-def worst(statuses: Iterable[str]) -> Status:
+def worst_status(statuses: Iterable[str]) -> Status:
     """Return the worst of the given check statuses. An unknown status is treated as critical."""
     found = set(statuses) - {"passing"}
     return "critical" if found - {"warning"} else "warning" if found else "passing"
 
 
-def checked_status(status: Status) -> Status:
+def validate_status(status: Status) -> Status:
     """Return `status`, or raise ValueError if it is not a valid check status."""
     if status not in STATUSES:
         raise ValueError(f"a status must be one of {', '.join(STATUSES)}: {status!r}")
     return status
 
 
-def nearby(near: str, node_meta: Mapping[str, str] | None) -> Query:
+def node_query_params(near: str, node_meta: Mapping[str, str] | None) -> Query:
     """Return the query parameters that sort by distance and filter by node metadata."""
     return {"near": near, "node-meta": [f"{key}:{value}" for key, value in (node_meta or {}).items()]}

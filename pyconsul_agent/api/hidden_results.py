@@ -8,7 +8,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from pyconsul_agent.api.calls import MALFORMED, Call
+from pyconsul_agent.api.calls import PARSE_ERRORS, Call
 from pyconsul_agent.api.command_calls import authorize
 from pyconsul_agent.api.errors import RequestFailed
 from pyconsul_agent.api.transport import Reply
@@ -74,7 +74,7 @@ async def _lacks_permission(send: Send, call: Call[Any]) -> bool:
     try:
         reply = await send(query, query.target(), timeout_s)
         return reply.status == HTTPStatus.OK and not all(row["Allow"] for row in reply.json())
-    except (RequestFailed, *MALFORMED):  # the list itself was read, so the call must not fail
+    except (RequestFailed, *PARSE_ERRORS):  # the list itself was read, so the call must not fail
         return False
 
 

@@ -21,8 +21,8 @@ from typing import Self
 
 from pyconsul_agent.api import releases
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import MISSING, Call, Options, command, escaped, reading, writing
-from pyconsul_agent.api.contention import Contention
+from pyconsul_agent.api.calls import MISSING, Call, Options, command, quote_name, read_call, write_call
+from pyconsul_agent.api.contention import ContentionBackoff
 from pyconsul_agent.api.durations import duration_text
 from pyconsul_agent.api.errors import (
     LockConflict,
@@ -36,7 +36,7 @@ from pyconsul_agent.api.errors import (
 )
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry, delete_key, write_key
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.rows import id_of, many
+from pyconsul_agent.api.rows import list_parser, parse_id
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
 from pyconsul_agent.api.transport import JITTER
 from pyconsul_agent.api.watching import WAIT_S, wait_text
@@ -66,7 +66,7 @@ class WrongKeyFlags(LockConflict):
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class LockSettings:
     """Settings for acquiring and holding a lock."""
 
     session_name: str
@@ -104,8 +104,8 @@ class Hold(ABC):
     behavior: str
     """What happens to the session's keys when it is invalidated: "release" or "delete"."""
 
-    def __init__(self, caller: Caller, key: str, value: bytes, terms: Terms) -> None:
-        escaped(key)
+    def __init__(self, caller: Caller, key: str, value: bytes, terms: LockSettings) -> None:
+        quote_name(key)
         self.key = key
         self.session = ""
         self.fencing_token = 0
@@ -123,7 +123,7 @@ class Hold(ABC):
         self._renewed = self._seen = self._renew_at = -math.inf
         """The times of the last successful renewal request, the last read of the keys, and the next renewal."""
         self._index = 0
-        self._contention = Contention()
+        self._contention = ContentionBackoff()
         self._lost = "the lock has not been acquired"
 
     @property
@@ -158,7 +158,7 @@ class Hold(ABC):
         """Wait until the lock is acquired. Raises LockTimeout, LockConflict, or RequestFailed for permanent errors."""
         terms = self._terms
         self._end = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
-        self._contention = Contention()
+        self._contention = ContentionBackoff()
         if terms.marks_session:
             self._name = f"{terms.session_name} ({os.urandom(8).hex()})"
         try:
@@ -199,8 +199,8 @@ class Hold(ABC):
         await self._keep_session()
         wait_s = max(min(wait_s, min(self._end, self._renew_at) - caller.now()), 0)
         entries = await self._look(caller, wait_s, self._limit_s(wait_s))
-        for earlier in releases.blocking(self.key, entries):
-            await releases.complete(earlier, caller, self._limit_s())
+        for earlier in releases.blocking_locks(self.key, entries):
+            await releases.complete_release(earlier, caller, self._limit_s())
             entries = await self._look(caller, 0, self._limit_s())
         token, wait_s = self._token(entries), WAIT_S
         delay_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries))
@@ -242,7 +242,7 @@ class Hold(ABC):
             "Behavior": "delete" if self._terms.deletes_key else self.behavior,
             "LockDelay": duration_text(self._lock_delay_s()),
         }
-        call = writing("PUT", "/v1/session/create", id_of, {"timeout": self._limit_s()}, body)
+        call = write_call("PUT", "/v1/session/create", parse_id, {"timeout": self._limit_s()}, body)
 
         async def create() -> None:
             self._unanswered += 1
@@ -259,7 +259,7 @@ class Hold(ABC):
         """Renew the session. Returns False if it no longer exists."""
         sent = caller.now()
         try:
-            await caller.perform(command("PUT", f"/v1/session/renew/{escaped(self.session)}", {"timeout": limit_s}))
+            await caller.perform(command("PUT", f"/v1/session/renew/{quote_name(self.session)}", {"timeout": limit_s}))
         except NotFound:
             return False
         self._count_from(sent)
@@ -343,7 +343,7 @@ class Hold(ABC):
     async def give_up(self, limit_s: float = GOODBYE_S) -> None:
         """Release the lock and clean up leftover keys and sessions.
 
-        Failures are logged, and retried if `Terms.retries_release` is set.
+        Failures are logged, and retried if `LockSettings.retries_release` is set.
         """
         unreleased = copy.copy(self)
         try:
@@ -354,7 +354,7 @@ class Hold(ABC):
                 return
             LOG.warning("the lock %s could not be released: %r", self.key, error)
             if self._terms.retries_release:
-                releases.remember(unreleased)
+                releases.record_unreleased(unreleased)
                 if self._caller.retry_release is not None and isinstance(error, RequestFailed):
                     self._caller.retry_release(unreleased)
 
@@ -384,7 +384,7 @@ class Hold(ABC):
         return other
 
     async def _destroy(self, session: str, limit_s: float) -> None:
-        destroy = command("PUT", f"/v1/session/destroy/{escaped(session)}", {"timeout": limit_s})
+        destroy = command("PUT", f"/v1/session/destroy/{quote_name(session)}", {"timeout": limit_s})
         await perform_idempotent(self._caller, destroy)
 
     async def _destroy_strays(self, limit_s: float) -> None:
@@ -393,7 +393,7 @@ class Hold(ABC):
         def strays(rows: list[dict[str, str]] | None) -> list[str]:
             return [row["ID"] for row in rows or () if row["Name"] == self._name]
 
-        listing = reading("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
+        listing = read_call("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
         for session in await self._caller.perform(listing):
             await self._destroy(session, limit_s)
         self._unanswered = 0
@@ -467,7 +467,7 @@ class LockHold(Hold):
     flags = LOCK_FLAGS
 
     def _read(self) -> Call[list[Entry]]:
-        return reading(KV_PATH + escaped(self.key), many(Entry), {"consistent": True}, accepted=MISSING)
+        return read_call(KV_PATH + quote_name(self.key), list_parser(Entry), {"consistent": True}, accepted=MISSING)
 
     def _token(self, entries: list[Entry]) -> int:
         entry = self._own_key(entries)

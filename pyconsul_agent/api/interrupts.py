@@ -33,9 +33,9 @@ CANCEL_AGAIN_S = 5.0
 This is shorter than the minimum lock delay.
 """
 SOON_S = 0.002
-SPARED_LOOKS_MAX = 100
+DEFERRED_POLLS_MAX = 100
 """How many times to postpone an interrupt while the thread is in code that an asynchronous exception could corrupt."""
-FRAGILE = {"threading", "queue", "logging", "contextlib", "importlib", "concurrent", "pyconsul_agent"}
+UNINTERRUPTIBLE_MODULES = {"threading", "queue", "logging", "contextlib", "importlib", "concurrent", "pyconsul_agent"}
 CAUSES_MAX = 100
 CAN_INTERRUPT = sys.implementation.name == "cpython" and sys.version_info < (3, 13)
 """Whether this Python version can interrupt a thread safely.
@@ -131,7 +131,7 @@ class ThreadBlock:
             if blocks.may_skip_a_handler(frames[0]):
                 self._warn(f"a loop in {frames[0].f_code.co_qualname}")
                 return TICK_S
-            if _is_fragile(frames) and self._spared < SPARED_LOOKS_MAX:
+            if _is_fragile(frames) and self._spared < DEFERRED_POLLS_MAX:
                 self._spared += 1
                 return SOON_S
             if _place_of(thread) != place or self._has_arrived():  # the thread ran while we were inspecting it
@@ -206,7 +206,7 @@ def _thread_in(block: FrameType) -> tuple[int, list[FrameType]]:
     The stack is empty if no thread is running the frame.
     """
     for thread, innermost in _of_all_threads(sys._current_frames).items():
-        frames = list(blocks.stack(innermost))
+        frames = list(blocks.walk_stack(innermost))
         if block in frames:
             return thread, frames[: frames.index(block) + 1]
     return 0, []
@@ -243,7 +243,7 @@ def _is_fragile(frames: list[FrameType]) -> bool:
     """
     code = frames[0].f_code
     has_begun = frames[0].f_lineno != code.co_firstlineno or code.co_name in ("__exit__", "release")
-    return _package(frames[0 if has_begun or len(frames) == 1 else 1]) in FRAGILE
+    return _package(frames[0 if has_begun or len(frames) == 1 else 1]) in UNINTERRUPTIBLE_MODULES
 
 
 def _package(frame: FrameType) -> str:

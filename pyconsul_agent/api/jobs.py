@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from pyconsul_agent.api.caller import Background, BlockingCaller, Caller
+from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller
 from pyconsul_agent.api.log import LOG
 
 if TYPE_CHECKING:
@@ -24,9 +24,9 @@ class Job:
     """A background job that starts immediately. `work` must await only the caller that is passed to it."""
 
     def __init__(self, name: str, caller: Caller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
-        self._runner: Background | asyncio.Task[None]
+        self._runner: BackgroundThread | asyncio.Task[None]
         if isinstance(caller, BlockingCaller):
-            self._runner = Background(name, caller, work)
+            self._runner = BackgroundThread(name, caller, work)
         else:
             from asyncio import create_task  # synchronous programs should not import asyncio
 
@@ -34,14 +34,14 @@ class Job:
 
     def stop(self) -> None:
         """Cancel the task, or stop the thread at its next request or pause."""
-        if isinstance(self._runner, Background):
+        if isinstance(self._runner, BackgroundThread):
             self._runner.stop()
         else:
             self._runner.cancel()
 
     async def join(self, thread_s: float | None = None) -> None:
         """Wait for the job to finish. A thread cannot be woken during a request, so `thread_s` limits that wait."""
-        if isinstance(self._runner, Background):
+        if isinstance(self._runner, BackgroundThread):
             self._runner.join(thread_s)
         else:
             from asyncio import wait
@@ -110,7 +110,7 @@ def _ends_the_job(caller: Caller, error: BaseException) -> bool:
     return True
 
 
-class Newest(Generic[T]):
+class LatestValueQueue(Generic[T]):
     """Passes values to one worker at a time. A worker that falls behind gets only the newest."""
 
     def __init__(self) -> None:

@@ -12,10 +12,10 @@ from pyconsul_agent.api.calls import (
     Options,
     Query,
     ReadOptions,
-    checked_index,
-    escaped,
-    reading,
-    unsigned,
+    quote_name,
+    read_call,
+    validate_index,
+    validate_unsigned,
 )
 from pyconsul_agent.api.changes import Rollback, Version, forget_values, roll_back_tree, version_at, versions
 from pyconsul_agent.api.durations import Duration
@@ -26,17 +26,17 @@ from pyconsul_agent.api.kv_calls import (
     Expiry,
     delete_key,
     delete_tree,
-    expiring,
     read_any_key,
     read_expiry,
     read_key,
     read_names,
     read_tree,
     replace_any_key,
+    with_expiry,
     write_key,
 )
 from pyconsul_agent.api.operations import Blocking, Group, M, operation, procedure, watching
-from pyconsul_agent.api.rows import first
+from pyconsul_agent.api.rows import first_item_parser
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class KV(Group[M]):
     @operation
     def get(self, key: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
         """Return the value of `key` as text, or None if it does not exist. For binary values, see `entry`."""
-        return reading(KV_PATH + escaped(key), _text, options, accepted=MISSING)
+        return read_call(KV_PATH + quote_name(key), _text, options, accepted=MISSING)
 
     @operation
     def entry(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:
@@ -102,7 +102,7 @@ class KV(Group[M]):
         index (0 for a missing key). Raises NotFound if the version was not retained, or LockConflict if a session has
         locked the key.
         """
-        index, cas, reads = unsigned("index", index), checked_index(cas), cast("ReadOptions", options)
+        index, cas, reads = validate_unsigned("index", index), validate_index(cas), cast("ReadOptions", options)
         entry = await self._caller.perform(read_any_key(key, reads))
         present = 0 if entry is None else entry.index
         if cas not in (None, present):
@@ -138,8 +138,8 @@ class KV(Group[M]):
         To apply the plan from a dry run, pass its `index` as `cas`. If the rollback is refused, the result is falsy and
         its `reason` explains why. Raises ChangesGone if the journal does not reach back to `index`.
         """
-        position: Query = {"index": str(unsigned("index", index)), "history": history}
-        asked: Query = {"prefix": [prefix], "dry-run": dry_run, "cas": checked_index(cas)}
+        position: Query = {"index": str(validate_unsigned("index", index)), "history": history}
+        asked: Query = {"prefix": [prefix], "dry-run": dry_run, "cas": validate_index(cas)}
         return roll_back_tree({**position, **asked}, options)
 
     @operation
@@ -169,7 +169,7 @@ class KV(Group[M]):
         With `expire_after`, the key is deleted after that time; without it, the key becomes permanent. If the agent or
         a server does not support expiry, nothing is written and APIError is raised.
         """
-        return expiring(write_key(key, value, flags, options, cas=checked_index(cas)), expire_after)
+        return with_expiry(write_key(key, value, flags, options, cas=validate_index(cas)), expire_after)
 
     @operation
     def expiry(self, key: str, **options: Unpack[ReadOptions]) -> Call[Expiry | None]:
@@ -252,5 +252,5 @@ def _named(session: str) -> str:
 
 
 def _text(rows: Any) -> str | None:
-    entry = first(Entry)(rows)
+    entry = first_item_parser(Entry)(rows)
     return None if entry is None else entry.text

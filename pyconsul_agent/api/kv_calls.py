@@ -13,18 +13,18 @@ from pyconsul_agent.api.calls import (
     Call,
     Options,
     ReadOptions,
-    body_of,
-    checked_index,
     command,
-    encoded,
-    escaped,
-    reading,
-    unsigned,
-    writing,
+    encode_body,
+    encode_value,
+    quote_name,
+    read_call,
+    validate_index,
+    validate_unsigned,
+    write_call,
 )
 from pyconsul_agent.api.durations import Duration, duration_text
-from pyconsul_agent.api.errors import refusal
-from pyconsul_agent.api.rows import first, go, many, one
+from pyconsul_agent.api.errors import error_for_response
+from pyconsul_agent.api.rows import first_item_parser, json_key, list_parser, parser_for
 
 KV_PATH = "/v1/kv/"
 EXPIRY_PATH = "/v1/kv-expiry/"
@@ -37,7 +37,7 @@ class Entry:
 
     key: str
     value: bytes
-    index: int = field(metadata=go("ModifyIndex"))
+    index: int = field(metadata=json_key("ModifyIndex"))
     flags: int = 0
     session: str = ""
 
@@ -59,26 +59,26 @@ class Expiry:
 
 def read_key(key: str, options: ReadOptions) -> Call[Entry | None]:
     """Build a call that reads one key."""
-    return reading(KV_PATH + escaped(key), first(Entry), options, accepted=MISSING)
+    return read_call(KV_PATH + quote_name(key), first_item_parser(Entry), options, accepted=MISSING)
 
 
 def read_tree(prefix: str, options: ReadOptions) -> Call[list[Entry]]:
     """Build a call that reads all entries under a prefix."""
-    return reading(_tree(prefix or ""), many(Entry), options, {"recurse": True}, accepted=MISSING)
+    return read_call(_tree(prefix or ""), list_parser(Entry), options, {"recurse": True}, accepted=MISSING)
 
 
 def read_names(prefix: str, separator: str, options: ReadOptions) -> Call[list[str]]:
     """Build a call that lists the key names under a prefix."""
-    return reading(_tree(prefix), many(str), options, {"keys": True, "separator": separator}, accepted=MISSING)
+    return read_call(_tree(prefix), list_parser(str), options, {"keys": True, "separator": separator}, accepted=MISSING)
 
 
 def write_key(key: str, value: str | bytes, flags: int, options: Options, **condition: str | int | None) -> Call[bool]:
     """Build a call that writes one key, with at most one of the conditions `cas`, `acquire` and `release`."""
-    query = {"flags": unsigned("flags", flags or 0) or None, **condition}
-    return writing("PUT", KV_PATH + escaped(key), one(bool), options, encoded(value), query)
+    query = {"flags": validate_unsigned("flags", flags or 0) or None, **condition}
+    return write_call("PUT", KV_PATH + quote_name(key), parser_for(bool), options, encode_value(value), query)
 
 
-def expiring(write: Call[bool], after: Duration | None) -> Call[bool]:
+def with_expiry(write: Call[bool], after: Duration | None) -> Call[bool]:
     """Add an expiry to a `write_key` call. It uses a separate route, so agents without expiry support reject it."""
     if after is None:
         return write
@@ -88,12 +88,14 @@ def expiring(write: Call[bool], after: Duration | None) -> Call[bool]:
 
 def read_expiry(key: str, options: ReadOptions) -> Call[Expiry | None]:
     """Build a call that reads a key's expiry."""
-    return reading(EXPIRY_PATH + escaped(key), first(Expiry), options)
+    return read_call(EXPIRY_PATH + quote_name(key), first_item_parser(Expiry), options)
 
 
 def delete_key(key: str, cas: int | None, options: Options) -> Call[bool]:
     """Build a call that deletes one key."""
-    return writing("DELETE", KV_PATH + escaped(key), one(bool), options, query={"cas": checked_index(cas)})
+    return write_call(
+        "DELETE", KV_PATH + quote_name(key), parser_for(bool), options, query={"cas": validate_index(cas)}
+    )
 
 
 def delete_tree(prefix: str, options: Options) -> Call[None]:
@@ -102,10 +104,10 @@ def delete_tree(prefix: str, options: Options) -> Call[None]:
 
 
 def _tree(prefix: str) -> str:
-    return KV_PATH if prefix == "" else KV_PATH + escaped(prefix)
+    return KV_PATH if prefix == "" else KV_PATH + quote_name(prefix)
 
 
-def fits_a_path(key: str) -> bool:
+def is_url_safe_key(key: str) -> bool:
     """Return whether the key can be used in a `/v1/kv/` URL.
 
     Keys that contain `//`, or a `.` or `..` segment, can only be accessed in transactions.
@@ -115,21 +117,21 @@ def fits_a_path(key: str) -> bool:
 
 def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
     """Build a call that reads one key, using a transaction if the key cannot appear in a URL."""
-    if fits_a_path(key):
+    if is_url_safe_key(key):
         return read_key(key, options)
-    call = reading(TXN, _found, options, accepted=(HTTPStatus.CONFLICT,))
-    return replace(call, method="PUT", body=body_of([{"KV": {"Verb": "get", "Key": key}}]))
+    call = read_call(TXN, _found, options, accepted=(HTTPStatus.CONFLICT,))
+    return replace(call, method="PUT", body=encode_body([{"KV": {"Verb": "get", "Key": key}}]))
 
 
 def _found(answer: Any) -> Entry | None:
     """Parse the result of a transaction that reads one key. Returns None if it failed because the key is missing."""
     _raise_unless(answer, "doesn't exist")
-    return first(Entry)([result["KV"] for result in answer["Results"] or ()])
+    return first_item_parser(Entry)([result["KV"] for result in answer["Results"] or ()])
 
 
 def write_any_key(key: str, value: bytes, flags: int, options: Options) -> Call[object]:
     """Build a call that writes one key, using a transaction if the key cannot appear in a URL."""
-    if fits_a_path(key):
+    if is_url_safe_key(key):
         return write_key(key, value, flags, options)
     step = {"Verb": "set", "Key": key, "Flags": flags, "Value": b64encode(value).decode()}
     return command("PUT", TXN, options, [{"KV": step}])
@@ -137,11 +139,11 @@ def write_any_key(key: str, value: bytes, flags: int, options: Options) -> Call[
 
 def replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options: Options) -> Call[bool]:
     """Build a check-and-set call that writes a key, or deletes it if `value` is None."""
-    if fits_a_path(key):
+    if is_url_safe_key(key):
         return delete_key(key, cas, options) if value is None else write_key(key, value, flags, options, cas=cas)
     change = {"Verb": "delete-cas"} if value is None else {"Verb": "cas", "Value": b64encode(value).decode()}
     steps = [{"KV": {**change, "Key": key, "Index": cas, "Flags": flags}}]
-    call = writing("PUT", TXN, lambda answer: not _raise_unless(answer, "index is stale"), options, steps)
+    call = write_call("PUT", TXN, lambda answer: not _raise_unless(answer, "index is stale"), options, steps)
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
 
 
@@ -150,5 +152,5 @@ def _raise_unless(answer: Any, expected: str) -> bool:
     why = "".join(error["What"] for error in answer["Errors"] or ())
     if why and not why.endswith(expected):
         status = HTTPStatus.FORBIDDEN if "Permission denied" in why else HTTPStatus.CONFLICT
-        raise refusal("PUT", TXN, status, why.encode())
+        raise error_for_response("PUT", TXN, status, why.encode())
     return bool(why)

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from pyconsul_agent.api.caller import Caller, finish
-from pyconsul_agent.api.calls import MALFORMED, ReadOptions
+from pyconsul_agent.api.caller import Caller, run_blocking
+from pyconsul_agent.api.calls import PARSE_ERRORS, ReadOptions
 from pyconsul_agent.api.errors import RequestFailed, is_passing
-from pyconsul_agent.api.jobs import Job, Newest, call_back, check_callback
+from pyconsul_agent.api.jobs import Job, LatestValueQueue, call_back, check_callback
 from pyconsul_agent.api.kv_calls import Entry, read_tree
 from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
@@ -62,8 +62,8 @@ class _LiveSettings(Generic[S]):
         self._job: Job | None = None
         self._is_closed = False
         self._reporter: Job | None = None
-        self._unreported: Newest[S] = Newest()
-        self._unsaved: Newest[tuple[dict[str, str], bool]] = Newest()
+        self._unreported: LatestValueQueue[S] = LatestValueQueue()
+        self._unsaved: LatestValueQueue[tuple[dict[str, str], bool]] = LatestValueQueue()
 
     def __repr__(self) -> str:
         return f"<LiveSettings {self._keys.folder!r}>"
@@ -167,7 +167,7 @@ class _LiveSettings(Generic[S]):
                 raise ValueError(f"the file was saved for the prefix {document['prefix']}")
             entries = [Entry(key, text.encode(errors="surrogateescape"), 0) for key, text in document["keys"].items()]
             self._value, self._used_keys = self._keys.validated(entries), self._keys.used(entries)
-        except (ConfigError, *MALFORMED) as error:
+        except (ConfigError, *PARSE_ERRORS) as error:
             LOG.warning("cannot use the local copy %s: %s", self._copy.path, error)
             return False
         return True
@@ -230,7 +230,7 @@ class LiveSettings(_LiveSettings[S]):
     async def __aenter__(self) -> Self:
         if self._job is not None:
             raise RuntimeError(f"the settings under {self._keys.folder} are already in use")
-        self._is_closed, self._unreported = False, Newest()
+        self._is_closed, self._unreported = False, LatestValueQueue()
         await self._load()
         self._start(self._follow)
         return self
@@ -259,7 +259,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
 
         `setdefault` ensures without a lock that only one thread starts it.
         """
-        finish(self._load())
+        run_blocking(self._load())
         self._start(self._follow)
 
     @property
@@ -273,7 +273,10 @@ class BlockingLiveSettings(_LiveSettings[S]):
         return super().value
 
     def _resume_after_fork(self) -> None:
-        self._unreported, self._unsaved = Newest(), Newest()  # their threads did not survive the fork
+        self._unreported, self._unsaved = (
+            LatestValueQueue(),
+            LatestValueQueue(),
+        )  # their threads did not survive the fork
         has_changed = False
 
         async def follow(caller: Caller) -> None:
@@ -282,7 +285,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
             await self._follow(caller)
 
         try:
-            has_changed = finish(self._read({"timeout": AFTER_FORK_S}))
+            has_changed = run_blocking(self._read({"timeout": AFTER_FORK_S}))
         except ConsulError as error:
             self._note(error)
         finally:
@@ -292,7 +295,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
         """Stop reloading. `value` keeps returning the last settings."""
         self._is_closed = True
         if os.getpid() in self._followers:
-            finish(self._stop())
+            run_blocking(self._stop())
 
     def __enter__(self) -> Self:
         return self

@@ -13,13 +13,13 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from pyconsul_agent.api.caller import Background, BlockingCaller, Caller, finish
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, run_blocking
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.holds import GOODBYE_S, Hold
 from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.shielding import despite_interrupt, shielded
+from pyconsul_agent.api.shielding import retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.env.timeouts import sleep
 
@@ -77,7 +77,7 @@ class _Lock:
         self._pid = os.getpid()
 
     async def _wait_lost(self, timeout: Duration | None) -> bool:
-        hold, end = self._hold, self._caller.now() + (math.inf if timeout is None else seconds_of(timeout))
+        hold, end = self._hold, self._caller.now() + (math.inf if timeout is None else to_seconds(timeout))
         while self.held and self._hold is hold:
             left_s = end - self._caller.now()
             if left_s <= 0:
@@ -198,7 +198,7 @@ class BlockingLock(_Lock):
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
         super().__init__(caller, hold, interrupt=interrupt, on_lost=on_lost)
         self._block: ThreadBlock | None = None
-        self._threads: list[Background | _Guard] = []
+        self._threads: list[BackgroundThread | _Guard] = []
         self._ending = threading.Lock()
         """Serializes releases, because `on_lost` and the holder may both release the lock at the same time."""
 
@@ -217,7 +217,7 @@ class BlockingLock(_Lock):
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is no longer held. Return False if it is still held after `timeout`."""
-        return finish(self._wait_lost(timeout))
+        return run_blocking(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:
         self._begin(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
@@ -243,11 +243,11 @@ class BlockingLock(_Lock):
 
     def _begin(self, block: ThreadBlock | None) -> None:
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
-        finish(self._acquire())
+        run_blocking(self._acquire())
         try:
             hold, reported, self._block = self._hold, self._reported, block
             guard = _Guard(hold, block, lambda: self._report(hold.lost, reported))
-            self._threads = [Background(f"lock {self.key}", self._caller, hold.keep), guard]
+            self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), guard]
             guard.start()
         except BaseException:
             self._end()
@@ -277,10 +277,10 @@ class BlockingLock(_Lock):
                 thread.stop()
             self._report(lost, self._reported)
             hold.session = session  # an interrupted release has cleared the session ID
-            finish(hold.give_up(limit_s))
+            run_blocking(hold.give_up(limit_s))
 
         try:
-            despite_interrupt(give_back, GOODBYE_S)
+            retry_if_interrupted(give_back, GOODBYE_S)
         finally:
             self._in_use.release()
             for thread in threads:

@@ -12,18 +12,26 @@ from pyconsul_agent.api.calls import (
     Call,
     Options,
     ReadOptions,
-    checked_index,
     command,
-    escaped,
-    given,
-    reading,
-    unsigned,
-    writing,
+    omit_empty,
+    quote_name,
+    read_call,
+    validate_index,
+    validate_unsigned,
+    write_call,
 )
 from pyconsul_agent.api.changes import ConfigVersion, config_versions
 from pyconsul_agent.api.errors import NotFound
 from pyconsul_agent.api.operations import Group, M, operation, procedure
-from pyconsul_agent.api.rows import Document, document, documents, go, many, one, optional
+from pyconsul_agent.api.rows import (
+    Document,
+    json_key,
+    list_parser,
+    optional_parser,
+    parse_document,
+    parse_documents,
+    parser_for,
+)
 
 INTENTIONS = "/v1/connect/intentions"
 CONFIG = "/v1/config"
@@ -39,8 +47,8 @@ class Intention:
     Either name may be "*". `action` is empty if the intention has `permissions`.
     """
 
-    source: str = field(metadata=go("SourceName"))
-    destination: str = field(metadata=go("DestinationName"))
+    source: str = field(metadata=json_key("SourceName"))
+    destination: str = field(metadata=json_key("DestinationName"))
     action: str
     permissions: tuple[Document, ...]
     description: str
@@ -57,7 +65,7 @@ class Root:
     id: str
     name: str
     active: bool
-    certificate: str = field(metadata=go("RootCert"), repr=False)
+    certificate: str = field(metadata=json_key("RootCert"), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +73,9 @@ class Leaf:
     """A service's certificate and private key, as PEM. `consul.tls` keeps them renewed."""
 
     service: str
-    uri: str = field(metadata=go("ServiceURI"))
+    uri: str = field(metadata=json_key("ServiceURI"))
     valid_before: datetime
-    certificate: str = field(metadata=go("CertPEM"), repr=False)
+    certificate: str = field(metadata=json_key("CertPEM"), repr=False)
     private_key_pem: str = field(repr=False)
 
 
@@ -89,7 +97,7 @@ class Intentions(Group[M]):
 
         Pass either an `action`, or `permissions` that use Consul's field names.
         """
-        body = given(SourceType="consul", Action=action, Permissions=list(permissions), Description=description)
+        body = omit_empty(SourceType="consul", Action=action, Permissions=list(permissions), Description=description)
         return command("PUT", f"{INTENTIONS}/exact", options, body, {"source": source, "destination": destination})
 
     @operation
@@ -101,14 +109,14 @@ class Intentions(Group[M]):
     def get(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[Intention | None]:
         """Return the intention with exactly this source and destination, or None if it does not exist."""
         query = {"source": source, "destination": destination}
-        call = reading(f"{INTENTIONS}/exact", optional(Intention), options, query, accepted=MISSING)
+        call = read_call(f"{INTENTIONS}/exact", optional_parser(Intention), options, query, accepted=MISSING)
         call.is_blocking = False
         return call
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[Intention]]:
         """List all intentions, highest precedence first."""
-        return reading(INTENTIONS, many(Intention), options, filters=True)
+        return read_call(INTENTIONS, list_parser(Intention), options, filters=True)
 
     @operation
     def matching(
@@ -116,13 +124,15 @@ class Intentions(Group[M]):
     ) -> Call[list[Intention]]:
         """List the intentions that apply to a service, in evaluation order."""
         query = {"by": by, "name": service}
-        return reading(f"{INTENTIONS}/match", lambda found: many(Intention)(found.get(service)), options, query)
+        return read_call(
+            f"{INTENTIONS}/match", lambda found: list_parser(Intention)(found.get(service)), options, query
+        )
 
     @operation
     def allows(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[bool]:
         """Return whether `source` may connect to `destination`."""
         query = {"source": source, "destination": destination}
-        return reading(f"{INTENTIONS}/check", lambda found: one(bool)(found.get("Allowed")), options, query)
+        return read_call(f"{INTENTIONS}/check", lambda found: parser_for(bool)(found.get("Allowed")), options, query)
 
 
 def _writable(entry: Document) -> Document:
@@ -146,29 +156,29 @@ class ConfigEntries(Group[M]):
         With `cas`, the write succeeds only if the entry's `ModifyIndex` still equals `cas`. Use `cas=0` to write only
         if the entry does not exist.
         """
-        return writing("PUT", CONFIG, one(bool), options, entry, {"cas": checked_index(cas)})
+        return write_call("PUT", CONFIG, parser_for(bool), options, entry, {"cas": validate_index(cas)})
 
     @operation
     def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Call[Document | None]:
         """Return the config entry with the given kind and name, or None if it does not exist."""
-        return reading(f"{CONFIG}/{escaped(kind)}/{escaped(name)}", _entry, options, accepted=MISSING)
+        return read_call(f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}", _entry, options, accepted=MISSING)
 
     @operation
     def all(self, kind: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
         """List the config entries of the given kind."""
-        return reading(f"{CONFIG}/{escaped(kind)}", documents, options)
+        return read_call(f"{CONFIG}/{quote_name(kind)}", parse_documents, options)
 
     @operation
     def delete(self, kind: str, name: str, **options: Unpack[Options]) -> Call[None]:
         """Remove an entry; it is not an error if it does not exist."""
-        return command("DELETE", f"{CONFIG}/{escaped(kind)}/{escaped(name)}", options)
+        return command("DELETE", f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}", options)
 
     @procedure
     async def history(
         self, kind: str, name: str, *, limit: int = 100, **options: Unpack[ReadOptions]
     ) -> list[ConfigVersion]:
         """Return the last `limit` versions of a config entry from the change journal, oldest first."""
-        return await config_versions(self._caller, kind, name, unsigned("limit", limit), options)
+        return await config_versions(self._caller, kind, name, validate_unsigned("limit", limit), options)
 
     @procedure
     async def rollback(self, kind: str, name: str, index: int, **options: Unpack[Options]) -> bool:
@@ -176,21 +186,27 @@ class ConfigEntries(Group[M]):
 
         Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
         """
-        reads, path = cast("ReadOptions", options), f"{CONFIG}/{escaped(kind)}/{escaped(name)}"
-        present = await self._caller.perform(reading(path, _entry, reads, accepted=MISSING))
+        reads, path = cast("ReadOptions", options), f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
+        present = await self._caller.perform(read_call(path, _entry, reads, accepted=MISSING))
         cas = {"cas": 0 if present is None else present["ModifyIndex"]}
         known = await config_versions(self._caller, kind, name, VERSIONS_MAX, reads)
         version = next((each for each in known if each.index == index), None)
         if version is None or (version.entry is None and not version.deleted):
             raise NotFound(f"the journal does not have version {index} of {kind}/{name}")
         if version.entry is not None:
-            return await self._caller.perform(writing("PUT", CONFIG, one(bool), options, _writable(version.entry), cas))
-        return present is None or await self._caller.perform(writing("DELETE", path, one(bool), options, None, cas))
+            return await self._caller.perform(
+                write_call("PUT", CONFIG, parser_for(bool), options, _writable(version.entry), cas)
+            )
+        return present is None or await self._caller.perform(
+            write_call("DELETE", path, parser_for(bool), options, None, cas)
+        )
 
     @operation
     def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the compiled routers, splitters and resolvers of a service."""
-        return reading(f"/v1/discovery-chain/{escaped(service)}", lambda found: document(found["Chain"]), options)
+        return read_call(
+            f"/v1/discovery-chain/{quote_name(service)}", lambda found: parse_document(found["Chain"]), options
+        )
 
 
 class CA(Group[M]):
@@ -199,17 +215,17 @@ class CA(Group[M]):
     @operation
     def roots(self, **options: Unpack[ReadOptions]) -> Call[list[Root]]:
         """List the trusted root certificates."""
-        return reading(f"{CA_PATH}/roots", lambda found: many(Root)(found.get("Roots")), options)
+        return read_call(f"{CA_PATH}/roots", lambda found: list_parser(Root)(found.get("Roots")), options)
 
     @operation
     def leaf(self, service: str, **options: Unpack[ReadOptions]) -> Call[Leaf]:
         """Return a certificate for a service."""
-        return reading(f"/v1/agent/connect/ca/leaf/{escaped(service)}", one(Leaf), options)
+        return read_call(f"/v1/agent/connect/ca/leaf/{quote_name(service)}", parser_for(Leaf), options)
 
     @operation
     def configuration(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the CA's provider and settings."""
-        call = reading(f"{CA_PATH}/configuration", document, options)
+        call = read_call(f"{CA_PATH}/configuration", parse_document, options)
         call.is_blocking = False
         return call
 
@@ -220,4 +236,4 @@ class CA(Group[M]):
 
 
 def _entry(value: Any) -> Document | None:
-    return None if value is None else document(value)
+    return None if value is None else parse_document(value)

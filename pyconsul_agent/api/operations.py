@@ -12,7 +12,7 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from pyconsul_agent.api.caller import BlockingCaller, Caller, finish
+from pyconsul_agent.api.caller import BlockingCaller, Caller, run_blocking
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.watching import Watch
 
@@ -95,7 +95,7 @@ def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
         return await self._caller.perform(build(self, *arguments, **named))
 
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
-        return finish(self._caller.perform(build(self, *arguments, **named)))
+        return run_blocking(self._caller.perform(build(self, *arguments, **named)))
 
     return cast("Operation[P, T]", _paired(build, awaited, blocking))
 
@@ -108,7 +108,7 @@ def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ope
 
     @functools.wraps(run)
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
-        return finish(run(self, *arguments, **named))
+        return run_blocking(run(self, *arguments, **named))
 
     cast("Any", run)._blocking = blocking
     return cast("Operation[P, T]", run)
@@ -176,4 +176,4 @@ async def awaited_values(watch: Series[T]) -> AsyncGenerator[T, None]:
 def blocking_values(watch: Series[T]) -> Generator[T, None, None]:
     """Yield a watch's values from a blocking generator."""
     while True:
-        yield finish(watch.next())
+        yield run_blocking(watch.next())

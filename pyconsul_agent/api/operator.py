@@ -12,14 +12,14 @@ from pyconsul_agent.api.calls import (
     Call,
     Options,
     ReadOptions,
-    checked_index,
     command,
-    escaped,
-    reading,
-    writing,
+    quote_name,
+    read_call,
+    validate_index,
+    write_call,
 )
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import Document, document, documents, many, one
+from pyconsul_agent.api.rows import Document, list_parser, parse_document, parse_documents, parser_for
 
 OPERATOR = "/v1/operator"
 
@@ -51,17 +51,19 @@ class Operator(Group[M]):
     @operation
     def leader(self, **options: Unpack[ReadOptions]) -> Call[str | None]:
         """Return the leader's Raft address, or None if there is no leader."""
-        return reading("/v1/status/leader", lambda address: one(str)(address) or None, options)
+        return read_call("/v1/status/leader", lambda address: parser_for(str)(address) or None, options)
 
     @operation
     def peers(self, **options: Unpack[ReadOptions]) -> Call[list[str]]:
         """List the Raft addresses of the servers."""
-        return reading("/v1/status/peers", many(str), options)
+        return read_call("/v1/status/peers", list_parser(str), options)
 
     @operation
     def servers(self, **options: Unpack[ReadOptions]) -> Call[list[RaftServer]]:
         """List the servers in the Raft configuration."""
-        return reading(f"{OPERATOR}/raft/configuration", lambda found: many(RaftServer)(found["Servers"]), options)
+        return read_call(
+            f"{OPERATOR}/raft/configuration", lambda found: list_parser(RaftServer)(found["Servers"]), options
+        )
 
     @operation
     def remove_server(self, *, id: str = "", address: str = "", **options: Unpack[Options]) -> Call[None]:
@@ -76,7 +78,7 @@ class Operator(Group[M]):
     @operation
     def autopilot(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return autopilot's configuration."""
-        return reading(f"{OPERATOR}/autopilot/configuration", document, options)
+        return read_call(f"{OPERATOR}/autopilot/configuration", parse_document, options)
 
     @operation
     def set_autopilot(
@@ -87,27 +89,29 @@ class Operator(Group[M]):
         With `cas`, the write succeeds only if the configuration's `ModifyIndex` still equals `cas`.
         """
         path = f"{OPERATOR}/autopilot/configuration"
-        return writing("PUT", path, one(bool), options, configuration, {"cas": checked_index(cas)})
+        return write_call("PUT", path, parser_for(bool), options, configuration, {"cas": validate_index(cas)})
 
     @operation
     def health(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
-        return reading(f"{OPERATOR}/autopilot/health", document, options, accepted=(HTTPStatus.TOO_MANY_REQUESTS,))
+        return read_call(
+            f"{OPERATOR}/autopilot/health", parse_document, options, accepted=(HTTPStatus.TOO_MANY_REQUESTS,)
+        )
 
     @operation
     def state(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return autopilot's full view of the servers."""
-        return reading(f"{OPERATOR}/autopilot/state", document, options)
+        return read_call(f"{OPERATOR}/autopilot/state", parse_document, options)
 
     @operation
     def usage(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Count the nodes, services and instances, by datacenter."""
-        return reading(f"{OPERATOR}/usage", lambda found: document(found["Usage"]), options)
+        return read_call(f"{OPERATOR}/usage", lambda found: parse_document(found["Usage"]), options)
 
     @operation
     def keyrings(self, **options: Unpack[ReadOptions]) -> Call[list[Keyring]]:
         """List the gossip keys of every pool."""
-        return reading(f"{OPERATOR}/keyring", many(Keyring), options)
+        return read_call(f"{OPERATOR}/keyring", list_parser(Keyring), options)
 
     @operation
     def install_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
@@ -127,13 +131,13 @@ class Operator(Group[M]):
     @operation
     def coordinates(self, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
         """List the network coordinates of all nodes, or only of the given node."""
-        path = "/v1/coordinate/nodes" if node is None else f"/v1/coordinate/node/{escaped(node)}"
-        return reading(path, documents, options, accepted=MISSING)
+        path = "/v1/coordinate/nodes" if node is None else f"/v1/coordinate/node/{quote_name(node)}"
+        return read_call(path, parse_documents, options, accepted=MISSING)
 
     @operation
     def wan_coordinates(self, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
         """List the WAN coordinates of the servers in each datacenter."""
-        return reading("/v1/coordinate/datacenters", documents, options)
+        return read_call("/v1/coordinate/datacenters", parse_documents, options)
 
 
 class Snapshots(Group[M]):
@@ -145,7 +149,7 @@ class Snapshots(Group[M]):
     @operation
     def save(self, **options: Unpack[ReadOptions]) -> Call[bytes]:
         """Return an archive of the servers' whole state."""
-        call = reading("/v1/snapshot", bytes, options, is_raw=True)
+        call = read_call("/v1/snapshot", bytes, options, is_raw=True)
         call.is_blocking = False
         return call
 

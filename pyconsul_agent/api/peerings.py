@@ -13,14 +13,14 @@ from pyconsul_agent.api.calls import (
     Options,
     ReadOptions,
     command,
-    escaped,
-    given,
-    listed,
-    reading,
-    writing,
+    omit_empty,
+    quote_name,
+    read_call,
+    to_name_list,
+    write_call,
 )
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import documents, one
+from pyconsul_agent.api.rows import parse_documents, parser_for
 
 PEERING = "/v1/peering"
 
@@ -62,43 +62,43 @@ class Peerings(Group[M]):
 
         If this cluster's servers are behind NAT, pass their reachable `host:port` addresses as `external_addresses`.
         """
-        addresses = listed("external_addresses", external_addresses)
-        body = {"PeerName": name, **given(ServerExternalAddresses=addresses, Meta=meta)}
-        return writing("POST", f"{PEERING}/token", lambda reply: str(reply["PeeringToken"]), options, body)
+        addresses = to_name_list("external_addresses", external_addresses)
+        body = {"PeerName": name, **omit_empty(ServerExternalAddresses=addresses, Meta=meta)}
+        return write_call("POST", f"{PEERING}/token", lambda reply: str(reply["PeeringToken"]), options, body)
 
     @operation
     def establish(
         self, name: str, peering_token: str, *, meta: Mapping[str, str] | None = None, **options: Unpack[Options]
     ) -> Call[None]:
         """Establish a peering with the cluster that generated `peering_token`."""
-        body = {"PeerName": name, "PeeringToken": peering_token.strip(), **given(Meta=meta)}
+        body = {"PeerName": name, "PeeringToken": peering_token.strip(), **omit_empty(Meta=meta)}
         return command("POST", f"{PEERING}/establish", options, body, {"await-imports": True})
 
     @operation
     def get(self, name: str, **options: Unpack[ReadOptions]) -> Call[Peering | None]:
         """Return the peering with the given name, or None if it does not exist."""
-        call = reading(f"{PEERING}/{escaped(name)}", _optional_peering, options, accepted=MISSING)
+        call = read_call(f"{PEERING}/{quote_name(name)}", _optional_peering, options, accepted=MISSING)
         call.is_blocking = False  # a blocking query does not end when the state changes
         return call
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[Peering]]:
         """Return every peering."""
-        call = reading("/v1/peerings", lambda rows: [_peering(row) for row in documents(rows)], options)
+        call = read_call("/v1/peerings", lambda rows: [_peering(row) for row in parse_documents(rows)], options)
         call.is_blocking = False
         return call
 
     @operation
     def delete(self, name: str, **options: Unpack[Options]) -> Call[None]:
         """Delete a peering. Both clusters then remove the data that they imported through it."""
-        return command("DELETE", f"{PEERING}/{escaped(name)}", options)
+        return command("DELETE", f"{PEERING}/{quote_name(name)}", options)
 
 
 def _peering(row: Mapping[str, Any]) -> Peering:
     status = row.get("StreamStatus") or {}
     # Consul's order changes from response to response, which a watch would report.
     services = {name: sorted(status.get(name) or ()) for name in ("ImportedServices", "ExportedServices")}
-    return one(Peering)({**row, **status, **services})
+    return parser_for(Peering)({**row, **status, **services})
 
 
 def _optional_peering(row: Mapping[str, Any] | None) -> Peering | None:

@@ -5,11 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.api.agent import AGENT, registering, removal
+from pyconsul_agent.api.agent import AGENT, deregister_call, register_call
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import MISSING, escaped, reading
+from pyconsul_agent.api.calls import MISSING, quote_name, read_call
 from pyconsul_agent.api.errors import NoAnswer, RequestFailed
-from pyconsul_agent.api.failover import HOME, LEADER_PATH, PATIENCE_S, PROBE_S, at_agent, knows_leader
+from pyconsul_agent.api.failover import (
+    FAILOVER_TIMEOUT_S,
+    HOME_POSITION,
+    LEADER_PATH,
+    PROBE_S,
+    knows_leader,
+    pin_to_agent,
+)
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import perform_idempotent
 
@@ -24,7 +31,7 @@ class Placement:
         self._definition, self._id = definition, str(definition["ID"])
         connection = caller.connection
         self._count = 1 + len(connection.fallbacks) if connection is not None and definition.get("Address") else 1
-        self.agent = HOME
+        self.agent = HOME_POSITION
         """The position, in the client's address list, of the agent that has the service."""
         self.has_moved = False
         """Whether the service has changed agents since the last attempt to remove a copy."""
@@ -37,7 +44,7 @@ class Placement:
         positions = [(self.agent + step) % self._count for step in range(self._count)]
         for position in positions:
             # Registering is idempotent, so a silent agent is abandoned early while there is another one to try.
-            limit_s = PATIENCE_S if timeout_s is None and position != positions[-1] else timeout_s
+            limit_s = FAILOVER_TIMEOUT_S if timeout_s is None and position != positions[-1] else timeout_s
             try:
                 if await self._register_at(caller, position, body, limit_s):
                     return
@@ -49,12 +56,12 @@ class Placement:
         self, caller: Caller, position: int, body: Mapping[str, Any], timeout_s: float | None
     ) -> bool:
         """Register with one agent. Returns False if it is not home and another instance has the same ID there."""
-        with at_agent(position):
-            if position != HOME:
+        with pin_to_agent(position):
+            if position != HOME_POSITION:
                 if await self._is_own(caller, timeout_s) is False:
                     return False
                 self._copies = [position, *(other for other in self._copies if other != position)]
-            await caller.perform(registering({"timeout": timeout_s}, body))
+            await caller.perform(register_call({"timeout": timeout_s}, body))
         if position != self.agent:
             self.agent, self.has_moved = position, True
         return True
@@ -67,15 +74,15 @@ class Placement:
                 return None
             return all((service.get(key) or 0) == (self._definition.get(key) or 0) for key in ("Address", "Port"))
 
-        call = reading(f"{AGENT}/service/{escaped(self._id)}", compare, {"timeout": timeout_s}, accepted=MISSING)
+        call = read_call(f"{AGENT}/service/{quote_name(self._id)}", compare, {"timeout": timeout_s}, accepted=MISSING)
         return await caller.perform(call)
 
     async def can_return(self, caller: Caller, timeout_s: float) -> bool:
         """Return whether the service is away although the home agent could write it to the catalog again."""
-        if self.agent == HOME:
+        if self.agent == HOME_POSITION:
             return False
         try:
-            with at_agent(HOME):
+            with pin_to_agent(HOME_POSITION):
                 return knows_leader(await caller.send("GET", LEADER_PATH, b"", min(timeout_s, PROBE_S)))
         except NoAnswer:
             return False
@@ -83,7 +90,7 @@ class Placement:
     async def return_home(self, caller: Caller, body: Mapping[str, Any], timeout_s: float) -> None:
         """Register with the home agent. If that fails, the service stays where it is."""
         try:
-            await self._register_at(caller, HOME, body, timeout_s)
+            await self._register_at(caller, HOME_POSITION, body, timeout_s)
         except RequestFailed as error:
             LOG.debug("%s cannot return to its own agent yet: %r", self._id, error)
 
@@ -99,9 +106,9 @@ class Placement:
     async def _remove_copy(self, caller: Caller, position: int, timeout_s: float) -> bool:
         timeout_s = min(timeout_s, PROBE_S)
         try:
-            with at_agent(position):
-                if position == HOME or await self._is_own(caller, timeout_s):
-                    await caller.perform(removal("service", self._id, {"timeout": timeout_s}))
+            with pin_to_agent(position):
+                if position == HOME_POSITION or await self._is_own(caller, timeout_s):
+                    await caller.perform(deregister_call("service", self._id, {"timeout": timeout_s}))
         except RequestFailed as error:
             LOG.debug("a copy of %s may remain at another agent: %r", self._id, error)
             return False
@@ -112,11 +119,11 @@ class Placement:
         current = self.agent
         failure = None
         try:
-            with at_agent(current):
-                await perform_idempotent(caller, removal("service", self._id, {"timeout": timeout_s}))
+            with pin_to_agent(current):
+                await perform_idempotent(caller, deregister_call("service", self._id, {"timeout": timeout_s}))
         except RequestFailed as error:
             failure = error
-        for position in (HOME, *self._copies):
+        for position in (HOME_POSITION, *self._copies):
             if position != current:
                 await self._remove_copy(caller, position, timeout_s)
         if failure is not None:

@@ -13,17 +13,17 @@ from pyconsul_agent.api.calls import (
     ReadOptions,
     check_names,
     command,
-    common,
-    escaped,
-    given,
-    listed,
-    reading,
-    writing,
+    common_options,
+    omit_empty,
+    quote_name,
+    read_call,
+    to_name_list,
+    write_call,
 )
 from pyconsul_agent.api.durations import Duration, duration_text
-from pyconsul_agent.api.health import Instance, instances_of
+from pyconsul_agent.api.health import Instance, parse_instances
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import Document, first, id_of, many, one
+from pyconsul_agent.api.rows import Document, first_item_parser, list_parser, parse_id, parser_for
 
 QUERY = "/v1/query"
 
@@ -76,41 +76,45 @@ class Queries(Group[M]):
     @operation
     def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[str]:
         """Create a query and return its ID. DNS serves it as `<name>.query.consul`."""
-        return writing("POST", QUERY, id_of, *_definition(name, service, options))
+        return write_call("POST", QUERY, parse_id, *_definition(name, service, options))
 
     @operation
     def update(self, id: str, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[None]:
         """Replace a query."""
-        return command("PUT", f"{QUERY}/{escaped(id)}", *_definition(name, service, options))
+        return command("PUT", f"{QUERY}/{quote_name(id)}", *_definition(name, service, options))
 
     @operation
     def delete(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Remove a query."""
-        return command("DELETE", f"{QUERY}/{escaped(id)}", options)
+        return command("DELETE", f"{QUERY}/{quote_name(id)}", options)
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery | None]:
         """Return the prepared query with the given ID, or None if it does not exist."""
-        return reading(f"{QUERY}/{escaped(id)}", first(PreparedQuery), options, accepted=MISSING)
+        return read_call(f"{QUERY}/{quote_name(id)}", first_item_parser(PreparedQuery), options, accepted=MISSING)
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[PreparedQuery]]:
         """List all queries."""
-        return reading(QUERY, many(PreparedQuery), options)
+        return read_call(QUERY, list_parser(PreparedQuery), options)
 
     @operation
     def execute(
         self, query: str, *, near: str = "", limit: int = 0, **options: Unpack[ReadOptions]
     ) -> Call[QueryResult]:
         """Run a query by its ID or name. Instances come in random order unless `near` is set. Raises NotFound."""
-        call = reading(f"{QUERY}/{escaped(query)}/execute", _result, options, {"near": near, "limit": limit or None})
+        call = read_call(
+            f"{QUERY}/{quote_name(query)}/execute", _result, options, {"near": near, "limit": limit or None}
+        )
         call.is_blocking, call.essence = False, _unordered
         return call
 
     @operation
     def explain(self, query: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery]:
         """Return the query that a name resolves to, with its template filled in. Raises NotFound."""
-        call = reading(f"{QUERY}/{escaped(query)}/explain", lambda value: one(PreparedQuery)(value["Query"]), options)
+        call = read_call(
+            f"{QUERY}/{quote_name(query)}/explain", lambda value: parser_for(PreparedQuery)(value["Query"]), options
+        )
         call.is_blocking = False
         return call
 
@@ -118,23 +122,23 @@ class Queries(Group[M]):
 def _definition(name: str, service: str, options: QueryOptions) -> tuple[Options, dict[str, Any]]:
     check_names(options, QueryOptions.__optional_keys__)
     extra = options.get("extra", {})
-    failover = given(
-        NearestN=options.get("failover_nearest"), Datacenters=listed("failover", options.get("failover", ()))
+    failover = omit_empty(
+        NearestN=options.get("failover_nearest"), Datacenters=to_name_list("failover", options.get("failover", ()))
     )
-    lookup = given(
+    lookup = omit_empty(
         Service=service,
-        Tags=listed("tags", options.get("tags", ())),
+        Tags=to_name_list("tags", options.get("tags", ())),
         OnlyPassing=options.get("only_passing"),
         Near=options.get("near"),
         Failover=failover,
     )
     dns = {"DNS": {"TTL": duration_text(options["dns_ttl"])}} if "dns_ttl" in options else {}
     body = {"Name": name, **dns, **extra, "Service": {**lookup, **extra.get("Service", {})}}
-    return common(options), body
+    return common_options(options), body
 
 
 def _result(value: Any) -> QueryResult:
-    found = tuple(instances_of(value.get("Nodes")))
+    found = tuple(parse_instances(value.get("Nodes")))
     peer = value.get("PeerName", "")
     return QueryResult(value.get("Service", ""), value.get("Datacenter", ""), value.get("Failovers", 0), found, peer)
 

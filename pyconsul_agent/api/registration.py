@@ -11,18 +11,18 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
 
 from pyconsul_agent.api.agent import check_update
-from pyconsul_agent.api.caller import Background, BlockingCaller, Caller, finish
-from pyconsul_agent.api.calls import escaped, reading
+from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, run_blocking
+from pyconsul_agent.api.calls import quote_name, read_call
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import APIError, NotFound, PermissionDenied, RequestFailed, is_passing
-from pyconsul_agent.api.failover import HOME, LEADER_PATH, at_agent
+from pyconsul_agent.api.failover import HOME_POSITION, LEADER_PATH, pin_to_agent
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.interrupts import uninterrupted
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.placement import Placement
 from pyconsul_agent.api.shared_status import SharedStatus
-from pyconsul_agent.api.shielding import IN_FLIGHT_S, despite_interrupt, perform_idempotent, shielded
+from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.errors import ConsulError
 
@@ -47,11 +47,11 @@ class _Registered:
 
     def __init__(self, caller: Caller, definition: Mapping[str, Any], ttl: Duration) -> None:
         self.id = str(definition["ID"])
-        escaped(self.id)  # reject an ID that could not be deregistered later
+        quote_name(self.id)  # reject an ID that could not be deregistered later
         self._caller = caller
         self._definition = definition
         self._check = Check.ttl(ttl, id=f"service:{self.id}", name="alive", deregister_after=FORGOTTEN_AFTER).definition
-        self._interval_s = seconds_of(ttl) / RENEWALS
+        self._interval_s = to_seconds(ttl) / RENEWALS
         self._status = SharedStatus()
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
@@ -82,7 +82,7 @@ class _Registered:
     def withdraw(self, caller: BlockingCaller, timeout_s: float) -> None:
         """Stop renewing and deregister before the block exits. `WebService` calls this from a signal handler."""
         self._is_withdrawn = True
-        finish(self._deregister(caller, timeout_s))
+        run_blocking(self._deregister(caller, timeout_s))
 
     @property
     def _is_kept(self) -> bool:
@@ -136,7 +136,7 @@ class _Registered:
 
     async def _has_leader(self) -> bool:
         try:
-            return await self._caller.perform(reading(LEADER_PATH, bool, {"timeout": START_S}))
+            return await self._caller.perform(read_call(LEADER_PATH, bool, {"timeout": START_S}))
         except RequestFailed:
             return False
 
@@ -164,7 +164,7 @@ class _Registered:
             status = self._status.get()
             update = check_update(self._check["CheckID"], *status, {"timeout": timeout_s})
             try:
-                with at_agent(self._placement.agent):
+                with pin_to_agent(self._placement.agent):
                     await perform_idempotent(caller, update)
             except APIError as error:  # an agent that has restarted without its data knows no such check
                 if self._pid in (0, os.getpid()):
@@ -224,7 +224,7 @@ class _Registered:
             await caller.pause(self._interval_s / polls)
             if self._is_failing or self._registered_with != self._credentials():
                 return
-            if self._placement.agent != HOME or self._placement.has_moved:
+            if self._placement.agent != HOME_POSITION or self._placement.has_moved:
                 return
 
     def _note_failure(self, error: ConsulError) -> None:
@@ -295,13 +295,13 @@ class BlockingRegistration(_Registered):
     A background thread sends heartbeats. After a fork, the parent process remains responsible for the registration.
     """
 
-    _thread: Background | None = None
+    _thread: BackgroundThread | None = None
 
     def __enter__(self) -> Self:
         assert isinstance(self._caller, BlockingCaller), "a blocking registration requires a blocking client"
-        finish(self._enter())
+        run_blocking(self._enter())
         try:
-            self._thread = Background(f"registration of {self.id}", self._caller, self._keep)
+            self._thread = BackgroundThread(f"registration of {self.id}", self._caller, self._keep)
             self._handle_sigterm()
         except BaseException:
             self.__exit__()
@@ -315,14 +315,14 @@ class BlockingRegistration(_Registered):
         def give_back(limit_s: float) -> None:
             if thread is not None:
                 thread.stop(limit_s)  # an in-flight renewal would register the service again
-            finish(self._deregister(self._caller, limit_s))
+            run_blocking(self._deregister(self._caller, limit_s))
 
         try:
             if pid == os.getpid():
-                despite_interrupt(give_back, GOODBYE_S)
+                retry_if_interrupted(give_back, GOODBYE_S)
         finally:
             AT_SIGTERM.leave(self)
 
     def set_status(self, status: Status, output: str = "") -> None:
         """Set the service's health status. It remains in effect until this or another worker changes it."""
-        finish(self._set_status(status, output))
+        run_blocking(self._set_status(status, output))

@@ -23,7 +23,7 @@ RETRIES_MAX = 64
 UNRELEASED_MAX = 1024
 
 
-class Unreleased(Protocol):
+class UnreleasedLock(Protocol):
     """A lock whose holder has stopped but whose session may still exist."""
 
     key: str
@@ -36,7 +36,7 @@ class Unreleased(Protocol):
         """Release the lock, using `limit_s` as the timeout for each request. Raises ConsulError."""
 
 
-_UNRELEASED: dict[str, Unreleased] = {}
+_UNRELEASED: dict[str, UnreleasedLock] = {}
 """Unreleased locks by session ID.
 
 This is process-wide, because the client that created a session may already be closed when another client waits for the
@@ -44,32 +44,32 @@ lock.
 """
 
 
-def remember(hold: Unreleased) -> None:
+def record_unreleased(hold: UnreleasedLock) -> None:
     """Record a failed release so that any waiter in this process can complete it."""
     _UNRELEASED[hold.session] = hold
     for oldest in list(_UNRELEASED)[:-UNRELEASED_MAX]:
         _UNRELEASED.pop(oldest, None)
 
 
-def blocking(key: str, entries: list[Entry]) -> Sequence[Unreleased]:
+def blocking_locks(key: str, entries: list[Entry]) -> Sequence[UnreleasedLock]:
     """Return this process's unreleased locks that are blocking a waiter for `key`."""
     return [hold for hold in list(_UNRELEASED.values()) if hold.key == key and hold.blocks(entries)]
 
 
-async def complete(hold: Unreleased, caller: Caller, limit_s: float) -> None:
+async def complete_release(hold: UnreleasedLock, caller: Caller, limit_s: float) -> None:
     """Release a lock and remove it from the unreleased locks. Raises ConsulError."""
     await hold.release_through(caller, limit_s)
     _UNRELEASED.pop(hold.session, None)
 
 
-class Retries:
+class ReleaseRetrier:
     """Retries a client's failed lock releases in the background until the client is closed."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
         self._jobs: list[Job] = []
 
-    def start(self, hold: Unreleased) -> None:
+    def start(self, hold: UnreleasedLock) -> None:
         """Start retrying the release of a lock."""
         self._jobs = [job for job in self._jobs if not job.is_done]
         if len(self._jobs) < RETRIES_MAX:
@@ -84,12 +84,12 @@ class Retries:
             await job.join(PAUSE_S)
 
 
-async def _repeat(hold: Unreleased, caller: Caller) -> None:
+async def _repeat(hold: UnreleasedLock, caller: Caller) -> None:
     end = caller.now() + RETRY_S_MAX
     while hold.session in _UNRELEASED and caller.now() < end:
         await caller.pause(PAUSE_S)
         try:
-            await complete(hold, caller, REQUEST_S)
+            await complete_release(hold, caller, REQUEST_S)
         except RequestFailed as error:
             LOG.debug("the lock %s still cannot be released: %r", hold.key, error)
         except ConsulError as error:  # the client was closed, or the key is now used for something else

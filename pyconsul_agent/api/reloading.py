@@ -1,4 +1,4 @@
-"""`Reloaded`: a token or a TLS context that is loaded again when its files change."""
+"""`ReloadingValue`: a token or a TLS context that is loaded again when its files change."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FILE_BYTES_MAX = 4 * 1024 * 1024
 """The maximum number of bytes of a file that are compared to detect a change."""
 
 
-class Reloaded(Generic[T]):
+class ReloadingValue(Generic[T]):
     """The last valid value loaded from files whose paths come from environment variables.
 
     Threads share this object without a lock. At worst, two of them load the same files.

@@ -21,7 +21,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.directory import Directory, Stoppable, Work
 from pyconsul_agent.api.discovery import (
     ABANDONED_S,
-    IDEMPOTENT,
+    IDEMPOTENT_METHODS,
     NONE_PASSING,
     Destination,
     Destinations,
@@ -97,7 +97,7 @@ class ServiceConnector(aiohttp.TCPConnector):
             except OSError as error:  # `resolve` raises it inside aiohttp, which converts it to its own kind
                 offered = error
         picked = None
-        if isinstance(offered, list) and req.method in IDEMPOTENT:
+        if isinstance(offered, list) and req.method in IDEMPOTENT_METHODS:
             picked = _peer(offered[0])
         req.proxy_headers = CIMultiDict(instance=str(picked))
         connection = await self._connect_to(offered, req, traces, timeout)

@@ -1,8 +1,8 @@
 """Parses Consul's JSON into frozen dataclasses. Missing and null fields become zero values, as in Go.
 
-A field named `service_id` is read from `ServiceID`, unless `go("Name")` specifies another JSON name. The annotation
-determines the conversion: string, number, `bytes` (from base64), `timedelta`, `datetime`, tuple, mapping, another
-dataclass, or `Any` for a frozen copy.
+A field named `service_id` is read from `ServiceID`, unless `json_key("Name")` specifies another JSON name. The
+annotation determines the conversion: string, number, `bytes` (from base64), `timedelta`, `datetime`, tuple, mapping,
+another dataclass, or `Any` for a frozen copy.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from types import NoneType, UnionType
 from typing import Any, NoReturn, TypeVar, get_args, get_origin, get_type_hints
 
-from pyconsul_agent.api.durations import seconds_of
+from pyconsul_agent.api.durations import to_seconds
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -55,48 +55,48 @@ def frozen(value: Any) -> Any:
     return tuple(map(frozen, value)) if isinstance(value, list | tuple) else value
 
 
-def go(name: str) -> dict[str, str]:
+def json_key(name: str) -> dict[str, str]:
     """Return dataclass field metadata that maps the field to the JSON key `name`."""
     return {"go": name}
 
 
-def one(kind: type[T]) -> Reader[T]:
+def parser_for(kind: type[T]) -> Reader[T]:
     """Return a parser for a value of the given type."""
     return _reader(kind)
 
 
-def optional(kind: type[T]) -> Reader[T | None]:
+def optional_parser(kind: type[T]) -> Reader[T | None]:
     """Return a parser for a value of the given type that maps null to None."""
     return lambda value: None if value is None else _reader(kind)(value)
 
 
-def many(kind: type[T]) -> Reader[list[T]]:
+def list_parser(kind: type[T]) -> Reader[list[T]]:
     """Return a parser for a list of values of the given type."""
     return lambda values: list(map(_reader(kind), _expect(list, values)))
 
 
-def first(kind: type[T]) -> Reader[T | None]:
+def first_item_parser(kind: type[T]) -> Reader[T | None]:
     """Return a parser that extracts the first item of a list, or None if the list is empty."""
-    return lambda values: next(iter(many(kind)(values)), None)
+    return lambda values: next(iter(list_parser(kind)(values)), None)
 
 
-def by_name(kind: type[T]) -> Reader[Mapping[str, T]]:
+def mapping_parser(kind: type[T]) -> Reader[Mapping[str, T]]:
     """Return a parser for a JSON object whose values have the given type."""
     return lambda values: FrozenDict({key: _reader(kind)(value) for key, value in _expect(dict, values).items()})
 
 
-def document(value: Any) -> Document:
+def parse_document(value: Any) -> Document:
     """Parse a JSON object into a read-only mapping."""
     found: Document = frozen(_expect(dict, value))
     return found
 
 
-def documents(values: Any) -> list[Document]:
+def parse_documents(values: Any) -> list[Document]:
     """Parse a list of JSON objects into read-only mappings."""
-    return [document(value) for value in _expect(list, values)]
+    return [parse_document(value) for value in _expect(list, values)]
 
 
-def id_of(value: Any) -> str:
+def parse_id(value: Any) -> str:
     """Extract the ID from an `{"ID": ...}` response."""
     return str(value["ID"])
 
@@ -110,7 +110,7 @@ def _expect(kind: type[Any], value: Any) -> Any:
 
 
 def _duration(value: int | str | None) -> timedelta:
-    return timedelta(seconds=seconds_of(value or 0) if isinstance(value, str) else (value or 0) / 1e9)
+    return timedelta(seconds=to_seconds(value or 0) if isinstance(value, str) else (value or 0) / 1e9)
 
 
 _READERS: dict[Any, Reader[Any]] = {
@@ -133,12 +133,12 @@ def _reader(kind: Any) -> Reader[Any]:
 def _compiled(kind: Any) -> Reader[Any]:
     origin, inner = get_origin(kind), get_args(kind)
     if origin is UnionType:
-        return optional(next(each for each in inner if each is not NoneType))
+        return optional_parser(next(each for each in inner if each is not NoneType))
     if origin is tuple:
-        read: Reader[list[Any]] = many(inner[0])
+        read: Reader[list[Any]] = list_parser(inner[0])
         return lambda values: tuple(read(values))
     if origin is Mapping:
-        mapping: Reader[Any] = by_name(inner[1])
+        mapping: Reader[Any] = mapping_parser(inner[1])
         return mapping
     if hasattr(kind, "fromisoformat"):  # detect `datetime` by duck typing, because freezegun swaps the class
         return lambda text: datetime.fromisoformat(text)

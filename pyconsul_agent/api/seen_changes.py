@@ -12,7 +12,7 @@ import re
 from collections import deque
 from urllib.parse import unquote
 
-from pyconsul_agent.api.transport import Reply, parameter
+from pyconsul_agent.api.transport import Reply, query_parameter
 
 READS_MAX = 64
 CHECKS_MAX = 1024
@@ -38,7 +38,7 @@ class SeenChanges:
         if reply.status == 200 and method == "GET" and target.startswith(_READS):
             service = unquote(target.partition("?")[0].split("/", 4)[4]).lower()
             number = next(self._numbers)
-            subject = (service, parameter(target, "dc").lower(), parameter(target, "peer").lower())
+            subject = (service, query_parameter(target, "dc").lower(), query_parameter(target, "peer").lower())
             self._reads.append((number, subject, reply.index))
             self.latest = number
         elif reply.status == 200 and method != "GET" and self._may_change_health(target, body):

@@ -12,7 +12,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call, Options
 from pyconsul_agent.api.contention import DELAY_S_MAX
 from pyconsul_agent.api.errors import LockConflict
-from pyconsul_agent.api.holds import Hold, Terms
+from pyconsul_agent.api.holds import Hold, LockSettings
 from pyconsul_agent.api.kv_calls import Entry, delete_key, read_tree, write_key
 from pyconsul_agent.api.shielding import perform_idempotent
 
@@ -28,7 +28,7 @@ class SemaphoreHold(Hold):
     behavior = "delete"
     flags = SEMAPHORE_FLAGS
 
-    def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, terms: Terms) -> None:
+    def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, terms: LockSettings) -> None:
         if not isinstance(limit, int) or limit < 1:
             raise ValueError(f"the limit of a semaphore must be a number above 0: {limit!r}")
         self._prefix = f"{prefix.rstrip('/')}/".lstrip("/")

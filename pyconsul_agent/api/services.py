@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import check_update, registering, removal, service_definition
+from pyconsul_agent.api.agent import check_update, deregister_call, register_call, service_definition
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.health import STATUSES, Instance, Status, checked_status, read_instances
+from pyconsul_agent.api.health import STATUSES, Instance, Status, read_instances, validate_status
 
-LASTING = "87600h"
+LONG_TTL = "87600h"
 """A TTL that is long enough to never need renewing."""
 WAIT = "10s"
 
@@ -54,7 +54,7 @@ class Service:
 
     async def deregister(self) -> None:
         """Deregister the instance and wait until it is gone from the catalog."""
-        await self._caller.perform(removal("service", self.id, {}))
+        await self._caller.perform(deregister_call("service", self.id, {}))
         await self.until(None)
 
     def _status(self, instances: list[Instance]) -> str | None:
@@ -74,7 +74,7 @@ async def register(
     tags: Sequence[str] = (),
     meta: Mapping[str, str] | None = None,
     status: Status = "passing",
-    ttl: Duration = LASTING,
+    ttl: Duration = LONG_TTL,
     check: Check | Mapping[str, Any] | None = None,
 ) -> Service:
     """Register a service instance with the agent and wait until it appears in the catalog.
@@ -88,7 +88,7 @@ async def register(
     judged = Check.ttl(ttl) if check is None else check
     fields = judged.definition if isinstance(judged, Check) else dict(judged)
     document = service_definition(name, port, address, service.id, tags, meta)
-    document["Check"] = {"Status": checked_status(status), **fields, "CheckID": f"service:{service.id}"}
-    await caller.perform(registering({}, document))
+    document["Check"] = {"Status": validate_status(status), **fields, "CheckID": f"service:{service.id}"}
+    await caller.perform(register_call({}, document))
     await service.until(*([status] if check is None else STATUSES))
     return service

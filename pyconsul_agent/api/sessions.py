@@ -7,10 +7,20 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal, Unpack
 
-from pyconsul_agent.api.calls import Call, Options, ReadOptions, command, escaped, given, listed, reading, writing
+from pyconsul_agent.api.calls import (
+    Call,
+    Options,
+    ReadOptions,
+    command,
+    omit_empty,
+    quote_name,
+    read_call,
+    to_name_list,
+    write_call,
+)
 from pyconsul_agent.api.durations import Duration, duration_text
 from pyconsul_agent.api.operations import Group, M, operation
-from pyconsul_agent.api.rows import first, id_of, many, one
+from pyconsul_agent.api.rows import first_item_parser, list_parser, parse_id, parser_for
 
 SESSION = "/v1/session"
 
@@ -54,28 +64,34 @@ class Sessions(Group[M]):
             "Name": name,
             "Behavior": behavior,
             "LockDelay": duration_text(lock_delay),
-            "NodeChecks": listed("node_checks", node_checks),
-            **given(Node=node, ServiceChecks=[{"ID": check} for check in listed("service_checks", service_checks)]),
+            "NodeChecks": to_name_list("node_checks", node_checks),
+            **omit_empty(
+                Node=node, ServiceChecks=[{"ID": check} for check in to_name_list("service_checks", service_checks)]
+            ),
             **({} if ttl is None else {"TTL": duration_text(ttl)}),
         }
-        return writing("PUT", f"{SESSION}/create", id_of, options, body)
+        return write_call("PUT", f"{SESSION}/create", parse_id, options, body)
 
     @operation
     def renew(self, id: str, **options: Unpack[Options]) -> Call[Session]:
         """Reset a session's TTL. Raises NotFound if the session no longer exists."""
-        return writing("PUT", f"{SESSION}/renew/{escaped(id)}", lambda rows: one(Session)(rows[0]), options)
+        return write_call(
+            "PUT", f"{SESSION}/renew/{quote_name(id)}", lambda rows: parser_for(Session)(rows[0]), options
+        )
 
     @operation
     def destroy(self, id: str, **options: Unpack[Options]) -> Call[None]:
         """Destroy a session. Does nothing if it no longer exists."""
-        return command("PUT", f"{SESSION}/destroy/{escaped(id)}", options)
+        return command("PUT", f"{SESSION}/destroy/{quote_name(id)}", options)
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[Session | None]:
         """Return the session with the given ID, or None if it does not exist."""
-        return reading(f"{SESSION}/info/{escaped(id)}", first(Session), options)
+        return read_call(f"{SESSION}/info/{quote_name(id)}", first_item_parser(Session), options)
 
     @operation
     def all(self, *, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Session]]:
         """List the sessions in the datacenter, optionally filtered by node."""
-        return reading(f"{SESSION}/list" if node is None else f"{SESSION}/node/{escaped(node)}", many(Session), options)
+        return read_call(
+            f"{SESSION}/list" if node is None else f"{SESSION}/node/{quote_name(node)}", list_parser(Session), options
+        )

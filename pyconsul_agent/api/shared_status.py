@@ -7,7 +7,7 @@ import struct
 import zlib
 from typing import Protocol, cast
 
-from pyconsul_agent.api.health import Status, checked_status
+from pyconsul_agent.api.health import Status, validate_status
 
 RECORD_BYTES_MAX = 64 * 1024
 """The maximum size of a status record. Longer output is truncated; by default Consul keeps only 4 kB anyway."""
@@ -64,6 +64,6 @@ class SharedStatus:
 
     def set(self, status: Status, output: str) -> None:
         """Publish a new status and output. Raises ValueError if the status is invalid."""
-        self._known, self._is_set = (checked_status(status), output or ""), True
+        self._known, self._is_set = (validate_status(status), output or ""), True
         text = f"{status}\n{output or ''}".encode(errors="replace")[: RECORD_BYTES_MAX - _HEADER.size]
         self._record.write(_HEADER.pack(len(text), zlib.crc32(text)) + text)

@@ -48,7 +48,7 @@ async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: flo
     raise cancellation
 
 
-def despite_interrupt(give_back: Callable[[float], object], limit_s: float) -> None:
+def retry_if_interrupted(give_back: Callable[[float], object], limit_s: float) -> None:
     """Call `give_back` with a timeout, and call it once more if Ctrl-C or another signal interrupts it.
 
     A blocking request cannot be shielded, so `give_back` must be idempotent.

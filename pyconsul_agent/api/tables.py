@@ -7,7 +7,7 @@ import random
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import MALFORMED, Call
+from pyconsul_agent.api.calls import PARSE_ERRORS, Call
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.local_copy import LocalCopy
@@ -30,7 +30,7 @@ BRIEF_S = 1.0
 """The timeout for a read from the leader. It also applies to other servers if there is a cached result to use."""
 EMPTY_READS_MAX = 5
 """How many requests per second may query Consul again while the table is empty."""
-LOOK_S = 0.01
+POLL_INTERVAL_S = 0.01
 """How often a request polls while it waits for another request to finish refreshing the table."""
 
 
@@ -66,7 +66,7 @@ class Table(Generic[T]):
         if self._is_in_doubt(now, seen):
             refreshes = self._refreshes
             while (now := caller.now()) < min(self._reading_until, end):
-                await caller.pause(LOOK_S)
+                await caller.pause(POLL_INTERVAL_S)
             is_settled = self._refreshes != refreshes and (self._seen >= seen or self._failure is not None)
             if now < end and not is_settled:
                 await self._refresh(caller, end)
@@ -200,7 +200,7 @@ class Table(Generic[T]):
         rows, age_s = saved
         try:
             weighted = [((str(host), int(port)), int(weight)) for (host, port), weight in rows]
-        except MALFORMED as error:
+        except PARSE_ERRORS as error:
             LOG.warning("the saved instances of %s are damaged: %s", self._service, error)
             return
         if now - age_s > self._confirmed:

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NoReturn
 
-from pyconsul_agent.api.caller import BlockingCaller, Caller, finish
+from pyconsul_agent.api.caller import BlockingCaller, Caller, run_blocking
 from pyconsul_agent.api.holds import Hold
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transports.blocking import HTTPTransport
@@ -113,7 +113,7 @@ def _release(hold: Hold, caller: Caller) -> None:
     hold.revoke("the grace period after SIGTERM has ended")
     for agent in (connection, *connection.fallbacks):
         try:
-            finish(hold.release_through(BlockingCaller(HTTPTransport(agent)), REQUEST_S))
+            run_blocking(hold.release_through(BlockingCaller(HTTPTransport(agent)), REQUEST_S))
         except ConsulError as error:
             LOG.warning("the lock %s could not be released: %r", hold.key, error)
         else:

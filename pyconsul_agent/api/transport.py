@@ -10,12 +10,12 @@ from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from pyconsul_agent import patterns
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import APIError
 from pyconsul_agent.error_codes import CODE_HEADER
 
 NOT_FOUND = 404
-ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
+STREAMING_PATHS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
 CONNECT_S = 5.0
 SILENCE_S = 75.0
 """How long to wait for data from Consul if the call has no `timeout`."""
@@ -71,41 +71,41 @@ class BlockingTransport(Protocol):
         """Send a request to `target`, a path with query string. `token` overrides the default. Raises NoAnswer."""
 
 
-def index_of(header: str | None) -> int:
+def parse_index(header: str | None) -> int:
     """Parse an X-Consul-Index header, returning 0 if it is missing or invalid."""
     return int(header) if header and header.isdecimal() else 0
 
 
-def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> Reply:
+def build_reply(status: int, header: Callable[[str], str | None], body: bytes) -> Reply:
     """Build a Reply. `header` is a function that looks up a response header by name."""
     is_filtered = header("X-Consul-Results-Filtered-By-ACLs") == "true"
     policy = header("X-Consul-Default-ACL-Policy") or ""
     hides = is_filtered or (None if policy == "deny" else False)
-    return Reply(status, index_of(header("X-Consul-Index")), body, hides, policy, header(CODE_HEADER) or "")
+    return Reply(status, parse_index(header("X-Consul-Index")), body, hides, policy, header(CODE_HEADER) or "")
 
 
-def sendable(target: str, body: bytes) -> str:
+def validate_request(target: str, body: bytes) -> str:
     """Validate a request and return its target with unsafe characters escaped. Raises ValueError or TypeError."""
     if not target.startswith("/"):
         raise ValueError(f"the request target must begin with a slash, as in /v1/kv/: {target}")
-    if target.startswith(ENDLESS):
+    if target.startswith(STREAMING_PATHS):
         raise ValueError(f"{target} is an endless stream: read it with an HTTP client")
     if not isinstance(body, bytes):
         raise TypeError(f"a body must be bytes, not {type(body).__name__}")
     return _UNSAFE.sub(lambda found: quote(found[0]), target)
 
 
-def parameter(target: str, name: str) -> str:
+def query_parameter(target: str, name: str) -> str:
     """Return the first value of a query parameter, or "" if it is absent."""
     return unquote(f"&{target.partition('?')[2]}".partition(f"&{name}=")[2].partition("&")[0])
 
 
 def is_blocking(target: str) -> bool:
     """Return whether the request target is a blocking query."""
-    return bool(parameter(target, "index") or parameter(target, "hash"))
+    return bool(query_parameter(target, "index") or query_parameter(target, "hash"))
 
 
-def limit_of(target: str, timeout: Duration | None, default_s: float | None) -> Duration | None:
+def request_timeout(target: str, timeout: Duration | None, default_s: float | None) -> Duration | None:
     """Return the request's timeout, falling back to the client's default except for blocking queries."""
     return default_s if timeout is None and not is_blocking(target) else timeout
 
@@ -113,7 +113,7 @@ def limit_of(target: str, timeout: Duration | None, default_s: float | None) -> 
 def wait_s(target: str) -> float:
     """Return how long a blocking query asks Consul to wait."""
     try:
-        return seconds_of(parameter(target, "wait") or 0) or BLOCKING_S
+        return to_seconds(query_parameter(target, "wait") or 0) or BLOCKING_S
     except ValueError:  # Consul rejects an invalid wait immediately
         return 0
 
@@ -130,7 +130,7 @@ def with_wait(target: str, seconds: float) -> str:
     return f"{path}?{'&'.join(kept)}&wait={max(round(seconds * 1000), 1)}ms"
 
 
-def shortened(target: str, elapsed_s: float) -> str:
+def with_remaining_wait(target: str, elapsed_s: float) -> str:
     """Return the target for sending a request again after `elapsed_s`.
 
     A blocking query waits only for the rest of its time. Otherwise it would outlast its timeout at a healthy agent.

@@ -9,11 +9,19 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Self
 
-from pyconsul_agent.api.calls import Call, Options, checked_index, encoded, given, unsigned, writing
+from pyconsul_agent.api.calls import (
+    Call,
+    Options,
+    encode_value,
+    omit_empty,
+    validate_index,
+    validate_unsigned,
+    write_call,
+)
 from pyconsul_agent.api.errors import PermissionDenied, TransactionFailed
 from pyconsul_agent.api.health import HealthCheck, Node, ServiceInfo
 from pyconsul_agent.api.kv_calls import TXN, Entry
-from pyconsul_agent.api.rows import Document, frozen, many, one
+from pyconsul_agent.api.rows import Document, frozen, list_parser, parser_for
 
 _RESULTS: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, "Check": HealthCheck}
 
@@ -46,12 +54,12 @@ class Txn:
     @classmethod
     def put(cls, key: str, value: str | bytes, *, cas: int | None = None, flags: int = 0) -> Self:
         """Set a key. With `cas`, fail the transaction unless the key's index equals `cas` (0 for a missing key)."""
-        return cls._kv("set" if cas is None else "cas", key, value, Index=checked_index(cas), flags=flags)
+        return cls._kv("set" if cas is None else "cas", key, value, Index=validate_index(cas), flags=flags)
 
     @classmethod
     def delete(cls, key: str, *, cas: int | None = None) -> Self:
         """Remove a key."""
-        return cls._kv("delete" if cas is None else "delete-cas", key, Index=checked_index(cas))
+        return cls._kv("delete" if cas is None else "delete-cas", key, Index=validate_index(cas))
 
     @classmethod
     def clear(cls, prefix: str) -> Self:
@@ -61,7 +69,7 @@ class Txn:
     @classmethod
     def check(cls, key: str, *, index: int) -> Self:
         """Fail the transaction unless the key's index equals `index`. Use 0 to require that the key does not exist."""
-        index = unsigned("index", index)
+        index = validate_unsigned("index", index)
         return cls._kv("check-not-exists" if index == 0 else "check-index", key, Index=index)
 
     @classmethod
@@ -85,7 +93,9 @@ class Txn:
     def _kv(cls, verb: str, key: str, value: str | bytes = b"", *, flags: int = 0, **fields: Any) -> Self:
         if not isinstance(key, str):  # null would be treated as a prefix that matches every key
             raise TypeError(f"a key must be a str, not {type(key).__name__}")
-        stored = given(Value=base64.b64encode(encoded(value)).decode(), Flags=unsigned("flags", flags or 0), **fields)
+        stored = omit_empty(
+            Value=base64.b64encode(encode_value(value)).decode(), Flags=validate_unsigned("flags", flags or 0), **fields
+        )
         return cls({"KV": {"Verb": verb, "Key": key, **stored}})
 
 
@@ -104,7 +114,7 @@ def transaction(operations: Iterable[Txn], options: Options) -> Call[TxnResult]:
     steps = [operations] if isinstance(operations, Txn) else list(operations)
     if not all(isinstance(step, Txn) for step in steps):
         raise TypeError("a transaction must be a list of Txn, such as [Txn.put(key, value)]")
-    call = writing("PUT", TXN, _result, options, [step.operation for step in steps])
+    call = write_call("PUT", TXN, _result, options, [step.operation for step in steps])
     call.accepted, call.is_raw = (HTTPStatus.CONFLICT,), True
     return call
 
@@ -117,14 +127,16 @@ class _Failure:
 
 def _result(body: bytes) -> TxnResult:
     answer = json.loads(body)
-    if failures := many(_Failure)(answer.get("Errors")):
+    if failures := list_parser(_Failure)(answer.get("Errors")):
         text = "; ".join(f"operation {failure.op_index}: {failure.what}" for failure in failures)
         error = (_Denied if "Permission denied" in text else TransactionFailed)(text, HTTPStatus.CONFLICT.value)
         error.method, error.target, error.body = "PUT", TXN, body
         error.failures = tuple((failure.op_index, failure.what) for failure in failures)
         raise error
     rows = answer.get("Results") or ()
-    found: list[Any] = [tuple(one(kind)(row[name]) for row in rows if row.get(name)) for name, kind in _RESULTS.items()]
+    found: list[Any] = [
+        tuple(parser_for(kind)(row[name]) for row in rows if row.get(name)) for name, kind in _RESULTS.items()
+    ]
     return TxnResult(*found)
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic
 from pyconsul_agent.api import blocking
 from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.connection import Connection, identity_of, with_fallbacks
+from pyconsul_agent.api.connection import Connection, connection_key, with_fallbacks
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
@@ -140,7 +140,7 @@ class WebService(Generic[C, R]):
         """Return a blocking client that uses the running lifespan's connection settings, or else the environment's."""
         running, known = self._running, self._unstarted
         connection = self._connection() if running is None else running[0]._connection
-        if known is None or identity_of(known[0]) != identity_of(connection):
+        if known is None or connection_key(known[0]) != connection_key(connection):
             with _REPLACING:
                 if self._unstarted is known:
                     self._close_unstarted()

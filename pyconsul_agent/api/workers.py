@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from pyconsul_agent.api.blocks import stack
+from pyconsul_agent.api.blocks import walk_stack
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
@@ -26,8 +26,8 @@ except ImportError:  # Windows
 else:
     HAS_LOCKS = True
 
-LOOK_S = 0.02
-LOOKS_MAX = 500
+POLL_INTERVAL_S = 0.02
+POLLS_MAX = 500
 """The maximum number of attempts to lock the file. An exiting worker keeps it locked for the length of one request."""
 SUPERVISORS = ("gunicorn.workers.", "uvicorn._subprocess", "uvicorn.supervisors.")
 """Modules whose presence on the stack shows that this process is a worker that is replaced when it exits."""
@@ -48,7 +48,7 @@ class Workers:
         self.is_first = True
         """Whether no other worker was running when this one joined."""
         self._parent = os.getppid()
-        modules = (str(frame.f_globals.get("__name__")) for frame in stack(sys._getframe()))
+        modules = (str(frame.f_globals.get("__name__")) for frame in walk_stack(sys._getframe()))
         self.is_supervised = any(name.startswith(SUPERVISORS) for name in modules)
         """Whether gunicorn or uvicorn runs this process as a worker."""
 
@@ -71,13 +71,13 @@ class Workers:
             return False
         try:
             self._path = os.path.join(tempfile.gettempdir(), f"pyconsul-{os.geteuid()}-{self._digest}.lock")
-            for _ in range(LOOKS_MAX):
+            for _ in range(POLLS_MAX):
                 self._clear_if_unused()
                 self._held = self._locked(fcntl.LOCK_SH)
                 if self._held is not None:
                     self._file = os.fstat(self._held)
                     return True
-                await caller.pause(LOOK_S)
+                await caller.pause(POLL_INTERVAL_S)
             raise TimeoutError(f"{self._path} is still locked by another process")
         except OSError as error:
             self._path = ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Any
 
-from pyconsul_agent.api.agent import LocalAgent, registering
+from pyconsul_agent.api.agent import LocalAgent, register_call
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.config.templates import expand
@@ -69,7 +69,7 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     if binding := _binding(context, lan["Address"], wan["Address"]):
         service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **binding}}
     try:
-        api.body(registering({}, service))
+        api.body(register_call({}, service))
     except APIError as error:
         raise ValueError(f'Error registering service "{name}": {error}') from None
     if not context.on("bootstrap"):

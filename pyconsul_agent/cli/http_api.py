@@ -24,8 +24,8 @@ from pyconsul_agent.api import errors
 from pyconsul_agent.api.calls import Call, Query, Unchecked
 from pyconsul_agent.api.connection import BadVariable, Connection, from_environment, split_addresses
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import Reply, reply_of
-from pyconsul_agent.api.transports.blocking import FAILURES, PIECE_BYTES, HTTPTransport, Readable
+from pyconsul_agent.api.transport import Reply, build_reply
+from pyconsul_agent.api.transports.blocking import PIECE_BYTES, TRANSPORT_ERRORS, HTTPTransport, Readable
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, Contact, failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.net_errors import tls_reason
@@ -114,7 +114,7 @@ class API:
     def _receive(self, call: Call[Any], file: Readable | None) -> Reply:
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
-                return reply_of(answer.status, answer.getheader, answer.read())
+                return build_reply(answer.status, answer.getheader, answer.read())
         self.contact.has_failed = False
         transport, target, timeout_s = HTTPTransport(self.connection, idle_max=0), self.target(call), self.timeout_s
         try:
@@ -137,7 +137,7 @@ class API:
     def upload(self, call: Call[Any], file: Readable) -> Callable[[str], str | None]:
         """Send a body of any size, and return the response's headers by name. Raises APIError as `body` does."""
         with self._exchange(call, file) as answer:
-            expect_ok(reply_of(answer.status, answer.getheader, answer.read()))
+            expect_ok(build_reply(answer.status, answer.getheader, answer.read()))
             return answer.getheader
 
     def json(self, call: Call[Any], *, absent: int = 0) -> Any:
@@ -168,12 +168,12 @@ class API:
         with self._exchange(call) as answer:
             if answer.status != 200:
                 body = answer.read(ERROR_BODY_BYTES_MAX)
-                return self._from_agent(call, reply_of(answer.status, answer.getheader, body))
+                return self._from_agent(call, build_reply(answer.status, answer.getheader, body))
             received = bytearray()
             while piece := answer.read(PIECE_BYTES):
                 count(len(piece))
                 received += piece
-            return reply_of(answer.status, answer.getheader, bytes(received))
+            return build_reply(answer.status, answer.getheader, bytes(received))
 
     @contextmanager
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
@@ -220,7 +220,7 @@ class API:
         try:
             with transport.exchange(call.method, target, file or call.body or None) as answer:
                 yield answer
-        except FAILURES as error:
+        except TRANSPORT_ERRORS as error:
             raise APIError(self._describe(call.method, target, error)) from None
 
     @contextmanager
@@ -283,7 +283,7 @@ def decoded(body: bytes) -> Any:
 def _pieces(answer: http.client.HTTPResponse) -> Iterator[bytes]:
     try:
         yield from iter(partial(answer.read, PIECE_BYTES), b"")
-    except FAILURES:
+    except TRANSPORT_ERRORS:
         raise APIError("unexpected EOF") from None
 
 

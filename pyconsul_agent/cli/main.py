@@ -338,9 +338,9 @@ def main(
             _give_up_output()
         return context.complain(f"Error: {reason_of(error)}")
     except ModuleNotFoundError as error:
-        from pyconsul_agent.api.extras import lack_of
+        from pyconsul_agent.api.extras import missing_dependency_message
 
-        return context.complain(f"Error: {lack_of('this command', error)}")
+        return context.complain(f"Error: {missing_dependency_message('this command', error)}")
     except KeyboardInterrupt:
         return 130
 

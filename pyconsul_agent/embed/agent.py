@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.checks import Check
-from pyconsul_agent.api.connection import checked_token
-from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import no_answer
+from pyconsul_agent.api.connection import validate_token
+from pyconsul_agent.api.durations import Duration, to_seconds
+from pyconsul_agent.api.errors import no_response_error
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.kv import KV
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
-from pyconsul_agent.api.services import LASTING, Service, register
-from pyconsul_agent.api.transport import Reply, sendable
+from pyconsul_agent.api.services import LONG_TTL, Service, register
+from pyconsul_agent.api.transport import Reply, validate_request
 from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import Member, check_descriptors
 from pyconsul_agent.embed.properties import AgentProperties
@@ -127,7 +127,7 @@ class Agent(AgentProperties):
         Use this to expire TTL checks, sessions and lock delays. Your program's clock is not affected. All agents in a
         cluster share one clock.
         """
-        await self._there(self._member.advance(seconds_of(time)))
+        await self._there(self._member.advance(to_seconds(time)))
         SEEN_CHANGES.note_change()
 
     @property
@@ -163,7 +163,7 @@ class Agent(AgentProperties):
 
     async def slow_down(self, delay: Duration) -> None:
         """Delay every client request over the network by `delay`, until `heal` is called."""
-        delay_s, link = seconds_of(delay), self._member.machine.clients
+        delay_s, link = to_seconds(delay), self._member.machine.clients
         await self._inject(f"slow down {self.name} by {delay_s:g} s", partial(setattr, link, "delay_s", delay_s / 2))
 
     async def fill_disk(self) -> None:
@@ -196,7 +196,7 @@ class Agent(AgentProperties):
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         status: Status = "passing",
-        ttl: Duration = LASTING,
+        ttl: Duration = LONG_TTL,
         check: Check | Mapping[str, Any] | None = None,
     ) -> Service:
         """Register a service instance with this agent and wait until it appears in the catalog.
@@ -229,15 +229,15 @@ class Agent(AgentProperties):
 
         `target` is the path and query string. `timeout` is measured on the agent's clock.
         """
-        target, limit_s = sendable(target, body), None if timeout is None else seconds_of(timeout)
-        instance, secret = self._member.running(), checked_token(token) or self.token
+        target, limit_s = validate_request(target, body), None if timeout is None else to_seconds(timeout)
+        instance, secret = self._member.running(), validate_token(token) or self.token
 
         async def ask() -> Reply:
             try:
                 async with time_limit(limit_s):
                     answer = await instance.ask(method, target, body, secret)
             except TimeoutError as error:
-                raise no_answer(self.name, method, target, error) from None
+                raise no_response_error(self.name, method, target, error) from None
             return Reply(answer.status, answer.index, answer.body)
 
         return SEEN_CHANGES.note(method, target, body, await self._there(ask()))

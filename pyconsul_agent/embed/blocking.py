@@ -12,7 +12,7 @@ from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.health import Status
-from pyconsul_agent.api.services import LASTING
+from pyconsul_agent.api.services import LONG_TTL
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.embed import agent, cluster
 from pyconsul_agent.embed.properties import Address
@@ -161,7 +161,7 @@ class Agent(_Of[agent.Agent]):
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         status: Status = "passing",
-        ttl: Duration = LASTING,
+        ttl: Duration = LONG_TTL,
         check: Check | Mapping[str, Any] | None = None,
     ) -> Service:
         """Register an instance of a service. See `pyconsul_agent.Agent.service`."""

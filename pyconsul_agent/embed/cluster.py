@@ -8,7 +8,7 @@ from itertools import product
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
 
-from pyconsul_agent.api.durations import Duration, seconds_of
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.faults import Faults
@@ -159,7 +159,7 @@ class Cluster:
 
     async def advance(self, time: Duration) -> None:
         """Advance the clock of all agents by a duration such as "10m". See `Agent.advance`."""
-        await self._there(self._members[0].advance(seconds_of(time)))
+        await self._there(self._members[0].advance(to_seconds(time)))
         SEEN_CHANGES.note_change()
 
     # --- faults ----------------------------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class Cluster:
 
         `loss` is the fraction of their UDP datagrams to drop.
         """
-        names, delay_s = self._names((one, other)), seconds_of(delay)
+        names, delay_s = self._names((one, other)), to_seconds(delay)
         if one is other:
             raise ValueError(f"a link needs two different agents: both are {one.name}")
         if not 0 <= loss <= 1:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import Client
-from pyconsul_agent.api.health import worst
+from pyconsul_agent.api.health import worst_status
 from pyconsul_agent.errors import ConsulError
 
 LINES_MAX = 50
@@ -18,7 +18,7 @@ async def catalog(client: Client) -> list[str]:
     try:
         checks = [check for check in await client.health.checks(**options) if not check.service_id]
         for node in await client.catalog.nodes(**options):
-            status = worst(check.status for check in checks if check.node == node.name)
+            status = worst_status(check.status for check in checks if check.node == node.name)
             lines.append(f"node     {node.name} {node.address} {status}")
         for name in await client.catalog.services(**options):
             lines += [

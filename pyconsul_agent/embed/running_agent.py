@@ -7,11 +7,11 @@ import json
 from collections.abc import Callable, Mapping
 from urllib.parse import quote, urlsplit
 
-from pyconsul_agent.api.calls import escaped
-from pyconsul_agent.api.connection import Connection, checked_token, from_environment
+from pyconsul_agent.api.calls import quote_name
+from pyconsul_agent.api.connection import Connection, from_environment, validate_token
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.kv_calls import EXPIRY_PATH, TXN
-from pyconsul_agent.api.transport import NOT_FOUND, Reply, limit_of
+from pyconsul_agent.api.transport import NOT_FOUND, Reply, request_timeout
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.properties import Address
@@ -89,8 +89,8 @@ class RunningAgent(Agent):
             document = json.loads(body)
             made = document.get("ID") or document.get("Name")
             if made and made not in (await self._caller.get("/v1/agent/services")).json():
-                self._made.append(("PUT", f"/v1/agent/service/deregister/{escaped(made)}"))
-        return await self._ask(method, target, body, timeout, checked_token(token))
+                self._made.append(("PUT", f"/v1/agent/service/deregister/{quote_name(made)}"))
+        return await self._ask(method, target, body, timeout, validate_token(token))
 
     async def _note_if_new(self, path: str) -> None:
         if (await self._ask("GET", path)).status == NOT_FOUND:
@@ -99,7 +99,7 @@ class RunningAgent(Agent):
     async def _ask(
         self, method: str, target: str, body: bytes = b"", timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        limit = limit_of(target, timeout, TIMEOUT_S)
+        limit = request_timeout(target, timeout, TIMEOUT_S)
         return await self._there(
             asyncio.to_thread(self._transport.send, method, target, body, timeout=limit, token=token)
         )

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.connect.routes import LocalService, Upstream
-from pyconsul_agent.api.connect.sockets import Address, shown
+from pyconsul_agent.api.connect.sockets import Address, format_address
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
 
@@ -28,7 +28,9 @@ class Listener(Record):
         """The listener's name in log messages."""
         if isinstance(self.target, LocalService):
             return "public listener"
-        return f"{shown(self.bind)}->{'prepared_query' if self.target.is_query else 'service'}:{self.target.name}"
+        return (
+            f"{format_address(self.bind)}->{'prepared_query' if self.target.is_query else 'service'}:{self.target.name}"
+        )
 
 
 class ProxyConfig(Record):
@@ -41,7 +43,7 @@ class ProxyConfig(Record):
         binds = [listener.bind for listener in self.listeners]
         for bind in binds:
             if binds.count(bind) > 1:
-                raise ConfigError(f"two listeners have the address {shown(bind)}")
+                raise ConfigError(f"two listeners have the address {format_address(bind)}")
 
 
 def from_registration(service: Mapping[str, Any], datacenter: str = "") -> ProxyConfig:

@@ -6,12 +6,12 @@ import asyncio
 from typing import Self
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import escaped
+from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.credentials import Credentials
 from pyconsul_agent.api.connect.listeners import Listeners
 from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
-from pyconsul_agent.api.connect.sockets import Address, shown
+from pyconsul_agent.api.connect.sockets import Address, format_address
 from pyconsul_agent.api.errors import APIError, NoAnswer, is_passing
 from pyconsul_agent.api.transport import NOT_FOUND
 from pyconsul_agent.env.log import Log
@@ -75,14 +75,14 @@ class Proxy:
             route = self._route(credentials, listener.target)
             if listener.bind in self._open:
                 self.listeners.routes[listener.bind] = route
-                self._log.info("Changed listener", listener=listener.name, bind_addr=shown(listener.bind))
+                self._log.info("Changed listener", listener=listener.name, bind_addr=format_address(listener.bind))
             else:
                 try:
                     await self.listeners.add(listener.bind, route, listener.mode)
                 except NetError as error:
                     failures.append(str(error))
                     continue
-                self._log.info("Starting listener", listener=listener.name, bind_addr=shown(listener.bind))
+                self._log.info("Starting listener", listener=listener.name, bind_addr=format_address(listener.bind))
             self._open[listener.bind] = listener
         if failures:
             raise NetError("; ".join(failures))
@@ -121,7 +121,7 @@ class Proxy:
             if (bind, listener.mode) not in kept:
                 self.listeners.remove(bind)
                 del self._open[bind]
-                self._log.info("Stopped listener", listener=listener.name, bind_addr=shown(bind))
+                self._log.info("Stopped listener", listener=listener.name, bind_addr=format_address(bind))
 
     def _route(self, credentials: Credentials, target: LocalService | Upstream) -> Inbound | Outbound:
         if isinstance(target, LocalService):
@@ -134,7 +134,9 @@ async def registered_config(
     caller: Caller, proxy_id: str, datacenter: str = "", known: str = ""
 ) -> tuple[ProxyConfig, str]:
     """Return the configuration and its hash, waiting until the hash differs from `known`. Raises ConsulError."""
-    reply = await caller.get(f"/v1/agent/service/{escaped(proxy_id)}", {"hash": known, "wait": "60s"} if known else {})
+    reply = await caller.get(
+        f"/v1/agent/service/{quote_name(proxy_id)}", {"hash": known, "wait": "60s"} if known else {}
+    )
     if reply.status == NOT_FOUND:
         raise NotRegistered(f'no service with the ID "{proxy_id}" is registered with the agent')
     service = reply.json()

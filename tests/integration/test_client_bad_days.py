@@ -132,12 +132,12 @@ async def test_a_def_handler_has_a_blocking_client_with_the_services_timeout(con
 FORK = """
 import os, sys
 from pyconsul_agent import sync
-from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.caller import run_blocking
 consul = sync.Consul(sys.argv[1])
-print(list(finish(consul._directory.destinations("stock.service.consul")))[0][1], flush=True)
+print(list(run_blocking(consul._directory.destinations("stock.service.consul")))[0][1], flush=True)
 sys.stdin.readline()
 if os.fork() == 0:
-    print(list(finish(consul._directory.destinations("stock.service.consul")))[0][1], flush=True)
+    print(list(run_blocking(consul._directory.destinations("stock.service.consul")))[0][1], flush=True)
     os._exit(0)
 os.wait()
 """

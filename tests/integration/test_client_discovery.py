@@ -17,8 +17,8 @@ from aiohttp import web
 
 from pyconsul_agent import Agent, Cluster, Consul, ConsulError, PermissionDenied, Reply, TokenNotFound, sync
 from pyconsul_agent.api import directory, discovery, tables
-from pyconsul_agent.api.caller import Caller, finish
-from pyconsul_agent.api.calls import reading
+from pyconsul_agent.api.caller import Caller, run_blocking
+from pyconsul_agent.api.calls import read_call
 from pyconsul_agent.api.discovery import Attempts, Destinations
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES, SeenChanges
 from pyconsul_agent.env import boot_clock
@@ -260,9 +260,9 @@ def test_a_watch_whose_blocking_queries_fail_slows_down_and_warns_once(caplog):
             self.asked += 1
             return Reply(500, 0, b"error reading from server: EOF") if "index=" in target else Reply(200, 9, b"[1]")
 
-    caller, table = Streaming(), tables.Table(reading("/v1/health/service/web", list, {}))
-    assert finish(table.value(caller, PATIENCE_S)) == [1]
-    finish(table.follow(caller))
+    caller, table = Streaming(), tables.Table(read_call("/v1/health/service/web", list, {}))
+    assert run_blocking(table.value(caller, PATIENCE_S)) == [1]
+    run_blocking(table.follow(caller))
     assert caller.time_s >= tables.UNUSED_S > caller.asked and len(caplog.records) == 1
 
 
@@ -361,12 +361,12 @@ async def test_no_call_overtakes_the_beginning_of_a_watch_of_changes(consul, is_
 FORK = """
 import os, sys, threading
 from pyconsul_agent import sync
-from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.caller import run_blocking
 with sync.Consul(sys.argv[1]) as consul:
-    assert finish(consul._directory.destinations("web.service.consul"))
+    assert run_blocking(consul._directory.destinations("web.service.consul"))
     if pid := os.fork():
         assert os.waitpid(pid, 0)[1] == 0
-    assert finish(consul._directory.destinations("web.service.consul"))
+    assert run_blocking(consul._directory.destinations("web.service.consul"))
     assert [thread.name for thread in threading.enumerate()].count("watch of a service") == 1
 """
 

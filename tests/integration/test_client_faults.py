@@ -17,7 +17,7 @@ import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockTimeout, NoAnswer, NoLeader, RequestTimeout, Txn, sync
 from pyconsul_agent.api import holds, registration, watching
-from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.caller import run_blocking
 from pyconsul_agent.api.transport import is_blocking
 from pyconsul_agent.config.options import Limits
 from tests.support.fault_proxy import DAMAGES, PAUSED, REFUSALS, FaultProxy
@@ -188,7 +188,7 @@ class Run:
             with Steered(url) as client:
                 sync.Consul.send(client, *FIRST)
                 try:
-                    finish(self.kind(client, self))
+                    run_blocking(self.kind(client, self))
                 except (ConsulError, Interrupt) as error:
                     self.error = error
 

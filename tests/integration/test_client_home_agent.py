@@ -35,7 +35,7 @@ async def has_no_services(agent):
 
 
 async def test_both_clients_read_from_the_next_agent_while_the_first_is_frozen(agents, monkeypatch):
-    monkeypatch.setattr(failover, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(failover, "FAILOVER_TIMEOUT_S", 0.2)
     home, other = agents
     await other.kv.put("color", "blue")
     await home.hang()

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from pyconsul_agent import Agent, Consul, ConsulError, Limits, NoAnswer, NoLeader, RateLimited, RequestTimeout, sync
-from pyconsul_agent.api.errors import is_passing, refusal
+from pyconsul_agent.api.errors import error_for_response, is_passing
 from pyconsul_agent.api.transports import delivery, lanes
 from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY
 
@@ -307,13 +307,15 @@ async def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(server, 
     ],
 )
 def test_every_way_to_say_that_there_is_no_leader(text, is_unknown):
-    read, write = (refusal(method, "/v1/kv/a", 500, text.encode()) for method in ("GET", "PUT"))
+    read, write = (error_for_response(method, "/v1/kv/a", 500, text.encode()) for method in ("GET", "PUT"))
     assert isinstance(read, NoLeader) and isinstance(write, NoLeader)
     assert (read.outcome_unknown, write.outcome_unknown) == (False, is_unknown)
 
 
 def test_a_truncated_upload_is_no_loss_of_the_leader():
-    assert not isinstance(refusal("PUT", "/v1/snapshot", 500, b"failed to read snapshot: unexpected EOF"), NoLeader)
+    assert not isinstance(
+        error_for_response("PUT", "/v1/snapshot", 500, b"failed to read snapshot: unexpected EOF"), NoLeader
+    )
 
 
 def test_limits_are_above_zero():

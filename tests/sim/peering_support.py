@@ -82,7 +82,7 @@ class PeerSite:
         return [node.name for node in servers if node.server.peering._service.port._port.addresses]
 
     def imports(self, node=None):
-        """Return the imported instances, as `instances_of` gives them."""
+        """Return the imported instances, as `parse_instances` gives them."""
         tables = (node or self.leader).server.machine.store.tables
         return instances_of(
             tables.imported_nodes.scan(), tables.imported_services.scan(), tables.imported_checks.scan()

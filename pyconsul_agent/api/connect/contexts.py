@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import Any, Self
 
 from pyconsul_agent.api.connect.credentials import Credentials, Leaf, PeerRefused, Roots
-from pyconsul_agent.api.discovery import NAME
+from pyconsul_agent.api.discovery import NAME_PATTERN
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.pem import load_pair
 from pyconsul_agent.env.tls_client import verify_as_go
@@ -107,7 +107,7 @@ class ServiceContext(ssl.SSLContext):
             raise ValueError("use `server_context()` for servers and `client_context()` for clients")
         if server_side or self._expected is not None:
             return self._expected
-        named = NAME.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
+        named = NAME_PATTERN.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
         if named is None:
             raise PeerRefused(f"the host {host!r} is not a service name such as db.service.consul")
         own = self._credentials.leaf.value.identity

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import escaped
-from pyconsul_agent.api.connect.intentions import ANY, Decision, by_source, default_decision
-from pyconsul_agent.api.connect.watched import Watched
+from pyconsul_agent.api.calls import quote_name
+from pyconsul_agent.api.connect.intentions import ANY, Decision, decisions_by_source, default_decision
+from pyconsul_agent.api.connect.watched import WatchedValue
 from pyconsul_agent.api.errors import APIError
 from pyconsul_agent.env.pem import certificates, load_pair
 from pyconsul_agent.errors import ConsulError
@@ -57,10 +57,10 @@ class Credentials:
     def __init__(self, caller: Caller, service: str) -> None:
         self._caller = caller
         self._service = service
-        self.roots = Watched(caller, "/v1/agent/connect/ca/roots", {"wait": "10s"}, _roots)
-        self.leaf = Watched(caller, f"/v1/agent/connect/ca/leaf/{escaped(service)}", {"wait": "60s"}, _leaf)
+        self.roots = WatchedValue(caller, "/v1/agent/connect/ca/roots", {"wait": "10s"}, _roots)
+        self.leaf = WatchedValue(caller, f"/v1/agent/connect/ca/leaf/{quote_name(service)}", {"wait": "60s"}, _leaf)
         query = {"by": "destination", "name": service, "wait": "30s"}
-        self._decisions = Watched(caller, "/v1/connect/intentions/match", query, self._read_decisions)
+        self._decisions = WatchedValue(caller, "/v1/connect/intentions/match", query, self._read_decisions)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -98,7 +98,7 @@ class Credentials:
         roots = self.roots.value
         if not verified_by.certificates <= roots.certificates:
             raise PeerRefused("a CA root was removed during the handshake")
-        peer = identity_of(certificate)
+        peer = peer_identity(certificate)
         if peer.trust_domain != roots.trust_domain:
             raise PeerRefused(f"{peer.uri} belongs to another trust domain")
         return peer
@@ -115,13 +115,13 @@ class Credentials:
             )
 
     async def _read_decisions(self, document: Any) -> dict[str, Decision]:
-        decisions = by_source(document[self._service] or ())
+        decisions = decisions_by_source(document[self._service] or ())
         if ANY not in decisions:
             decisions[ANY] = await default_decision(self._caller, self.leaf.value.identity)
         return decisions
 
 
-def identity_of(certificate: Any) -> Identity:
+def peer_identity(certificate: Any) -> Identity:
     """Extract the service identity from a `getpeercert` result. Raises PeerRefused."""
     uris = [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "URI"]
     if len(uris) != 1:

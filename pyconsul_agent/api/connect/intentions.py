@@ -25,7 +25,7 @@ class Decision(NamedTuple):
     reason: str
 
 
-def by_source(matches: Sequence[Mapping[str, Any]]) -> dict[str, Decision]:
+def decisions_by_source(matches: Sequence[Mapping[str, Any]]) -> dict[str, Decision]:
     """Map each source to its decision, given a destination's intentions with the highest precedence first.
 
     The key ANY covers all other sources.

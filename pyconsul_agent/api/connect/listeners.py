@@ -10,7 +10,7 @@ from pathlib import Path
 from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.connect.relay import NothingSent, Relay
 from pyconsul_agent.api.connect.routes import Inbound, Outbound
-from pyconsul_agent.api.connect.sockets import Address, describe, listen, shown
+from pyconsul_agent.api.connect.sockets import Address, describe, format_address, listen
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.descriptors import check_room
 from pyconsul_agent.errors import ConsulError, NetError
@@ -40,7 +40,7 @@ class Listeners:
     async def add(self, address: Address, route: Inbound | Outbound, mode: int | None = None) -> None:
         """Listen on `address` and send its connections to `route`. Raises NetError."""
         if not isinstance(address, str) and not address[1]:
-            raise NetError(f"listen tcp {shown(address)}: a port is missing")
+            raise NetError(f"listen tcp {format_address(address)}: a port is missing")
         self._sockets[address], self.routes[address] = await listen(address, mode), route
         self._resume(address)
 
@@ -84,7 +84,7 @@ class Listeners:
         except (BlockingIOError, ConnectionAbortedError):
             return
         except OSError as error:
-            LOG.error("cannot accept on %s: %s", shown(address), describe(error))
+            LOG.error("cannot accept on %s: %s", format_address(address), describe(error))
             loop.remove_reader(listener.fileno())
             loop.call_later(ACCEPT_PAUSE_S, self._resume, address)
             return
@@ -107,7 +107,7 @@ class Listeners:
             accepted.close()
             why = describe(error) if isinstance(error, OSError | ConsulError) else repr(error)
             log = LOG.debug if isinstance(error, NothingSent | PeerRefused) else LOG.error  # the check logs refusals
-            log("connection from %s to %s failed: %s", shown(peer), shown(address), why)
+            log("connection from %s to %s failed: %s", format_address(peer), format_address(address), why)
 
     def _closed(self, relay: Relay) -> None:
         self._relays.discard(relay)

@@ -44,7 +44,7 @@ class NothingSent(ConnectionError):
     """The peer closed the connection without sending anything, as TCP health checks do."""
 
 
-class Secured:
+class TLSSession:
     """A TLS session on a socket. It acts as a client of the `expected` service, or as a server if that is None."""
 
     __slots__ = ("_tls", "_unsent", "sock", "unread")
@@ -213,7 +213,7 @@ class Relay:
 
     __slots__ = ("_closed", "_half_closed", "_linger", "_plain", "_secured", "loop")
 
-    def __init__(self, plain: socket.socket, secured: Secured, closed: Callable[[Relay], None]) -> None:
+    def __init__(self, plain: socket.socket, secured: TLSSession, closed: Callable[[Relay], None]) -> None:
         self.loop = asyncio.get_running_loop()
         self._plain = plain
         self._secured = secured

@@ -9,13 +9,13 @@ import socket
 from dataclasses import dataclass
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import escaped
+from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connect.contexts import ServiceContext
-from pyconsul_agent.api.connect.relay import Secured
-from pyconsul_agent.api.connect.sockets import Address, describe, dial, shown
-from pyconsul_agent.api.connect.watched import MALFORMED
+from pyconsul_agent.api.connect.relay import TLSSession
+from pyconsul_agent.api.connect.sockets import Address, describe, dial, format_address
+from pyconsul_agent.api.connect.watched import PARSE_ERRORS
 from pyconsul_agent.api.errors import APIError, is_passing
-from pyconsul_agent.api.health import instances_of
+from pyconsul_agent.api.health import parse_instances
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transport import NOT_FOUND
 from pyconsul_agent.env.timeouts import timeout
@@ -52,19 +52,19 @@ class Inbound:
         self._context = context
         self._local = local
 
-    async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
+    async def connect(self, accepted: socket.socket) -> tuple[socket.socket, TLSSession]:
         """Authorize the client, dial the application and return both ends of the relay.
 
         Raises OSError or ConsulError.
         """
-        secured = Secured(accepted, self._context, None)
+        secured = TLSSession(accepted, self._context, None)
         async with timeout(self._local.handshake_timeout_s):
             await secured.handshake()
         try:
             async with timeout(self._local.connect_timeout_s):
                 return await dial(self._local.address), secured
         except TimeoutError:
-            raise NetError(f"dial {shown(self._local.address)}: i/o timeout") from None
+            raise NetError(f"dial {format_address(self._local.address)}: i/o timeout") from None
 
 
 class Outbound:
@@ -75,7 +75,7 @@ class Outbound:
         self._upstream = upstream
         self._caller = caller
         self._expected = Identity(own.trust_domain, upstream.datacenter or own.datacenter, upstream.name)
-        name = escaped(upstream.name)
+        name = quote_name(upstream.name)
         self._path = f"/v1/query/{name}/execute" if upstream.is_query else f"/v1/health/connect/{name}"
         self._found: list[tuple[Address, Identity]] = []
         self._asked_at = -math.inf
@@ -83,7 +83,7 @@ class Outbound:
         # Serialize lookups so that a burst does not exceed the agent's per-client connection limit.
         self._asking = asyncio.Lock()
 
-    async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
+    async def connect(self, accepted: socket.socket) -> tuple[socket.socket, TLSSession]:
         """Dial an upstream instance and return both ends of the relay. Raises OSError or ConsulError."""
         now, upstream = asyncio.get_running_loop().time, self._upstream
         began = now()
@@ -100,7 +100,7 @@ class Outbound:
                 async with timeout(share_s):
                     return accepted, await self._secured(address, expected)
             except (OSError, NetError) as error:
-                why = str(error) if isinstance(error, NetError) else f"{shown(address)}: {describe(error)}"
+                why = str(error) if isinstance(error, NetError) else f"{format_address(address)}: {describe(error)}"
                 if left:
                     LOG.warning("trying another instance of %s: %s", upstream.name, why)
         self._asked_at = -math.inf
@@ -125,10 +125,10 @@ class Outbound:
                 LOG.warning("using the last known instances of %s: %s", upstream.name, describe(error))
             self._asked_at, self._is_outdated = now(), True
 
-    async def _secured(self, address: Address, expected: Identity) -> Secured:
+    async def _secured(self, address: Address, expected: Identity) -> TLSSession:
         sock = await dial(address)
         try:
-            secured = Secured(sock, self._context, expected)
+            secured = TLSSession(sock, self._context, expected)
             await secured.handshake()
         except BaseException:
             sock.close()
@@ -145,6 +145,8 @@ class Outbound:
         try:
             if is_query:
                 rows, expected = rows["Nodes"], expected._replace(datacenter=rows["Datacenter"], name=rows["Service"])
-            return [((instance.address, instance.port), expected) for instance in instances_of(rows) if instance.port]
-        except MALFORMED as error:
+            return [
+                ((instance.address, instance.port), expected) for instance in parse_instances(rows) if instance.port
+            ]
+        except PARSE_ERRORS as error:
             raise ConsulError(f"GET {self._path}: unusable response: {error}") from None

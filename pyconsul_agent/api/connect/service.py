@@ -13,7 +13,7 @@ import aiohttp
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.connect.contexts import ServiceContext
-from pyconsul_agent.api.connect.credentials import Credentials, identity_of
+from pyconsul_agent.api.connect.credentials import Credentials, peer_identity
 from pyconsul_agent.api.connect.listeners import Listeners
 from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
 from pyconsul_agent.api.directory import Directory
@@ -81,8 +81,8 @@ class ServiceTLS:
     def peer(connection: asyncio.BaseTransport | ssl.SSLSocket | None) -> Identity:
         """Return the identity of the peer on a mutual TLS connection. Raises ssl.SSLError."""
         if isinstance(connection, ssl.SSLSocket):
-            return identity_of(connection.getpeercert())
-        return identity_of(connection and connection.get_extra_info("peercert"))
+            return peer_identity(connection.getpeercert())
+        return peer_identity(connection and connection.get_extra_info("peercert"))
 
     async def inbound(self, host: str, port: int, *, alpn: Sequence[str] = ()) -> str:
         """Accept mutual TLS connections on `host:port` and relay authorized ones to a Unix socket.

@@ -22,7 +22,7 @@ BACKLOG = 1024
 BUSY_RETRY_S = 0.01
 
 
-def shown(address: Address) -> str:
+def format_address(address: Address) -> str:
     """Format an address for log messages."""
     return address if isinstance(address, str) else endpoint(*address[:2])
 
@@ -60,9 +60,9 @@ async def _connected(address: Address) -> socket.socket:
     except BaseException as error:
         sock.close()
         if isinstance(error, OSError):
-            raise dial_failure("unix" if isinstance(address, str) else "tcp", shown(address), error) from None
+            raise dial_failure("unix" if isinstance(address, str) else "tcp", format_address(address), error) from None
         if isinstance(error, OverflowError):
-            raise NetError(f"dial tcp {shown(address)}: invalid port") from None
+            raise NetError(f"dial tcp {format_address(address)}: invalid port") from None
         raise
     return sock
 
@@ -87,7 +87,7 @@ async def listen(address: Address, mode: int | None = None) -> socket.socket:
         sock.listen(BACKLOG)
     except OSError as error:
         sock.close()
-        raise listen_failure("unix" if isinstance(address, str) else "tcp", shown(address), error) from None
+        raise listen_failure("unix" if isinstance(address, str) else "tcp", format_address(address), error) from None
     return sock
 
 

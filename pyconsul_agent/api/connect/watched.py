@@ -18,11 +18,11 @@ T = TypeVar("T")
 
 PAUSE_S = 0.05
 PAUSE_S_MAX = 2.0
-MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError)
 """The exceptions raised when parsing a response with an unexpected structure."""
 
 
-class Watched(Generic[T]):
+class WatchedValue(Generic[T]):
     """A watched value. Call `load` once, then run `follow` in a task. Attributes may be read from any thread."""
 
     value: T
@@ -50,7 +50,7 @@ class Watched(Generic[T]):
             raise APIError(f"GET {self._path}: not found", reply.status)
         try:
             self.value = await self._read(reply.json())
-        except MALFORMED as error:
+        except PARSE_ERRORS as error:
             raise APIError(f"GET {self._path}: unusable response: {error}", reply.status) from None
         self._index = reply.index if reply.index >= known else 0
         self.failure, self.answered_at = "", time.monotonic()

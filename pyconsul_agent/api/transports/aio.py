@@ -18,7 +18,7 @@ from yarl import URL
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
-from pyconsul_agent.api.transport import CLOSED, Reply, is_quiet, reply_of, sendable
+from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
 from pyconsul_agent.env.timeouts import sleep
@@ -138,7 +138,7 @@ class AiohttpTransport:
         if asyncio.get_running_loop() is not self._loop:
             raise ConsulError("this Consul client is open in another event loop")
         delivery = Delivery(
-            self._connection, self._lanes, method.upper(), sendable(target, body), timeout, token, patience_s
+            self._connection, self._lanes, method.upper(), validate_request(target, body), timeout, token, patience_s
         )
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)
@@ -192,7 +192,7 @@ class AiohttpTransport:
                 headers=delivery.headers,
                 ssl=self._connection.context() or True,
             ) as answer:
-                return reply_of(answer.status, answer.headers.get, await answer.read())
+                return build_reply(answer.status, answer.headers.get, await answer.read())
         except aiohttp.ClientError:
             if (refusal := attempt.unread_refusal()) is None:
                 raise

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES
-from pyconsul_agent.api.transport import CLOSED, Reply, is_quiet, reply_of, sendable
+from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import IDLE_MAX, Lane, Limits, shared_lanes
 from pyconsul_agent.env import boot_clock
@@ -30,10 +30,10 @@ from pyconsul_agent.errors import ConsulError
 
 TIMEOUT_S_MAX = 2e6
 """The maximum socket timeout, which must fit in 32 bits as milliseconds."""
-LOOK_S = 0.25
+POLL_INTERVAL_S = 0.25
 """How often a queued call checks whether the client has been closed."""
 PIECE_BYTES = 64 * 1024
-FAILURES = (OSError, http.client.HTTPException)
+TRANSPORT_ERRORS = (OSError, http.client.HTTPException)
 
 
 class Readable(Protocol):
@@ -139,7 +139,10 @@ def _close_all(idle: dict[Lane, deque[_Link]]) -> None:
 
 
 class _Turn:
-    """A `lanes.Turn` for threads. Unlike `threading.Event`, it has no mutex that an interrupt could leave locked."""
+    """A `lanes.QueueTicket` for threads.
+
+    Unlike `threading.Event`, it has no mutex that an interrupt could leave locked.
+    """
 
     def __init__(self) -> None:
         self._signal = threading.Lock()
@@ -186,7 +189,9 @@ class HTTPTransport:
         See `Delivery` for `patience_s`.
         """
         self._forget_inherited()
-        delivery = Delivery(self._connection, self._lanes, method, sendable(target, body), timeout, token, patience_s)
+        delivery = Delivery(
+            self._connection, self._lanes, method, validate_request(target, body), timeout, token, patience_s
+        )
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
         lane, turn = delivery.lane, _Turn()
@@ -194,14 +199,14 @@ class HTTPTransport:
             lane.turns.append(turn)
             while not lane.admits(turn):
                 self._check_open()
-                turn.wait(min(delivery.turn_s(), LOOK_S))
+                turn.wait(min(delivery.turn_s(), POLL_INTERVAL_S))
             while True:
                 try:
                     with self.exchange(method, delivery.target, body or None, delivery) as answer:
-                        reply = reply_of(answer.status, answer.getheader, answer.read())
+                        reply = build_reply(answer.status, answer.getheader, answer.read())
                     if (again_s := delivery.pause_after(reply)) is None:
                         return SEEN_CHANGES.note(method, target, body, reply)
-                except FAILURES as error:
+                except TRANSPORT_ERRORS as error:
                     self._check_open()
                     again_s = delivery.pause_after_failure(error)
                 time.sleep(again_s)

@@ -8,9 +8,18 @@ import ssl
 from http import HTTPStatus
 
 from pyconsul_agent.api.connection import Connection
-from pyconsul_agent.api.durations import Duration, seconds_of
-from pyconsul_agent.api.errors import RequestTimeout, no_answer
-from pyconsul_agent.api.transport import CONNECT_S, SILENCE_S, Reply, blocked_s, shortened, silence_s, wait_s, with_wait
+from pyconsul_agent.api.durations import Duration, to_seconds
+from pyconsul_agent.api.errors import RequestTimeout, no_response_error
+from pyconsul_agent.api.transport import (
+    CONNECT_S,
+    SILENCE_S,
+    Reply,
+    blocked_s,
+    silence_s,
+    wait_s,
+    with_remaining_wait,
+    with_wait,
+)
 from pyconsul_agent.api.transports.lanes import HALVED_S, Lanes
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
@@ -59,7 +68,7 @@ class Delivery:
         self.was_sent = False
         """Whether the current attempt has connected, meaning that the agent may have received the request."""
         self._began = boot_clock.now()
-        self._end = None if timeout is None else self._began + max(seconds_of(timeout), TIMEOUT_S_MIN)
+        self._end = None if timeout is None else self._began + max(to_seconds(timeout), TIMEOUT_S_MIN)
         self.silence_s = silence_s(target) if timeout is None else None
         self.connect_s = CONNECT_S if patience_s is None else min(CONNECT_S, patience_s)
         self._turn_end = self._end or self._began + TURN_S
@@ -129,7 +138,7 @@ class Delivery:
             self._handshakes_end = self._handshakes_end or min(now + self.connect_s, self._end or math.inf)
             if (pause_s := self._pause(self._handshakes_end - now)) is not None:
                 return pause_s
-        raise no_answer(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
+        raise no_response_error(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
 
     def _make_room(self) -> None:
         """Lower the watch limit. Long-lived watches from several processes can use up all of an agent's connections."""
@@ -151,7 +160,7 @@ class Delivery:
     def _retry_after(self, pause_s: float) -> float:
         """Prepare the next attempt, and return `pause_s`."""
         resumed = boot_clock.now() + pause_s
-        self.target = shortened(self.target, resumed - self._waiting_since)
+        self.target = with_remaining_wait(self.target, resumed - self._waiting_since)
         self.was_sent, self._waiting_since = False, resumed
         return pause_s
 

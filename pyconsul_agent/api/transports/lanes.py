@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 from weakref import WeakValueDictionary
 
-from pyconsul_agent.api.transport import is_blocking, parameter
+from pyconsul_agent.api.transport import is_blocking, query_parameter
 
 RESERVED = 4
 """The number of connections reserved for each of session renewals, releases and check updates."""
@@ -46,7 +46,7 @@ class Limits:
                 raise ValueError(f"the {name} limit must be a whole number above 0: {number!r}")
 
 
-class Turn(Protocol):
+class QueueTicket(Protocol):
     """A request's place in a lane's queue."""
 
     def set(self) -> None:
@@ -62,9 +62,9 @@ class Lane:
 
     def __init__(self, size: int, idle_s: float, idle_max: int = 1) -> None:
         self.size, self.idle_s, self.idle_max = size, idle_s, idle_max
-        self.turns: list[Turn] = []
+        self.turns: list[QueueTicket] = []
 
-    def admits(self, turn: Turn) -> bool:
+    def admits(self, turn: QueueTicket) -> bool:
         """Return whether the request is far enough ahead in the queue to use a connection."""
         return turn in self.turns[: self.size]
 
@@ -107,7 +107,7 @@ class Lanes:
             return self.watches if is_blocking(target) else self.calls
         if target.startswith("/v1/session/renew/"):
             return self.renewals
-        if target.startswith(_RELEASES) or (target.startswith("/v1/kv/") and parameter(target, "release")):
+        if target.startswith(_RELEASES) or (target.startswith("/v1/kv/") and query_parameter(target, "release")):
             return self.releases
         return self.checks if target.startswith(_CHECK_UPDATES) else self.calls
 

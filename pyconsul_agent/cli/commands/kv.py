@@ -13,11 +13,11 @@ from pyconsul_agent.api.errors import NO_EXPIRY
 from pyconsul_agent.api.kv_calls import (
     delete_key,
     delete_tree,
-    expiring,
     read_expiry,
     read_key,
     read_names,
     read_tree,
+    with_expiry,
     write_key,
 )
 from pyconsul_agent.api.transport import Reply
@@ -206,7 +206,7 @@ def _perform_write(context: Context, write: Call[bool]) -> bool:
     """Send a write with the expiry from -expire-after, and return whether it was applied. Raises Failure."""
     after = context.text("expire-after") if "expire-after" in context.given else None
     try:
-        return context.api().body(expiring(write, after)).strip() == b"true"
+        return context.api().body(with_expiry(write, after)).strip() == b"true"
     except ValueError as error:
         raise Failure(f"Error! Invalid -expire-after: {error}") from None
     except APIError as error:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
-from pyconsul_agent.api.kv_calls import fits_a_path, read_any_key, write_any_key
+from pyconsul_agent.api.kv_calls import is_url_safe_key, read_any_key, write_any_key
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.kv import Pair, data_of
 from pyconsul_agent.cli.diffs import difference, printable
@@ -118,7 +118,7 @@ def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
 def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
     """Report the keys at which an import would fail."""
     values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
-    requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not fits_a_path(key)]
+    requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not is_url_safe_key(key)]
     with failing("Error! Cannot tell whether the import would succeed", APIError):
         stops = [*too_large(api, values, requests), *_forbidden(api, list(dict(keyed)))]
     for key, reason in stops:
@@ -129,7 +129,7 @@ def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> 
 def _present(api: API, key: str) -> Pair | None:
     """Return a key's current KV entry, or None if it does not exist. The key must be well-formed. Raises APIError."""
     read = call(read_any_key, key, {})
-    if fits_a_path(key):
+    if is_url_safe_key(key):
         return next(iter(api.json(read, absent=404) or ()), None)
     answer = api.reply(read)
     if answer.status == 409 and find_code(answer.body.decode(errors="replace"), ErrorCode.KEY_MISSING):

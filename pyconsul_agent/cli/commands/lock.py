@@ -8,9 +8,9 @@ import time
 from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.caller import Background, BlockingCaller, finish
+from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, run_blocking
 from pyconsul_agent.api.errors import LockTimeout, RequestFailed
-from pyconsul_agent.api.holds import Hold, LockHold, Terms, WrongKeyFlags
+from pyconsul_agent.api.holds import Hold, LockHold, LockSettings, WrongKeyFlags
 from pyconsul_agent.api.kv_calls import KV_PATH
 from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
 from pyconsul_agent.api.sessions import SESSION
@@ -63,7 +63,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
     name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
-    terms = Terms(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
+    terms = LockSettings(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
     with failing("Lock setup failed", ValueError):
         one_run = _Run(context, api, prefix, limit, terms)
     return one_run.run(words)
@@ -75,7 +75,7 @@ class _Run:
     A background thread keeps the lock alive, while the main thread monitors the lock, the child program and signals.
     """
 
-    def __init__(self, context: Context, api: API, prefix: str, limit: int, terms: Terms) -> None:
+    def __init__(self, context: Context, api: API, prefix: str, limit: int, terms: LockSettings) -> None:
         self._context = context
         self._api = api
         self._caller = BlockingCaller(api)
@@ -107,11 +107,11 @@ class _Run:
         try:
             self._acquire()
         except (_Interrupted, LockTimeout):
-            finish(self._hold.give_up())
+            run_blocking(self._hold.give_up())
             return self._context.complain("Shutdown triggered or timeout during lock acquisition")
         except ConsulError as error:
             return self._context.complain(f"Lock acquisition failed: {self._explained(error)}")
-        keeper = Background("lock", self._caller, self._hold.keep)
+        keeper = BackgroundThread("lock", self._caller, self._hold.keep)
         code = 0
         try:
             if self._is_stopped:
@@ -128,18 +128,18 @@ class _Run:
         self._is_waiting = True
         try:
             children.on_signals(self._stop, signal.SIGINT, signal.SIGTERM)
-            finish(self._hold.acquire())
+            run_blocking(self._hold.acquire())
         finally:
             self._is_waiting = False
 
     def _release(self) -> int:
         """Release the lock and clean up. Return 1 if either step fails."""
         try:
-            finish(self._hold.release())
+            run_blocking(self._hold.release())
         except ConsulError as error:
             return self._context.complain(f"Lock release failed: {self._explained(error)}")
         try:
-            is_gone = finish(self._hold.clean_up())
+            is_gone = run_blocking(self._hold.clean_up())
         except ConsulError as error:
             return self._context.complain(f"Lock cleanup failed: {self._explained(error)}")
         self._tell("Cleanup succeeded" if is_gone else "Cleanup aborted, lock in use")

@@ -41,7 +41,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         if node:
             query = {"node": node, "service": service, "enable": str(enable).lower(), "reason": context.text("reason")}
-            give_order(context, failed, command_calls.node_order("maintenance", query))
+            give_order(context, failed, command_calls.node_operation("maintenance", query))
             named += f" on {node}"
         else:
             switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))

@@ -46,7 +46,7 @@ def dismiss(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Specify either the name of a service or -servers")
     api = admin_client(context)
     with needing(api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"):
-        _ask(api, command_calls.dismissal({"service": service} if service else {"servers": "true"}))
+        _ask(api, command_calls.dismiss_problem({"service": service} if service else {"servers": "true"}))
     context.say(printable(f"The service {service} is no longer expected" if service else "One server is now expected"))
     return 0
 

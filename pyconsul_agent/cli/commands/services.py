@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Any
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.agent import LocalAgent, registering
+from pyconsul_agent.api.agent import LocalAgent, register_call
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
@@ -39,7 +39,7 @@ def run_register(context: Context, files: Sequence[str]) -> int:
     api = context.api()
     for service in services:
         name = str(service.get("Name", ""))
-        api.perform(f"Error registering service {quote(name)}", registering({}).with_body(service))
+        api.perform(f"Error registering service {quote(name)}", register_call({}).with_body(service))
         context.say(f"Registered service: {name}")
     return 0
 
@@ -123,7 +123,7 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.
         failed = f"Error deregistering service {quote(each)}"
         if node:
-            give_order(context, failed, command_calls.node_order("deregister", {"node": node, "service": each}))
+            give_order(context, failed, command_calls.node_operation("deregister", {"node": node, "service": each}))
         elif not _deregister_here(api, failed, each):
             context.complain(
                 f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. For a service on "

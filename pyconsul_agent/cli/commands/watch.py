@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.calls import Call, Unchecked, escaped
+from pyconsul_agent.api.calls import Call, Unchecked, quote_name
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
@@ -101,7 +101,7 @@ def _next(context: Context, api: API, plan: Plan) -> News:
         query = {name: value or [""] for name, value in request.query.items()}
         # The shared flags (datacenter, stale) are already in the API client's query.
         try:
-            answer = api.reply(Call("GET", escaped(Unchecked(request.path)), bytes, query))
+            answer = api.reply(Call("GET", quote_name(Unchecked(request.path)), bytes, query))
             outcome = plan.answered(answer.status, answer.index, answer.body)
             if isinstance(outcome, Failure) and plan.kind in ("key", "keyprefix"):
                 outcome = Failure(key_error(api, answer.status, outcome.text), outcome.retry_s)

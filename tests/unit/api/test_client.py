@@ -18,9 +18,9 @@ import pytest
 
 import pyconsul_agent
 from pyconsul_agent import ConfigError, Consul, sync
-from pyconsul_agent.api.caller import Caller, finish
+from pyconsul_agent.api.caller import Caller, run_blocking
 from pyconsul_agent.api.connection import from_environment
-from pyconsul_agent.api.errors import no_answer, refusal
+from pyconsul_agent.api.errors import error_for_response, no_response_error
 from pyconsul_agent.api.operations import Group, call_of
 from pyconsul_agent.api.watching import Watch
 
@@ -200,9 +200,9 @@ def test_a_path_may_have_an_at_sign(url):
 
 
 def test_a_web_page_is_never_the_text_of_an_error():
-    assert "<" not in str(refusal("GET", "/v1/kv/a", 502, b"<html>Bad Gateway</html>"))
+    assert "<" not in str(error_for_response("GET", "/v1/kv/a", 502, b"<html>Bad Gateway</html>"))
     assert isinstance(
-        refusal("GET", "/v1/kv/a", 500, b"rpc error making call: No cluster leader"), pyconsul_agent.NoLeader
+        error_for_response("GET", "/v1/kv/a", 500, b"rpc error making call: No cluster leader"), pyconsul_agent.NoLeader
     )
 
 
@@ -245,7 +245,7 @@ def test_a_subclass_keeps_its_own_members_that_are_named_like_groups():
 
 
 def test_the_frames_of_a_grpc_port_are_never_the_text_of_an_error():
-    error = no_answer("http://host:8502", "GET", "/v1/kv/a", http.client.BadStatusLine("\0\0\x06\x04\0"))
+    error = no_response_error("http://host:8502", "GET", "/v1/kv/a", http.client.BadStatusLine("\0\0\x06\x04\0"))
     assert str(error) == "http://host:8502 did not respond: that port does not speak HTTP/1"
 
 
@@ -298,7 +298,7 @@ FROZEN = """
 from freezegun import freeze_time
 with freeze_time("2001-01-01"):
     from pyconsul_agent.api import acl_rows, rows
-print(rows.one(acl_rows.Token)({"CreateTime": "2020-01-01T00:00:00Z"}).created.year)
+print(rows.parser_for(acl_rows.Token)({"CreateTime": "2020-01-01T00:00:00Z"}).created.year)
 """
 
 
@@ -332,4 +332,4 @@ def test_a_watch_that_a_restored_snapshot_wakes_with_the_old_answer_asks_anew():
 
     caller = Restored()
     watch = Watch(caller, call_of(Consul("localhost").kv.keys))
-    assert (finish(watch.next()), finish(watch.next()), caller.time_s) == (["a"], [], 5)
+    assert (run_blocking(watch.next()), run_blocking(watch.next()), caller.time_s) == (["a"], [], 5)

@@ -12,9 +12,9 @@ import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockTimeout, sync
 from pyconsul_agent.api import elections, holds, jobs
-from pyconsul_agent.api.caller import BlockingCaller, finish
+from pyconsul_agent.api.caller import BlockingCaller, run_blocking
 from pyconsul_agent.api.election_holds import NO_LOCK_DELAY_S, ElectionHold
-from pyconsul_agent.api.holds import Terms
+from pyconsul_agent.api.holds import LockSettings
 from tests.support.waiting import PATIENCE_S, wait_for
 
 KEY = "service/jobs/leader"
@@ -65,13 +65,16 @@ class Clocked(BlockingCaller):
 
 
 def try_once(caller, hold):
-    return finish(hold._attempt(0)) is None
+    return run_blocking(hold._attempt(0)) is None
 
 
 def test_others_wait_for_the_delay_of_a_leader_that_may_still_be_working(consul):
     caller = Clocked(consul)
-    old, new = ElectionHold(caller, KEY, b"", Terms("old", ttl_s=40)), ElectionHold(caller, KEY, b"", Terms("new"))
-    finish(old.acquire())
+    old, new = (
+        ElectionHold(caller, KEY, b"", LockSettings("old", ttl_s=40)),
+        ElectionHold(caller, KEY, b"", LockSettings("new")),
+    )
+    run_blocking(old.acquire())
     caller.time = 100
     consul.client.sessions.destroy(old.session)
     for caller.time in (100, 139.9):
@@ -82,12 +85,12 @@ def test_others_wait_for_the_delay_of_a_leader_that_may_still_be_working(consul)
 
 def test_a_term_between_a_candidates_read_and_its_write_is_noticed(consul):
     caller = Clocked(consul)
-    slow, quick = (ElectionHold(caller, KEY, b"", Terms(name)) for name in ("slow", "quick"))
-    finish(slow._open())
-    finish(quick.acquire())
+    slow, quick = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
+    run_blocking(slow._open())
+    run_blocking(quick.acquire())
     consul.client.sessions.destroy(quick.session)
     time.sleep(2 * NO_LOCK_DELAY_S)  # until then, the server refuses the lock even without the index check
-    finish(slow._try([]))
+    run_blocking(slow._try([]))
     assert not consul.kv.entry(KEY).session
 
 
@@ -172,13 +175,13 @@ def test_sigterm_ends_the_term(consul):
 @pytest.mark.parametrize("removal", ["delete", "restore without the key", "restore of a released key"])
 def test_others_wait_for_a_leader_whose_key_was_deleted_or_restored(consul, client, removal):
     caller = Clocked(consul)
-    earlier, old, new = (ElectionHold(caller, KEY, b"", Terms(name)) for name in ("earlier", "old", "new"))
-    finish(new._open())
+    earlier, old, new = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("earlier", "old", "new"))
+    run_blocking(new._open())
     if removal == "restore of a released key":
-        finish(earlier.acquire())
-        finish(earlier.release())
+        run_blocking(earlier.acquire())
+        run_blocking(earlier.release())
     snapshot = client.send("GET", "/v1/snapshot").body
-    finish(old.acquire())
+    run_blocking(old.acquire())
     assert not try_once(caller, new)
     if removal == "delete":
         client.kv.delete(KEY)
@@ -192,10 +195,10 @@ def test_others_wait_for_a_leader_whose_key_was_deleted_or_restored(consul, clie
 
 def test_a_leader_stops_leading_before_its_session_can_end(consul):
     caller = Clocked(consul)
-    hold = ElectionHold(caller, KEY, b"", Terms("old"))
-    finish(hold.acquire())
+    hold = ElectionHold(caller, KEY, b"", LockSettings("old"))
+    run_blocking(hold.acquire())
     caller.time = 13.9
-    finish(hold._look(caller, 0, PATIENCE_S))
+    run_blocking(hold._look(caller, 0, PATIENCE_S))
     assert not hold.lost
     caller.time = 14
     assert "renewed" in hold.lost
@@ -250,14 +253,14 @@ def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client
 @pytest.mark.parametrize("is_own_term", [False, True])
 def test_a_term_that_a_restore_brings_back_costs_at_most_the_lock_delay(consul, client, is_own_term):
     caller = Clocked(consul)
-    earlier = ElectionHold(caller, KEY, b"", Terms("earlier"))
-    finish(earlier.acquire())
+    earlier = ElectionHold(caller, KEY, b"", LockSettings("earlier"))
+    run_blocking(earlier.acquire())
     snapshot = client.send("GET", "/v1/snapshot").body
-    finish(earlier.release())
-    old = ElectionHold(caller, KEY, b"", Terms("old"), earlier if is_own_term else None)
-    finish(old.acquire())
+    run_blocking(earlier.release())
+    old = ElectionHold(caller, KEY, b"", LockSettings("old"), earlier if is_own_term else None)
+    run_blocking(old.acquire())
     assert client.send("PUT", "/v1/snapshot", snapshot).status == 200
-    new = ElectionHold(caller, KEY, b"", Terms("new"), old)
+    new = ElectionHold(caller, KEY, b"", LockSettings("new"), old)
     assert not try_once(caller, new)
     if not is_own_term:
         for caller.time in (0, 14.9):

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.api.connection import with_fallbacks
-from pyconsul_agent.api.errors import no_answer
-from pyconsul_agent.api.failover import HOME, LEADER_PATH, PATIENCE_S, PROBE_INTERVAL_S, Agents, Route
+from pyconsul_agent.api.errors import no_response_error
+from pyconsul_agent.api.failover import FAILOVER_TIMEOUT_S, HOME_POSITION, LEADER_PATH, PROBE_INTERVAL_S, Agents, Route
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lanes, Limits
@@ -29,14 +29,16 @@ def agents():
 
 
 def timed_out(method="GET"):
-    return no_answer("agent", method, KEY, TimeoutError())
+    return no_response_error("agent", method, KEY, TimeoutError())
 
 
 def refused():
-    return no_answer("agent", "GET", KEY, ConnectionRefusedError(), was_sent=False)
+    return no_response_error("agent", "GET", KEY, ConnectionRefusedError(), was_sent=False)
 
 
-@pytest.mark.parametrize(("timeout", "patience_s", "left_s"), [(None, PATIENCE_S, None), (60, 3, 57), (5, 2.5, 2.5)])
+@pytest.mark.parametrize(
+    ("timeout", "patience_s", "left_s"), [(None, FAILOVER_TIMEOUT_S, None), (60, 3, 57), (5, 2.5, 2.5)]
+)
 def test_a_silent_agent_leaves_time_for_the_next(agents, clock, timeout, patience_s, left_s):
     route = Route(agents, "GET", KEY, timeout)
     assert route.patience_s == patience_s
@@ -48,17 +50,17 @@ def test_a_silent_agent_leaves_time_for_the_next(agents, clock, timeout, patienc
 def test_a_slow_agent_gets_the_remaining_time_if_the_others_are_down(agents):
     route = Route(agents, "GET", KEY, None)
     assert route.advance(timed_out()) and route.advance(refused())
-    assert (route.position, route.patience_s) == (HOME, None)
+    assert (route.position, route.patience_s) == (HOME_POSITION, None)
     assert not route.advance(timed_out())
 
 
-@pytest.mark.parametrize(("leader", "position"), [(b'"10.0.0.1:8300"', HOME), (b'""\n', 1), (None, 1)])
+@pytest.mark.parametrize(("leader", "position"), [(b'"10.0.0.1:8300"', HOME_POSITION), (b'""\n', 1), (None, 1)])
 def test_a_write_goes_home_only_after_a_probe_has_found_a_leader(agents, clock, leader, position):
-    agents.note_failure(HOME, "down")
+    agents.note_failure(HOME_POSITION, "down")
     assert not Route(agents, "PUT", KEY, None).is_probe
     clock.now += PROBE_INTERVAL_S
     route = Route(agents, "PUT", KEY, 2)
-    assert (route.position, route.method, route.target, route.timeout) == (HOME, "GET", LEADER_PATH, 0.5)
+    assert (route.position, route.method, route.target, route.timeout) == (HOME_POSITION, "GET", LEADER_PATH, 0.5)
     assert not Route(agents, "PUT", KEY, None).is_probe
     assert route.advance(timed_out()) if leader is None else not route.is_final(Reply(200, 0, leader))
     assert (route.position, route.method, route.target, agents.active) == (position, "PUT", KEY, position)
@@ -67,10 +69,10 @@ def test_a_write_goes_home_only_after_a_probe_has_found_a_leader(agents, clock, 
 
 def test_a_session_that_another_agent_denies_is_requested_at_home(agents):
     denied = Reply(403, 0, b"Permission denied")
-    agents.note_failure(HOME, "down")
+    agents.note_failure(HOME_POSITION, "down")
     assert Route(agents, "PUT", KEY, None).is_final(denied)
     route = Route(agents, "PUT", "/v1/session/create", None)
-    assert not route.is_final(denied) and route.position == HOME
+    assert not route.is_final(denied) and route.position == HOME_POSITION
     assert route.is_final(denied) and not route.advance(refused())
 
 
@@ -98,6 +100,8 @@ def test_an_outage_of_all_agents_logs_one_switch_and_the_recovery(agents, caplog
         assert route.advance(refused()) and not route.advance(refused())
     assert len(caplog.messages) == 1
     assert Route(agents, "GET", KEY, None).is_final(Reply(200, 0, b"[]"))
-    assert caplog.messages[1:] == [f"switching to the agent at {agents.connections[HOME].url}: it is available again"]
+    assert caplog.messages[1:] == [
+        f"switching to the agent at {agents.connections[HOME_POSITION].url}: it is available again"
+    ]
     assert Route(agents, "GET", KEY, None).advance(refused())
     assert len(caplog.messages) == 3

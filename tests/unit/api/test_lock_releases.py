@@ -15,7 +15,7 @@ import pytest
 
 from pyconsul_agent import Consul, LockLost, NoLeader, sync
 from pyconsul_agent.api import releases
-from pyconsul_agent.api.contention import DELAY_S_MAX, Contention
+from pyconsul_agent.api.contention import DELAY_S_MAX, ContentionBackoff
 from tests.support.environments import newest
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
@@ -100,7 +100,7 @@ async def test_the_writes_of_waiters_grow_with_their_number_and_not_with_its_squ
 
 
 def test_the_delay_of_a_waiter_runs_down_only_while_the_lock_is_free():
-    contention = Contention()
+    contention = ContentionBackoff()
     assert contention.delay_s(0, is_free=True) == 0
     contention.note_lost_race(10)
     delay_s = contention.delay_s(10, is_free=True)

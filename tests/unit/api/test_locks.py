@@ -10,8 +10,8 @@ import time
 import pytest
 
 from pyconsul_agent import LockConflict, LockLost, LockTimeout, NoAnswer, RequestTimeout, sync
-from pyconsul_agent.api.caller import BlockingCaller, finish
-from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, Terms
+from pyconsul_agent.api.caller import BlockingCaller, run_blocking
+from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, LockSettings
 from pyconsul_agent.api.interrupts import CAN_INTERRUPT
 from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SemaphoreHold
 
@@ -40,7 +40,9 @@ class CutOff(BlockingCaller):
 
 
 def holds(caller):
-    return LockHold(caller, "job", b"", Terms("test")), SemaphoreHold(caller, "pool", 2, b"", Terms("test"))
+    return LockHold(caller, "job", b"", LockSettings("test")), SemaphoreHold(
+        caller, "pool", 2, b"", LockSettings("test")
+    )
 
 
 @pytest.mark.parametrize("failure", [RequestTimeout, NoAnswer])
@@ -48,9 +50,9 @@ def test_a_holder_without_answers_gives_up_before_its_session_can_end(consul, fa
     caller = CutOff(consul)
     for hold in holds(caller):
         began, caller.failure = caller.time, None
-        finish(hold.acquire())
+        run_blocking(hold.acquire())
         caller.failure = failure
-        finish(hold.keep(caller))
+        run_blocking(hold.keep(caller))
         assert hold.lost == "its session could not be renewed in time"
         assert began + 14 <= caller.time < began + 15
 
@@ -60,7 +62,7 @@ def test_the_time_counts_from_the_sending_and_needs_no_request_to_pass(consul):
     caller = CutOff(consul)
     caller.delay_s = 1.0
     hold, sent = holds(caller)[0], caller.time + 1  # after one look
-    finish(hold.acquire())
+    run_blocking(hold.acquire())
     caller.time = sent + 13.9
     assert not hold.lost
     caller.time = sent + 14
@@ -76,13 +78,13 @@ def test_no_health_check_can_end_the_session_early(consul):
 def test_the_keys_are_those_of_the_go_client_and_are_cleaned_up(consul):
     lock, semaphore = holds(BlockingCaller(consul))
     for hold in (lock, semaphore):
-        finish(hold.acquire())
-        assert not finish(hold.clean_up())
+        run_blocking(hold.acquire())
+        assert not run_blocking(hold.clean_up())
     assert (consul.kv.entry("job").flags, consul.kv.entry("pool/.lock").flags) == (LOCK_FLAGS, SEMAPHORE_FLAGS)
     assert json.loads(consul.kv.get("pool/.lock")) == {"Limit": 2, "Holders": {semaphore.session: True}}
     for hold in (lock, semaphore):
-        finish(hold.release())
-        assert finish(hold.clean_up())
+        run_blocking(hold.release())
+        assert run_blocking(hold.clean_up())
     assert (consul.kv.keys(), consul.client.sessions.all()) == ([], [])
 
 
@@ -99,7 +101,7 @@ def test_another_use_or_limit_is_a_conflict(consul):
 
 def test_the_place_of_a_holder_whose_session_ended_is_free_after_the_lock_delay(consul):
     client, ended = consul.client, holds(BlockingCaller(consul))[1]
-    finish(ended.acquire())
+    run_blocking(ended.acquire())
     client.sessions.destroy(ended.session)
     with client.semaphore("pool", 2, ttl=60, interrupt=False):
         with pytest.raises(LockTimeout):
@@ -139,8 +141,8 @@ def test_a_blocking_holder_is_interrupted_past_its_own_handlers(consul):
 
 def test_a_long_ttl_counts_for_no_longer_than_the_lock_delay(consul):
     caller = CutOff(consul)
-    hold = LockHold(caller, "job", b"", Terms("test", ttl_s=300))
-    finish(hold.acquire())
+    hold = LockHold(caller, "job", b"", LockSettings("test", ttl_s=300))
+    run_blocking(hold.acquire())
     delay_s = consul.client.sessions.get(hold.session).lock_delay.total_seconds()
     assert hold.deadline == caller.time + delay_s
     caller.time += delay_s - 1
@@ -164,17 +166,19 @@ def test_the_time_out_holds_when_the_agent_falls_silent_at_any_request(consul, n
     caller = Failing(consul, RequestTimeout, number, 100)
     began = caller.time
     with pytest.raises(LockTimeout, match="within 2 s: cut off") as caught:
-        finish(LockHold(caller, "job", b"", Terms("test", timeout_s=2, marks_session=True)).acquire())
+        run_blocking(LockHold(caller, "job", b"", LockSettings("test", timeout_s=2, marks_session=True)).acquire())
     assert isinstance(caught.value, NoAnswer)
     assert caller.time - began == (4 if number else 2), "and 2 s for giving back what it may have"
 
 
 def test_a_program_waits_for_a_consul_that_is_not_there_yet_and_the_command_does_not(consul):
-    hold = LockHold(Failing(consul, NoAnswer, 0, 30), "job", b"", Terms("test"))
-    finish(hold.acquire())
+    hold = LockHold(Failing(consul, NoAnswer, 0, 30), "job", b"", LockSettings("test"))
+    run_blocking(hold.acquire())
     assert not hold.lost
     with pytest.raises(NoAnswer):
-        finish(LockHold(Failing(consul, NoAnswer, 0, 1), "job", b"", Terms("test", errors_max=3)).acquire())
+        run_blocking(
+            LockHold(Failing(consul, NoAnswer, 0, 1), "job", b"", LockSettings("test", errors_max=3)).acquire()
+        )
 
 
 @pytest.mark.parametrize("places", [1, 2])
@@ -194,7 +198,7 @@ def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(cons
     for holder in holders:
         holder.acquire()
     waiter = holds(Late(consul))[places - 1]
-    finish(waiter.acquire())
+    run_blocking(waiter.acquire())
     assert len(holders) == places - 1
     for holder in holders:
         holder.release()
@@ -203,7 +207,7 @@ def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(cons
 def test_a_key_stays_unless_it_is_to_go_with_its_holder_even_one_that_crashes(consul):
     with consul.client.lock("stays", interrupt=False), consul.client.lock("goes", delete_key=True, interrupt=False):
         pass
-    crashed = LockHold(BlockingCaller(consul), "crashed", b"", Terms("test", deletes_key=True))
-    finish(crashed.acquire())
+    crashed = LockHold(BlockingCaller(consul), "crashed", b"", LockSettings("test", deletes_key=True))
+    run_blocking(crashed.acquire())
     consul.advance(31)
     assert consul.kv.keys() == ["stays"]

@@ -221,7 +221,7 @@ def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(con
 
 @needs_interrupts
 def test_a_thread_is_spared_inside_a_queue(consul, looks, monkeypatch):
-    monkeypatch.setattr(interrupts, "SPARED_LOOKS_MAX", 10**6)
+    monkeypatch.setattr(interrupts, "DEFERRED_POLLS_MAX", 10**6)
     lock, items = consul.client.lock("job", interrupt=True), queue.Queue()
     with pytest.raises(LockLost), lock:
         items.mutex.acquire()

@@ -121,7 +121,7 @@ async def test_a_status_that_one_worker_sets_outlives_the_renewals_of_others(con
 FORKED = """
 import os, sys
 from pyconsul_agent import WebService, sync
-from pyconsul_agent.api.caller import finish
+from pyconsul_agent.api.caller import run_blocking
 consul, service = sync.Consul(sys.argv[1]), WebService("web", url=sys.argv[1])
 service.wsgi(None)
 with consul.registered("plain") as plain:
@@ -130,7 +130,7 @@ with consul.registered("plain") as plain:
             registration.set_status("critical")
             os._exit(0)
         assert os.wait()[1] == 0
-        finish(registration._renew(registration._caller))
+        run_blocking(registration._renew(registration._caller))
         print(consul.agent.health(registration.id).status)
     reading, writing = os.pipe()
     if os.fork() == 0:

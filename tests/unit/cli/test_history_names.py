@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from pyconsul_agent.api.calls import writing
+from pyconsul_agent.api.calls import write_call
 from pyconsul_agent.cli.http_api import api_of
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.later_support import consul
@@ -49,7 +49,9 @@ def test_a_token_is_shown_and_found_by_its_description_also_after_its_deletion(a
 def test_the_result_of_a_check_is_not_attributed_to_a_token(agent):
     for status in ("passing", "critical"):
         check = {"CheckID": "disk", "Name": "disk", "Status": status}
-        request = writing("PUT", "/v1/catalog/register", bool, {}, {"Node": "n", "Address": "10.0.0.1", "Check": check})
+        request = write_call(
+            "PUT", "/v1/catalog/register", bool, {}, {"Node": "n", "Address": "10.0.0.1", "Check": check}
+        )
         api_of({"http-addr": str(agent.http), "token": ROOT}, {}, sys.stderr).body(request)
     *_, registered, failed = run(agent, "history", "-node=n", "-kind=check")[1].splitlines()
     assert "Token" in registered and "Token" not in failed and "(check result)" in failed

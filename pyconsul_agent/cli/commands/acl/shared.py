@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pyconsul_agent.api.acl import ACL, lookup, removal, storing
+from pyconsul_agent.api.acl import ACL, delete_call, lookup, upsert_call
 from pyconsul_agent.api.calls import Call, Unchecked
-from pyconsul_agent.api.rows import document
+from pyconsul_agent.api.rows import parse_document
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context, FlagGroup
 from pyconsul_agent.cli.failures import Failure, opening
 from pyconsul_agent.cli.flags import Flag
@@ -78,12 +78,12 @@ def ask(context: Context, failed: str, request: Call[Any], *, absent: str = "") 
 
 def read_of(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
     """Build the request that reads one object."""
-    return lookup(kind, Unchecked(key), document, {}, by_name=by_name)
+    return lookup(kind, Unchecked(key), parse_document, {}, by_name=by_name)
 
 
 def write_of(kind: str, key: str | None, row: Row) -> Call[Any]:
     """Build the request that writes an object with the fields of `row`, or creates one if `key` is None."""
-    return storing(kind, None if key is None else Unchecked(key), document, {}).with_body(row)
+    return upsert_call(kind, None if key is None else Unchecked(key), parse_document, {}).with_body(row)
 
 
 def data_of(context: Context, source: str, failed: str) -> str:
@@ -171,5 +171,5 @@ BINDING_RULE = Kind("binding rule", call(ACL.binding_rules), {})
 
 def delete(context: Context, noun: str, key: str) -> None:
     """Delete an object and print a confirmation."""
-    ask(context, f"Error deleting {noun} {quote(key)}", call(removal, noun.replace(" ", "-"), key, {}))
+    ask(context, f"Error deleting {noun} {quote(key)}", call(delete_call, noun.replace(" ", "-"), key, {}))
     context.say(f"{noun.capitalize()} {quote(key)} deleted successfully")
