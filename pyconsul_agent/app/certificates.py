@@ -48,7 +48,7 @@ class CertificateInspector:
             return OVERDUE_SHARE * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
         return WARNED_DAYS * DAY_S
 
-    def issued_ends(self) -> int:
+    def issued_expires_at(self) -> int:
         """Return when the cluster-issued certificate expires, in Unix seconds, or 0 if there is none."""
         pairs = zip(self._certificates(), self._tls.now.certificates, strict=True)
         return next((int(each.ends) for each, der in pairs if der == self._tls.now.issued_certificate), 0)
@@ -83,7 +83,7 @@ class CertificateInspector:
         """Return the validity periods of the certificates and of the CAs that they depend on."""
         return self._of_contexts()[0]
 
-    def unfit(self) -> list[str]:
+    def usage_problems(self) -> list[str]:
         """Return the reasons, other than its validity period, why peers would refuse a certificate."""
         return self._of_contexts()[1]
 
@@ -130,7 +130,7 @@ class OwnCertificates(CertificateInspector):
         super().__init__(tls, wall_ns, server_name=server_name)
         self._log = log
 
-    def look(self) -> None:
+    def log_findings(self) -> None:
         """Log the current findings. Called at startup, after each reload, and daily."""
         for is_error, message, pairs in self.findings():
             (self._log.error if is_error else self._log.warn)(message, **pairs)
@@ -138,7 +138,7 @@ class OwnCertificates(CertificateInspector):
     async def run(self) -> None:
         """Check the certificates once a day, until cancelled."""
         while True:
-            self.look()
+            self.log_findings()
             await sleep(DAY_S)
 
 

@@ -19,11 +19,11 @@ from pyconsul_agent.agent.watches import Watches, WatchResponse, parse_watches
 from pyconsul_agent.app import factories, info, xds
 from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.config_check import ConfigCheck
-from pyconsul_agent.app.exit_codes import CLEAN_STOP, REMOVED, START_AGAIN
+from pyconsul_agent.app.exit_codes import CLEAN_STOP, EXIT_REMOVED, START_AGAIN
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.findings import Findings, FindingSources
 from pyconsul_agent.app.host_stats import host_document
-from pyconsul_agent.app.in_process_http import ask, own_api
+from pyconsul_agent.app.in_process_http import local_api_fetcher, send_request
 from pyconsul_agent.app.joins import Joins, missing_servers
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.reload import Reloader, Reread, apply_node_limits, warn_of_restart
@@ -32,10 +32,10 @@ from pyconsul_agent.app.settings import (
     dns_config,
     grpc_tls_settings,
     http_defaults,
+    merge_reloadable,
     node_info,
     notifications_digest,
     own_secrets,
-    reloaded,
     tls_settings,
 )
 from pyconsul_agent.app.user_events import UserEventHandler
@@ -154,7 +154,7 @@ class Agent:
         # Watch handlers must not be sent the agent's certificate.
         self._handler_client = factories.make_client(env, AgentTLS())
         poster = HTTPPoster(self._handler_client)
-        self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)
+        self._watches = Watches(local_api_fetcher(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(
             reread, env.blocking, self._registry, self._log, self._take_over, SystemdNotifier(env.environ)
         )
@@ -428,7 +428,7 @@ class Agent:
 
     async def ask(self, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> WatchResponse:
         """Send a request from the embedding program to this agent's HTTP API, without a socket."""
-        return await ask(self._pipeline, method, raw_target, body=body, token=token)
+        return await send_request(self._pipeline, method, raw_target, body=body, token=token)
 
     def record_requests(self, recorder: Recorder) -> None:
         """Report the HTTP requests that arrive over a connection to `recorder`."""
@@ -452,7 +452,7 @@ class Agent:
 
     def _take_over(self, fresh: Options) -> None:
         """Apply the reloadable options other than services and checks. On ConfigError, nothing is changed."""
-        options = reloaded(self.options, fresh)
+        options = merge_reloadable(self.options, fresh)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
         try:
@@ -465,7 +465,7 @@ class Agent:
         warn_of_restart(self._started_with, fresh, self._log)
         self.options = options
         self._tls.now = contexts
-        self._certificates.look()
+        self._certificates.log_findings()
         self.state.set_discard_output(fresh.discard_check_output)
         self.state.set_meta(node_info(options, self.node_id).meta)
         self._self_endpoints.show(factories.make_identity(options, self.node_id, self.state))
@@ -493,7 +493,7 @@ class Agent:
             client, findings = self._handler_client, self._findings.latest
             self._notifications = Notifications(options, self._env, self._log, node, client, findings)
         if self._notifications is not None:
-            self._notifications.use(options)
+            self._notifications.apply_options(options)
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the sections of `consul info`."""
@@ -557,5 +557,5 @@ class Agent:
         self._log.error("fatal error, stopping", error=str(error))
         self.failure = str(error)
         self._unreported_error = "" if isinstance(error, Removed) else self.failure
-        self.exit_code = REMOVED if isinstance(error, Removed) else 1
+        self.exit_code = EXIT_REMOVED if isinstance(error, Removed) else 1
         self.finished.set()

@@ -71,9 +71,9 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
         **_elsewhere(options),
     }
     if options.presented.extended_debug_config:
-        from pyconsul_agent.app.later_debug_config import as_later
+        from pyconsul_agent.app.debug_config_layout import to_grouped_layout
 
-        shown = as_later(shown, options)
+        shown = to_grouped_layout(shown, options)
     return dict(sorted(shown.items()))
 
 

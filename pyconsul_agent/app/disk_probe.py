@@ -19,7 +19,7 @@ PROBE_FILE = "disk-probe"
 PROBE_BYTES_MAX = 512
 WRITE_INTERVAL_S = 9.0
 """The minimum time between test writes. It is just under two diagnosis intervals, so every second check writes."""
-PATIENCE_S = 1.5
+WAIT_TIMEOUT_S = 1.5
 NOT_THE_DISK = (errno.EMFILE, errno.ENFILE)
 
 
@@ -54,10 +54,10 @@ class DiskProbe:
         self._found = Inspection()
 
     async def observe(self, seen: Observations) -> Observations:
-        """Return the observations in `seen` with the disk's state added. Waits at most `PATIENCE_S`."""
+        """Return the observations in `seen` with the disk's state added. Waits at most `WAIT_TIMEOUT_S`."""
         if not self._tasks:
             inspection = self._tasks.start_task(self._inspect(), "disk inspection")
-            await asyncio.wait([inspection], timeout=PATIENCE_S)
+            await asyncio.wait([inspection], timeout=WAIT_TIMEOUT_S)
             if inspection.done() and (self._writing.was_slow or self._now() >= self._write_due):
                 self._tasks.start(self._write(), "disk probe")
         now = self._now()

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.app.backups import make_backups
-from pyconsul_agent.app.first_start import exchange_of, seeds_of
-from pyconsul_agent.app.joins import Find
+from pyconsul_agent.app.first_start import configured_seeds, create_enrollment_client
+from pyconsul_agent.app.joins import ResolveAddresses
 from pyconsul_agent.app.leader_polls import LeaderPolls
 from pyconsul_agent.config.enrolled import refuse_other_names, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
@@ -137,12 +137,17 @@ class Enrollment:
         """Return why this client cannot renew its enrollment with any server, or None if it can."""
         return None if self._renewal is None else self._renewal.error or None
 
-    def start(self, tasks: TaskOwner, node: Node, find: Find, fatal: Callable[[BaseException], None]) -> None:
+    def start(
+        self, tasks: TaskOwner, node: Node, find: ResolveAddresses, fatal: Callable[[BaseException], None]
+    ) -> None:
         """Start the background tasks. The node's gossip pool must already be running."""
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
         self._lan = lan = node.lan
         self._fatal = fatal = recording_stops(env.files, options.data_dir, log, fatal)
-        seeds, exchange = seeds_of(options, env, find), exchange_of(options, env, identity_store.key)
+        seeds, exchange = (
+            configured_seeds(options, env, find),
+            create_enrollment_client(options, env, identity_store.key),
+        )
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
         survivor = Survivor(

@@ -2,7 +2,7 @@
 
 START_AGAIN = -1
 """A pseudo exit code that asks the agent's owner to stop it and create a new one."""
-REMOVED = 78
+EXIT_REMOVED = 78
 """The exit code used when a machine was removed from its cluster or is a clone. systemd does not restart the agent."""
 CLEAN_STOP = "PYCONSUL_CLEAN_STOP"
 """An environment variable that makes exit codes suitable for a service manager.

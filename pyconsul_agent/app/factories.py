@@ -28,6 +28,7 @@ from pyconsul_agent.agent.token_file import TokenFile, load_tokens, recovery_tok
 from pyconsul_agent.app.debug_config import debug_config
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.settings import (
+    certificate_request,
     client_config,
     dns_config,
     http_rules,
@@ -36,7 +37,6 @@ from pyconsul_agent.app.settings import (
     own_secrets,
     server_config,
     servers_among,
-    wanted_certificate,
 )
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.client.node import ClientNode
@@ -150,7 +150,7 @@ def make_auto_encrypt(
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
 
     dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
-    wanted, named = wanted_certificate(options), log.named("auto_config")
+    wanted, named = certificate_request(options), log.named("auto_config")
     return AutoEncrypt(
         wanted, dialer, env.resolver, env.clock, env.random, named, take, lambda: tokens.agent, node.lan_members, find
     )

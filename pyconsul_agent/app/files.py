@@ -81,7 +81,7 @@ def http_url(options: Options) -> str:
     return ""
 
 
-def tell_address(options: Options, environ: Mapping[str, str]) -> None:
+def write_address_file(options: Options, environ: Mapping[str, str]) -> None:
     """Write the agent's HTTP URL to the address file, if the environment names one. Raises ConfigError."""
     try:
         address_file.write(environ, http_url(options))

@@ -74,7 +74,7 @@ RECHECK_S = 10.0
 """The minimum interval between checks of the agent's tokens, and between request-triggered retries of
 refused writes.
 """
-PATIENCE_S = 1.5
+WAIT_TIMEOUT_S = 1.5
 """The timeout for each RPC made during diagnosis."""
 CATCH_UP_S = 20.0
 """The time within which an enrolled machine with an old gossip key fetches the new one or learns of its removal."""
@@ -195,7 +195,7 @@ class Findings:
             name_taken_by=node.name_taken_by or "",
             wrong_keys=node.wrong_keys(CATCH_UP_S if seen.is_enrolled else 0.0),
             lifetimes=tuple(self._certificates.lifetimes()),
-            unfit_certificates=tuple(self._certificates.unfit()),
+            unfit_certificates=tuple(self._certificates.usage_problems()),
             acls=options.acl.default_policy if options.acl.enabled else ACLS_OFF,
             lacks_agent_token=not self._tokens.agent,
             has_synced=self._sync.has_compared,
@@ -212,7 +212,7 @@ class Findings:
             leads=seen.server.leads,
             acls=seen.acls,
             notifications=seen.notification_settings,
-            certificate_ends=self._certificates.issued_ends(),
+            certificate_ends=self._certificates.issued_expires_at(),
             valid_s=VALID_INTERVALS * INTERVAL_S * self._scale,
         )
         self._measure()
@@ -283,7 +283,7 @@ class Findings:
 
         async def call(server: ServerAddress) -> None:
             try:
-                async with timeout(PATIENCE_S):
+                async with timeout(WAIT_TIMEOUT_S):
                     asked = DCSpecificRequest(datacenter=self._options.datacenter)
                     leaders[server.name] = await self._node.call_server(server, STATUS_LEADER, asked)
             except (ConsulError, TimeoutError) as error:
@@ -359,7 +359,7 @@ class Findings:
 async def _exists(look_up: Awaitable[object]) -> bool | None:
     """Return whether the servers know a token, or None if they did not respond."""
     try:
-        async with timeout(PATIENCE_S):
+        async with timeout(WAIT_TIMEOUT_S):
             return await look_up is not None
     except UnknownToken:
         return False

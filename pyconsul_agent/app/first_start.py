@@ -9,7 +9,7 @@ from functools import partial
 
 from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.app import reenrollment
-from pyconsul_agent.app.joins import Find, finder
+from pyconsul_agent.app.joins import ResolveAddresses, cloud_resolver
 from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options, Ports
@@ -106,8 +106,8 @@ async def _later_start(options: Options, env: Env, log: Log, storage: Callable[[
     elif env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
         _begin_anew(options.data_dir, env, log)
     elif reenrollment.is_due(options, env.files):
-        seeds = seeds_of(options, env, finder(options, env, log))
-        await reenrollment.enroll_again(options, env, log, seeds, partial(exchange_of, options, env))
+        seeds = configured_seeds(options, env, cloud_resolver(options, env, log))
+        await reenrollment.reenroll(options, env, log, seeds, partial(create_enrollment_client, options, env))
     elif options.server and recovered_start.is_requested(env.files, options.data_dir):
         key = own_key(env.files, options.data_dir, make=False)
         await recovered_start.prepare(options, env, log, key, _census_of(options, env, log, key), storage(options))
@@ -148,7 +148,9 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
 
 
 def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> Census:
-    return Census(exchange_of(options, env, key), seeds_of(options, env, finder(options, env, log)))
+    return Census(
+        create_enrollment_client(options, env, key), configured_seeds(options, env, cloud_resolver(options, env, log))
+    )
 
 
 def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
@@ -167,12 +169,12 @@ def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
     )
 
 
-def exchange_of(options: Options, env: Env, key: issuing.Key) -> Exchange:
+def create_enrollment_client(options: Options, env: Env, key: issuing.Key) -> Exchange:
     """Create the client with which this machine sends enrollment requests."""
     return Exchange(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
 
 
-def seeds_of(options: Options, env: Env, find: Find) -> Seeds:
+def configured_seeds(options: Options, env: Env, find: ResolveAddresses) -> Seeds:
     """Return the servers named in the configuration."""
     return Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
 
@@ -216,7 +218,10 @@ async def _founded_as_prepared(
 
 async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
     """Enroll with a join token, retrying as `retry_join` does, until a server responds or all prove unusable."""
-    seeds, exchange = seeds_of(options, env, finder(options, env, log)), exchange_of(options, env, key)
+    seeds, exchange = (
+        configured_seeds(options, env, cloud_resolver(options, env, log)),
+        create_enrollment_client(options, env, key),
+    )
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
         if (identity := await _attempt(options.node_name, token, exchange, seeds, failures)) is not None:

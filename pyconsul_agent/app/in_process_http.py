@@ -16,21 +16,23 @@ from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
 from pyconsul_agent.interfaces.http.server.rendering import close_stream
 from pyconsul_agent.watch.plan import Request as Asked
 
-REMOTE = "127.0.0.1"
+REMOTE_ADDRESS = "127.0.0.1"
 
 
-def own_api(pipeline: Pipeline) -> Fetch:
+def local_api_fetcher(pipeline: Pipeline) -> Fetch:
     """Return a function that queries this agent's API. Rules such as `http_config.block_endpoints` still apply."""
 
     async def fetch(asked: Asked) -> WatchResponse:
         raw_query = urlencode(asked.query, doseq=True, errors="surrogateescape")
         raw_target = f"{quote(asked.path, errors='surrogateescape')}?{raw_query}"
-        return await ask(pipeline, "GET", raw_target, token=asked.token)
+        return await send_request(pipeline, "GET", raw_target, token=asked.token)
 
     return fetch
 
 
-async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> WatchResponse:
+async def send_request(
+    pipeline: Pipeline, method: str, raw_target: str, *, body: bytes = b"", token: str = ""
+) -> WatchResponse:
     """Send one request, with `raw_target` as in a request line. A streaming response is read to its end."""
     if len(raw_target) + len(token) > HEAD_BYTES_MAX:
         return _answer(head_too_large().response)
@@ -39,13 +41,13 @@ async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes =
         return _answer(target)
     limit = body_limit(target, method)
     if target.route is not None and len(body) > limit:
-        refusal = pipeline.refuse(target, method, REMOTE)
+        refusal = pipeline.refuse(target, method, REMOTE_ADDRESS)
         setting = target.route.body_setting
         return _answer(refusal or body_too_large(len(body), limit, setting, pipeline.presented))
     headers = {"x-consul-token": token} if token else {}
     query = target.query if target.query is not None else Query("")
     stream = _whole(body) if target.route is not None and target.route.body_bytes_max is None else None
-    request = Request(method, target.path, query, headers, body, REMOTE, len(body), stream)
+    request = Request(method, target.path, query, headers, body, REMOTE_ADDRESS, len(body), stream)
     response = await pipeline.answer(target, request)
     if response.stream is not None:
         try:

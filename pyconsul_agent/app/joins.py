@@ -26,7 +26,7 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.cloud_join import is_cloud
 
-Find = Callable[[Sequence[str]], Awaitable[Sequence[str]]]
+ResolveAddresses = Callable[[Sequence[str]], Awaitable[Sequence[str]]]
 """A function that replaces cloud auto-join strings with the addresses that they resolve to. Raises NetError."""
 
 
@@ -41,7 +41,7 @@ class Joins:
         self._node = node
         self._random = env.random
         self._log = log
-        self.find = finder(options, env, log)
+        self.find = cloud_resolver(options, env, log)
         self.lan = LastJoin(self._finding(node.join_lan))
 
     def _finding(self, join: Join) -> Join:
@@ -141,7 +141,7 @@ async def _as_given(addresses: Sequence[str]) -> Sequence[str]:
     return addresses
 
 
-def finder(options: Options, env: Env, log: Log) -> Find:
+def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
     """Return the function that resolves the configured cloud auto-join strings. Raises ConfigError."""
     for warning in cloud_warnings(options):
         log.warn(warning)

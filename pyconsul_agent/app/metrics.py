@@ -33,7 +33,7 @@ class Metrics:
     ) -> None:
         self._version = version
         self._env = env
-        self._outlets = outlets(options, env, log)
+        self._outlets = create_sinks(options, env, log)
         with_host = not options.disable_hostname and (bool(self._outlets) or options.prometheus_retention_time > 0)
         self.registry = Registry(
             wall_ns=env.clock.wall_ns,
@@ -140,7 +140,7 @@ class Metrics:
         self._env.host.close()
 
 
-def outlets(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdSink, ...]:
+def create_sinks(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdSink, ...]:
     """Create the configured external sinks. Raises ConfigError."""
     named = log.named("telemetry")
     made: list[StatsdSink] = []

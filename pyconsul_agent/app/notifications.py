@@ -63,9 +63,9 @@ class Notifications:
         self._tasks.start(self._heartbeat.run(), "heartbeat")
         self._tasks.start(self._last_message.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution")
 
-    def use(self, options: Options) -> None:
+    def apply_options(self, options: Options) -> None:
         """Apply new options."""
-        self._receivers = receivers_of(options)
+        self._receivers = configured_receivers(options)
         self._notifier.use(self._receivers)
         self._heartbeat.url, self._heartbeat.interval_s = options.heartbeat.url, options.heartbeat.interval
 
@@ -108,7 +108,7 @@ class Notifications:
             raise DeliveryError(f"status {response.status}", status=response.status, retry_after_s=wait_s)
 
 
-def receivers_of(options: Options) -> list[Receiver]:
+def configured_receivers(options: Options) -> list[Receiver]:
     """Return the receivers of validated options."""
     return [
         Receiver(

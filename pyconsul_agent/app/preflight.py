@@ -18,7 +18,7 @@ from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.joins import cloud_warnings, missing_servers
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
-from pyconsul_agent.app.unsupported import without_effect
+from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.definitions import port_problem
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
@@ -29,7 +29,7 @@ from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable
 from pyconsul_agent.errors import ConfigError
 
 
-def judge(options: Options, environ: Mapping[str, str]) -> None:
+def check_options(options: Options, environ: Mapping[str, str]) -> None:
     """Raise ConfigError, including the file and line, if these options would prevent any agent from starting."""
     with locating(options.origins):
         if options.node_id:
@@ -46,13 +46,13 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
             raise ConfigError(f"syslog_facility: invalid syslog facility: {options.syslog_facility}")
 
 
-def warnings_of_start(options: Options, env: Env) -> list[str]:
+def preflight_warnings(options: Options, env: Env) -> list[str]:
     """Return the warnings that startup would log in addition to the configuration's own.
 
     Raises ConfigError for a damaged TLS file and, as Consul does, for a `data_dir` that is a file. Problems that
     startup flags or a different machine could fix are only warnings.
     """
-    warnings = [*without_effect(options), *cloud_warnings(options), missing_servers(options)]
+    warnings = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers(options)]
     if problem := ca_file_problem(options, env.files):
         warnings.append(f"{problem}: {NO_START}")
     with locating(options.origins):

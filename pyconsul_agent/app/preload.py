@@ -14,7 +14,7 @@ from pyconsul_agent.env import package_files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 
-VARIABLE = "PYCONSUL_PRELOAD"
+ENV_VAR = "PYCONSUL_PRELOAD"
 """The environment variable that disables preloading when set to 0.
 
 Features are then loaded on first use, which saves memory where the files never change.
@@ -69,7 +69,7 @@ async def preload(options: Options, log: Log) -> None:
         for name in package_files.needed_by_agents():
             package_files.text(name)
             await sleep(0)
-        for name in modules_of(options):
+        for name in needed_modules(options):
             importlib.import_module(name)
             await sleep(0)
     except Exception as error:  # top-level handler for this task
@@ -78,7 +78,7 @@ async def preload(options: Options, log: Log) -> None:
         log.debug("Finished preloading all modules")
 
 
-def modules_of(options: Options) -> Iterator[str]:
+def needed_modules(options: Options) -> Iterator[str]:
     """Yield the names of the modules that an agent with these options can import."""
     skipped = {
         *NOT_IN_AGENTS,

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 from pyconsul_agent.app import preload
 from pyconsul_agent.app.backup_s3 import check_ca_file
 from pyconsul_agent.app.compose import Agent
-from pyconsul_agent.app.exit_codes import CLEAN_STOP, REMOVED, START_AGAIN
-from pyconsul_agent.app.files import log_sinks, pid_file, tell_address
-from pyconsul_agent.app.preflight import judge
+from pyconsul_agent.app.exit_codes import CLEAN_STOP, EXIT_REMOVED, START_AGAIN
+from pyconsul_agent.app.files import log_sinks, pid_file, write_address_file
+from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.app.reload import Reread
-from pyconsul_agent.app.unsupported import without_effect
+from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.banner import banner, opening, ui_address
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import locating
@@ -74,7 +74,7 @@ def log_stream(options: Options, env: Env) -> LogStream:
     )
 
 
-def storage(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], RaftStorage]:
+def storage_factory(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], RaftStorage]:
     """Return a factory for Raft's storage, in the data directory or, for `-dev`, in the directory `scratch`.
 
     The log and the snapshots are written by separate threads, because a snapshot takes seconds.
@@ -126,9 +126,9 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
     opened = contextlib.ExitStack()
     try:
         opened.enter_context(log_sinks(options, logs, env.clock.wall_ns))
-        tell_address(options, env.environ)
+        write_address_file(options, env.environ)
         _warnings(options, log, env.clock.wall_ns())
-        judge(options, env.environ)
+        check_options(options, env.environ)
         check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
             code = START_AGAIN if await _wait_for_network(options, reread, env, signals, logs) else stopped
@@ -136,7 +136,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
             return stopped
         with locating(options.origins):
-            agent = Agent(options, env, logs, storage(env, logs, scratch), reread=reread)
+            agent = Agent(options, env, logs, storage_factory(env, logs, scratch), reread=reread)
         if logs.format == "classic":
             _write(opening(options))
         else:
@@ -145,7 +145,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if await _start(agent, signals, logs):
             tasks = TaskOwner(log)
             opened.callback(tasks.start_task(Heap().keep(agent.restored), "heap").cancel)
-            if env.environ.get(preload.VARIABLE) != "0":
+            if env.environ.get(preload.ENV_VAR) != "0":
                 opened.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
             opened.enter_context(pid_file(options.pid_file, log))
             if options.enrolled is not None:
@@ -201,7 +201,7 @@ def _failed(logs: LogStream, error: Exception, *, started: bool) -> int:
     else:
         logs.release()
         logs.logger().error("Error starting agent", error=text)
-    return REMOVED if isinstance(error, Removed) else 1
+    return EXIT_REMOVED if isinstance(error, Removed) else 1
 
 
 def _warnings(options: Options, log: Any, wall_ns: int) -> None:
@@ -213,7 +213,7 @@ def _warnings(options: Options, log: Any, wall_ns: int) -> None:
         log.event("bootstrap_warning")
     if options.server and options.bootstrap_expect > 1:
         log.event("expect_warning", count=options.bootstrap_expect)
-    for text in (*options.warnings, *without_effect(options)):
+    for text in (*options.warnings, *ignored_option_warnings(options)):
         log.warn(text)
     if not options.acl.enabled:
         log.info(
@@ -238,7 +238,7 @@ async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs:
 
     if options.enrolled is not None and options.enrolled.join_token:
         logs.release()  # enrollment can take a long time, and the log explains why
-    return await _first(_ending(signals), enroll(options, env, logs.logger(), storage(env, logs, ""))) is None
+    return await _first(_ending(signals), enroll(options, env, logs.logger(), storage_factory(env, logs, ""))) is None
 
 
 async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> bool:

@@ -47,7 +47,7 @@ def is_due(options: Options, files: Files) -> bool:
     return is_promoted or files.exists(f"{options.data_dir}/{NEXT_KEY_FILE}")
 
 
-async def enroll_again(
+async def reenroll(
     options: Options, env: Env, log: Log, seeds: Seeds, exchange_of: Callable[[issuing.Key], Exchange]
 ) -> None:
     """Ask the servers for new enrollment credentials, and save them. Raises ConfigError.

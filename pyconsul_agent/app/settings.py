@@ -46,7 +46,7 @@ UNLIMITED_S = 10 * 365 * 86400.0
 SectionT = TypeVar("SectionT")
 
 
-def swim(base: SwimConfig, gossip: Gossip) -> SwimConfig:
+def swim_config(base: SwimConfig, gossip: Gossip) -> SwimConfig:
     """Return a pool's profile with the user's gossip settings applied."""
     return replace(
         base,
@@ -111,7 +111,7 @@ def _plain_joins(options: Options) -> tuple[str, ...]:
     return tuple(address for address in options.retry_join + options.start_join if not is_cloud(address))
 
 
-def wanted_certificate(options: Options) -> CertificateRequest:
+def certificate_request(options: Options) -> CertificateRequest:
     """Return the certificate request that a client agent sends for `auto_encrypt`."""
     from pyconsul_agent.client.auto_encrypt import CertificateRequest
 
@@ -182,7 +182,7 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
         "keyring_dir": _keyring_dir(options),
         "verify_incoming": options.encrypt_verify_incoming,
         "verify_outgoing": options.encrypt_verify_outgoing,
-        "lan": swim(LAN, options.gossip_lan),
+        "lan": swim_config(LAN, options.gossip_lan),
         "lan_serf": _serf(options, "lan"),
         "joins": _plain_joins(options),
         "search_network": options.search_network,
@@ -222,7 +222,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
             min_quorum=pilot.min_quorum,
             server_stabilization_time=duration(pilot.server_stabilization_time),
         ),
-        wan=swim(WAN, options.gossip_wan),
+        wan=swim_config(WAN, options.gossip_wan),
         wan_serf=_serf(options, "wan"),
         leave_drain_s=options.performance.leave_drain_time,
         rpc_handshake_timeout_s=options.limits.rpc_handshake_timeout,
@@ -294,7 +294,7 @@ def node_info(options: Options, node_id: str) -> NodeInfo:
     )
 
 
-def reloaded(old: SectionT, fresh: SectionT) -> SectionT:
+def merge_reloadable(old: SectionT, fresh: SectionT) -> SectionT:
     """Return `old` with the options marked `reloads` taken from `fresh`. Other changes need a restart."""
     section: Any = old
     changes = {}
@@ -302,7 +302,7 @@ def reloaded(old: SectionT, fresh: SectionT) -> SectionT:
         if option.metadata.get("reloads"):
             changes[option.name] = getattr(fresh, option.name)
         elif option.metadata["kind"] == "section":
-            changes[option.name] = reloaded(getattr(old, option.name), getattr(fresh, option.name))
+            changes[option.name] = merge_reloadable(getattr(old, option.name), getattr(fresh, option.name))
     return cast(SectionT, replace(section, **changes))
 
 

@@ -24,10 +24,10 @@ WITHOUT_EFFECT = (
     "protocol",
     "tls_prefer_server_cipher_suites",
 )
-OF_CA = ("connect.ca_provider", "connect.ca_config")
+CA_KEYS = ("connect.ca_provider", "connect.ca_config")
 
 
-def without_effect(options: Options) -> list[str]:
+def ignored_option_warnings(options: Options) -> list[str]:
     """Return a warning for each option that is set but has no effect."""
     lines = [f"{name} is set, but has no effect in this version" for name in WITHOUT_EFFECT if _is_set(options, name)]
     if options.notifications and not options.server:
@@ -56,7 +56,7 @@ def _services_without_address(options: Options) -> Iterator[str]:
 
 def ca_warnings(options: Options) -> list[str]:
     """Return warnings about the CA's settings. They are not fatal, since they apply only until the cluster has a CA."""
-    connect, given = options.connect, [name for name in OF_CA if _is_set(options, name)]
+    connect, given = options.connect, [name for name in CA_KEYS if _is_set(options, name)]
     if not given or not connect.enabled:
         return [f"{name} is set, but has no effect without connect.enabled" for name in given]
     if (provider := connect.ca_provider) not in ("consul", "vault"):

@@ -80,7 +80,7 @@ def test_a_client_warns_of_the_end_of_its_certificate_only_when_the_renewal_is_o
         _, client = await started(site)
         for hours, is_warned in ((0, False), (70, True)):
             client.node.host.wall_offset_s += hours * 3600
-            client.node.agent._certificates.look()
+            client.node.agent._certificates.log_findings()
             assert any("expires soon" in line and ".agnt." in line for line in site.log) == is_warned
 
     simulate(scenario)

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from pyconsul_agent.app.exit_codes import REMOVED
+from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import serve_streams
@@ -158,7 +158,7 @@ def test_a_restore_that_follows_a_removal_at_once_does_not_take_it_back():
         await remove(site, client.name)
         await site.ok("PUT /v1/snapshot", archive)
         await site.settled()
-        assert client.exit_codes == [REMOVED]
+        assert client.exit_codes == [EXIT_REMOVED]
 
     simulate(scenario)
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.exit_codes import REMOVED
+from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.cli.systemd import Unit
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
@@ -204,8 +204,8 @@ def test_a_removed_machine_stops_and_its_name_is_free_again():
         client = await site.join(await site.token())
         await remove(site, "n2")
         await site.join(await site.token(), name="n2")
-        assert client.exit_codes == [REMOVED]
-        assert f"RestartPreventExitStatus={REMOVED}\n" in Unit(program=("pyconsul",), flags=()).text()
+        assert client.exit_codes == [EXIT_REMOVED]
+        assert f"RestartPreventExitStatus={EXIT_REMOVED}\n" in Unit(program=("pyconsul",), flags=()).text()
         assert "this machine was removed from the cluster" in await site.refusal(client)
 
     simulate(scenario)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.exit_codes import REMOVED
+from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.server.enrollment.presence import ARRIVAL_S
 from tests.sim.enrollment_support import ROUTES, YEAR_S, remove, simulate
 from tests.sim.fleet_support import disk_of, machines, retirements, what_works
@@ -167,7 +167,7 @@ def test_a_removed_machine_does_not_enroll_again_and_a_restore_does_not_bring_it
         archive = await site.snapshot()
         await remove(site, "n2")
         await site.settled()
-        assert node.exit_codes == [REMOVED]
+        assert node.exit_codes == [EXIT_REMOVED]
         await site.ok("PUT /v1/snapshot", archive)
         await asyncio.sleep(2)
         assert "was revoked" in await site.refusal(site.add(token))

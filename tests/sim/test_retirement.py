@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.app.exit_codes import REMOVED
+from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.server.enrollment import retirement, stages
 from tests.sim.enrollment_support import ROUTES, remove, secrets, simulate
 from tests.sim.fleet_support import disk_of, machines, retire, what_works
@@ -34,7 +34,7 @@ def test_a_retired_client_loses_its_key_and_name_and_nothing_else_changes():
         new = await site.join(token, name="n2")
         old.start()
         await site.cluster.until("the old disk stops", lambda: not old.process.running, 30)
-        assert old.exit_codes[-1] == REMOVED
+        assert old.exit_codes[-1] == EXIT_REMOVED
         await site.serving(new)
         assert (secrets(site, server), site.admin) == (before, admin)
 
@@ -216,7 +216,7 @@ def test_dropping_old_records_changes_no_secret_and_lets_no_removed_key_back(mon
         await site.serving(late, within_s=90)
         gone[0].start()
         await site.cluster.until("the removed machine stops", lambda: not gone[0].process.running, 90)
-        assert gone[0].exit_codes[-1] == REMOVED
+        assert gone[0].exit_codes[-1] == EXIT_REMOVED
         assert not {"n2", "n3", "n4"} & set(await machines(site))
 
     simulate(scenario)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.exit_codes import REMOVED
+from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.app.leader_polls import POLL_S
 from pyconsul_agent.recovery.leader_record import RECORD_FILE
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -48,7 +48,7 @@ def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clo
         site.world.power_on(server.host)
         for node in (drill, client):
             node.start()
-        await site.cluster.until("the drill stops", lambda: drill.exit_codes[-1:] == [REMOVED], 30)
+        await site.cluster.until("the drill stops", lambda: drill.exit_codes[-1:] == [EXIT_REMOVED], 30)
         assert "(according to n2), so this server will remain stopped" in await site.refusal(drill)
         server.start()
         await site.serving(server, client)
@@ -119,7 +119,7 @@ def test_a_client_that_was_off_returns_after_the_removal_and_the_removed_server_
         client.start()
         await site.serving(client, within_s=25)
         server.start()
-        await site.cluster.until("the removed server stops", lambda: server.exit_codes == [REMOVED], 30)
+        await site.cluster.until("the removed server stops", lambda: server.exit_codes == [EXIT_REMOVED], 30)
         await site.serving(new, client)
 
     simulate(scenario)
@@ -196,7 +196,7 @@ def test_a_machine_that_is_younger_than_a_restored_snapshot_can_be_removed_while
         await remove(site, young.name)
         await site.settled()
         young.start()
-        await site.cluster.until("it stops", lambda: young.exit_codes[-1] == REMOVED, 30)
+        await site.cluster.until("it stops", lambda: young.exit_codes[-1] == EXIT_REMOVED, 30)
 
     simulate(scenario)
 
@@ -212,7 +212,7 @@ def test_a_name_that_a_restore_has_forgotten_cannot_return_after_its_removal():
         await leading(site, restore(site, server, archive))
         assert "can no longer return" in (await site.said(f"DELETE {ROUTES}machines", {"Subject": young.name}))[1]
         young.start()
-        await site.cluster.until("it stops", lambda: young.exit_codes == [REMOVED], 30)
+        await site.cluster.until("it stops", lambda: young.exit_codes == [EXIT_REMOVED], 30)
 
     simulate(scenario)
 
@@ -235,7 +235,7 @@ def test_servers_that_were_removed_after_a_recovery_do_not_return_together():
             node.start()
         await site.cluster.until("they elect one", lambda: any(node.is_leader for node in lost), 20)
         site.world.network.heal()
-        await site.cluster.until("both stop", lambda: all(node.exit_codes == [REMOVED] for node in lost), 20)
+        await site.cluster.until("both stop", lambda: all(node.exit_codes == [EXIT_REMOVED] for node in lost), 20)
         left.kill()
         for node in lost:
             assert "was removed from the cluster" in await site.refusal(node)
@@ -320,7 +320,7 @@ def test_a_recovery_next_to_a_quorum_is_cancelled_or_stops_when_it_meets_the_quo
         await leading(site, wrong)
         await site.ok("PUT /v1/kv/later", "1", at=others[0])
         site.world.network.heal()
-        await site.cluster.until("it stops", lambda: wrong.exit_codes == [REMOVED], 30)
+        await site.cluster.until("it stops", lambda: wrong.exit_codes == [EXIT_REMOVED], 30)
         await site.serving(*others, client)
         assert await has_later(site, client)
 

@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from pyconsul_agent.app.exit_codes import REMOVED
+from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
@@ -62,7 +62,7 @@ def test_a_client_that_waits_after_a_recovery_says_so_first_and_retired_servers_
         await site.serving(client, within_s=60)
         for node in lost:
             node.start()
-        await site.cluster.until("both stop", lambda: all(node.exit_codes[-1:] == [REMOVED] for node in lost), 60)
+        await site.cluster.until("both stop", lambda: all(node.exit_codes[-1:] == [EXIT_REMOVED] for node in lost), 60)
 
     simulate(scenario)
 

@@ -10,7 +10,7 @@ from http import HTTPStatus
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.app.preflight import judge
+from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.capabilities import (
     Capability,
     release_supports,
@@ -80,7 +80,7 @@ def _validated(context: Context, flags: Sequence[str]) -> Options:
     with failing("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
         given, _ = parse(agent.FLAGS, flags)
         options = agent.options_of(agent.sources_of(given, {}), context.make_env())
-        judge(options, {})
+        check_options(options, {})
     return options
 
 

@@ -34,8 +34,8 @@ def judged(context: Context, paths: Sequence[str], config_format: str, **assumed
     sources = Sources(list_flags=assumed, paths=tuple(paths), config_format=config_format, environ=context.environ)
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
     judgment = importlib.import_module("pyconsul_agent.app.preflight")
-    judgment.judge(options, context.environ)
-    return options, start_warnings(options) + judgment.warnings_of_start(options, env)
+    judgment.check_options(options, context.environ)
+    return options, start_warnings(options) + judgment.preflight_warnings(options, env)
 
 
 def run(context: Context, paths: Sequence[str]) -> int:

@@ -9,8 +9,8 @@ import pytest
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.watches import Watches, WatchResponse, parse_watches
-from pyconsul_agent.app.in_process_http import ask as ask_in_process
-from pyconsul_agent.app.in_process_http import own_api
+from pyconsul_agent.app.in_process_http import local_api_fetcher
+from pyconsul_agent.app.in_process_http import send_request as ask_in_process
 from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import ConfigError, NetError, NoLeader
@@ -270,7 +270,7 @@ def test_the_api_is_asked_as_a_client_would():
     pipeline = Pipeline(RouteTable([Route("/v1/kv/", (("GET", handler),), ANYONE)]), Rules(), Recorder())
 
     async def ask(world):
-        return await own_api(pipeline)(Request("/v1/kv/a b?%", {"index": "3", "tag": ["x", "y&z"]}, "secret"))
+        return await local_api_fetcher(pipeline)(Request("/v1/kv/a b?%", {"index": "3", "tag": ["x", "y&z"]}, "secret"))
 
     assert run_sim(1, ask) == WatchResponse(200, 9, b"[]")
     (request,) = seen

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from pyconsul_agent.app.backup_s3 import ca_file_problem
-from pyconsul_agent.app.preflight import judge
+from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.config.options import Enrolled
 from pyconsul_agent.config.trial import confined
 from pyconsul_agent.env.real import RealFiles
@@ -37,17 +37,17 @@ def options(interval="1h", **s3):
 )
 def test_a_bad_setting_is_refused_by_name_and_without_its_value(settings, named):
     with pytest.raises(ConfigError, match=named) as raised:
-        judge(options(**settings), {})
+        check_options(options(**settings), {})
     assert "HUSH" not in str(raised.value)
 
 
 def test_the_extra_is_needed_except_on_a_client_and_in_a_trial(monkeypatch):
     valid = options(prefix="/a/b/", endpoint="https://[::1]:9000")
-    judge(valid, {})
+    check_options(valid, {})
     monkeypatch.setitem(sys.modules, "botocore", None)
     with pytest.raises(ConfigError, match=r"pip install 'pyconsul-agent\[aws\]'"):
-        judge(valid, {})
-    judge(replace(valid, enrolled=Enrolled(role="client")), {})
+        check_options(valid, {})
+    check_options(replace(valid, enrolled=Enrolled(role="client")), {})
     assert confined(valid).backup.s3.bucket == ""
 
 

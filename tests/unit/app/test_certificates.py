@@ -40,7 +40,7 @@ def own(certificate, *, after=DAY * 0, server_name=""):
 )
 def test_the_end_of_a_certificate_is_said_weeks_ahead(after, level, words):
     certificates, log = own(CA.sign("client", valid=SPAN), after=after)
-    certificates.look()
+    certificates.log_findings()
     assert [line[0] for line in log.lines] == ([level] if level else [])
     if words:
         assert words in log.lines[0][1]
@@ -81,7 +81,7 @@ def test_the_metric_is_the_time_that_is_left():
 )
 def test_a_server_says_what_others_will_not_accept(names, usages, words):
     certificates, log = own(CA.sign(*names, usages=usages, valid=SPAN), server_name=SERVER)
-    certificates.look()
+    certificates.log_findings()
     assert [words in line[1] for line in log.lines] == ([True] if words else [])
 
 

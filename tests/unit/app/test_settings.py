@@ -6,7 +6,7 @@ from ipaddress import ip_network
 import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.app.settings import client_config, dns_config, http_defaults, reloaded, server_config
+from pyconsul_agent.app.settings import client_config, dns_config, http_defaults, merge_reloadable, server_config
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
@@ -68,7 +68,7 @@ def test_waits_of_blocking_queries_and_the_shortest_session_reach_the_server():
 
 def test_what_concerns_the_cache_is_read_and_its_limits_change_on_reload():
     given = options(cache={"entry_fetch_rate": 0.5, "entry_fetch_max_burst": 7}, use_streaming_backend=False)
-    fresh = reloaded(options(), given)
+    fresh = merge_reloadable(options(), given)
     assert (fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst) == (0.5, 7)
     assert (http_defaults(given, OwnTokens()).use_streaming, http_defaults(options(), OwnTokens()).use_streaming) == (
         False,
@@ -81,7 +81,7 @@ def test_limits_on_calls_reach_the_client_at_start_and_on_reload():
     given = options(limits={"rpc_rate": 3.5, "rpc_max_burst": 7})
     client = client_config(given, "id")
     assert (client.rpc_rate, client.rpc_burst) == (3.5, 7)
-    client = client_config(reloaded(options(), given), "id")
+    client = client_config(merge_reloadable(options(), given), "id")
     assert (client.rpc_rate, client.rpc_burst) == (3.5, 7)
     client = client_config(options(), "id")
     assert (client.rpc_rate, client.rpc_burst) == (-1.0, 1000)

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.files import log_sinks, pid_file
-from pyconsul_agent.app.unsupported import without_effect
+from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.syslog import SyslogSink
 from pyconsul_agent.errors import ConfigError
@@ -29,13 +29,13 @@ from tests.unit.app.unsupported_support import IP, options
     ],
 )
 def test_option_without_effect_is_said_once(flags, line):
-    (said,) = without_effect(options(**flags))
+    (said,) = ignored_option_warnings(options(**flags))
     assert line in said
 
 
 def test_plain_and_dev_agents_have_nothing_to_say():
-    assert without_effect(options()) == []
-    assert without_effect(options(dev=True)) == []
+    assert ignored_option_warnings(options()) == []
+    assert ignored_option_warnings(options(dev=True)) == []
 
 
 # --- definitions ---------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.app.unsupported import without_effect
+from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config import build
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.sources import parse_file
@@ -32,7 +32,7 @@ def outcome(key):
         options = configured(merge([NEEDS.get(option, {}), block]))
     except ConfigError as error:
         return "refused" if f"{key} is set, but this " in str(error) else str(error)
-    if said := [line for line in (*warnings, *without_effect(options)) if "no effect" in line]:
+    if said := [line for line in (*warnings, *ignored_option_warnings(options)) if "no effect" in line]:
         (line,) = said
         assert key.startswith(line.split()[0].strip('"')), line
         return "no-effect"

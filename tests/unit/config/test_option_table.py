@@ -70,7 +70,7 @@ def parts(options):
         made.client_config(options, "id"),
         made.tls_settings(options),
         made.grpc_tls_settings(options),
-        made.wanted_certificate(options),
+        made.certificate_request(options),
         made.node_info(options, "id"),
         made.http_rules(options),
         made.http_defaults(options, NO_TOKENS),

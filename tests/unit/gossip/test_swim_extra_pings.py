@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.app.settings import swim
+from pyconsul_agent.app.settings import swim_config
 from pyconsul_agent.config.options import GOSSIP_WAN, Gossip
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberEventKind
@@ -42,9 +42,9 @@ def test_a_configured_limit_holds_whatever_it_is():
 
 def test_the_wan_has_none_and_the_lan_what_is_configured():
     assert (WAN.extra_pings_max, LOCAL.extra_pings_max) == (0, 0)
-    assert swim(WAN, GOSSIP_WAN) == WAN
-    assert swim(LAN, Gossip()) == LAN
-    assert swim(LAN, Gossip(extra_pings=0)).extra_pings_max == 0
+    assert swim_config(WAN, GOSSIP_WAN) == WAN
+    assert swim_config(LAN, Gossip()) == LAN
+    assert swim_config(LAN, Gossip(extra_pings=0)).extra_pings_max == 0
     _, pings = rig_after_first_probe(extra_pings_max=0)
     assert len(pings) == 1
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.app.metrics import Metrics, outlets
+from pyconsul_agent.app.metrics import Metrics, create_sinks
 from pyconsul_agent.config.options import Telemetry
 from pyconsul_agent.env.base import NoHost, serve_streams
 from pyconsul_agent.errors import ConfigError
@@ -223,7 +223,7 @@ def test_a_full_queue_drops_and_counts():
 def test_an_address_without_port_is_refused(address):
     options = Telemetry(statsd_address=address or "h:")
     with World(seed=1) as world, pytest.raises(ConfigError, match="is not host:port"):
-        outlets(options, make_env(world, world.host(HERE)), Recorder())
+        create_sinks(options, make_env(world, world.host(HERE)), Recorder())
 
 
 def run_metrics(options, sink):

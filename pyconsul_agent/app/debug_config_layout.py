@@ -12,12 +12,12 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.wire.go.gotypes import format_duration
 
 HIDDEN = "hidden"
-OF_RESOLVER = ("ACLDefaultPolicy", "ACLDownPolicy", "ACLPolicyTTL", "ACLRoleTTL", "ACLTokenTTL")
-STATIC = ("EncryptVerifyIncoming", "EncryptVerifyOutgoing")
-GONE = frozenset(
+ACL_RESOLVER_KEYS = ("ACLDefaultPolicy", "ACLDownPolicy", "ACLPolicyTTL", "ACLRoleTTL", "ACLTokenTTL")
+STATIC_RUNTIME_KEYS = ("EncryptVerifyIncoming", "EncryptVerifyOutgoing")
+REMOVED_KEYS = frozenset(
     {
-        *OF_RESOLVER,
-        *STATIC,
+        *ACL_RESOLVER_KEYS,
+        *STATIC_RUNTIME_KEYS,
         "ACLDatacenter",
         "ACLDisabledTTL",
         "ACLMasterToken",
@@ -57,23 +57,25 @@ WITHOUT_EFFECT: Mapping[str, Any] = {
 LIMIT_MODES = ("disabled", "permissive", "enforcing")
 
 
-def as_later(shown: Mapping[str, Any], options: Options) -> dict[str, Any]:
+def to_grouped_layout(shown: Mapping[str, Any], options: Options) -> dict[str, Any]:
     """Convert `shown` from the keys of Consul 1.10.11 to those of 1.16.4."""
     limits, tls = options.limits.request_limits, options.tls
     return {
         "GRPCTLSAddrs": [],
         "GRPCTLSPort": -1,
-        **{key: value for key, value in shown.items() if key not in GONE},
+        **{key: value for key, value in shown.items() if key not in REMOVED_KEYS},
         **WITHOUT_EFFECT,
         "ACLInitialManagementToken": HIDDEN,
-        "ACLResolverSettings": {key: shown[key] for key in (*OF_RESOLVER, "ACLsEnabled", "Datacenter", "NodeName")},
+        "ACLResolverSettings": {
+            key: shown[key] for key in (*ACL_RESOLVER_KEYS, "ACLsEnabled", "Datacenter", "NodeName")
+        },
         "AutoReloadConfig": options.auto_reload_config,
         "DNSRecursorStrategy": options.dns_config.recursor_strategy,
         "RPCClientTimeout": format_duration(duration(options.limits.rpc_client_timeout)),
         "RequestLimitsMode": LIMIT_MODES.index(limits.mode),
         "RequestLimitsReadRate": limits.read_rate if limits.read_rate >= 0 else sys.float_info.max,
         "RequestLimitsWriteRate": limits.write_rate if limits.write_rate >= 0 else sys.float_info.max,
-        "StaticRuntimeConfig": {key: shown[key] for key in STATIC},
+        "StaticRuntimeConfig": {key: shown[key] for key in STATIC_RUNTIME_KEYS},
         "TLS": {
             "AutoTLS": options.auto_encrypt.tls,
             "Domain": options.domain,
