@@ -8,7 +8,7 @@ import pytest
 
 from conformance.acl import commands as acl_commands
 from conformance.acl.calls import LISTS, manage, ready, status
-from pyconsul_agent.cli.dns_question import trouble_with
+from pyconsul_agent.cli.dns_probe import probe_dns
 from tests.support.acl import DEFAULT_DENY
 from tests.support.agents import Agent, Program, Start, leader_known
 from tests.support.issuer import Issuer
@@ -67,9 +67,9 @@ def client_at(server: Agent, client: Agent) -> None:
     wait_for(lambda: manage(server, "GET", "catalog/service/web"), "the service reaches the catalog")
     assert client.peek("/v1/catalog/service/web") == [], "it is hidden without a token"
     question = client.address, DNS_PORT, "web.service.consul"
-    wait_for(lambda: trouble_with(*question) == "NXDOMAIN", "and from DNS")
+    wait_for(lambda: probe_dns(*question) == "NXDOMAIN", "and from DNS")
     manage(client, "PUT", "agent/token/default", {"Token": secret})
-    wait_for(lambda: not trouble_with(*question), "DNS has it with a default token")
+    wait_for(lambda: not probe_dns(*question), "DNS has it with a default token")
     assert status(client, secret, "POST", "acl/logout") == 200, "logout"
     assert status(client, secret, "GET", "kv/web/a") == 403, "the server refuses the token at once"
     wait_for(lambda: status(client, secret, "GET", "agent/self") == 403, "the client after its TTL")

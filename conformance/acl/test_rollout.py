@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_agent.cli.dns_question import trouble_with
+from pyconsul_agent.cli.dns_probe import probe_dns
 from tests.support.addresses import claimed_net
 from tests.support.agents import Agent, Start, leader_known
 from tests.support.processes import DNS_PORT, HTTP_PORT, OURS, ROOT, SERVER_PORT
@@ -66,7 +66,7 @@ class Application:
             served &= answer.status == 200
             if answer.status in (401, 403, 404) or answer.body == [] or "ACL" in str(answer.body):
                 self.faults.add(f"{agent.name}: {method} {path}: {answer.status} {answer.body}")
-        trouble = trouble_with(agent.address, DNS_PORT, "db.service.consul")
+        trouble = probe_dns(agent.address, DNS_PORT, "db.service.consul")
         if trouble in ("NXDOMAIN", "no records"):
             self.faults.add(f"{agent.name}: DNS: {trouble}")
         return served and not trouble

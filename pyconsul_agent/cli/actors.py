@@ -21,15 +21,15 @@ class ActorNames:
         self._consul = consul
         self._names: dict[str, str] = {}
 
-    def of_change(self, change: Change) -> str:
+    def name_for_change(self, change: Change) -> str:
         """Return the display name of the actor that caused a change.
 
         A check result is not attributed to a token: the agent reports it with a token whose owner did not cause it.
         """
         is_result = change.kind == "check" and change.action == "update" and change.status != change.previous_status
-        return CHECK_RESULT if is_result and UUID.fullmatch(change.actor) else self.of(change.actor)
+        return CHECK_RESULT if is_result and UUID.fullmatch(change.actor) else self.name_for(change.actor)
 
-    def of(self, actor: str) -> str:
+    def name_for(self, actor: str) -> str:
         """Return an actor's display name.
 
         For a token, this is its description and AccessorID prefix. Other actors are returned unchanged.

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import IO
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.failures import failing, opening
+from pyconsul_agent.cli.failures import fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import DecodeError, naming
@@ -40,15 +40,15 @@ def read_backup_keys(context: Context) -> list[bytes]:
 @contextmanager
 def open_archive(context: Context, path: str) -> Iterator[IO[bytes]]:
     """Open an archive for reading, and decrypt it first if it is a backup. Raises Failure."""
-    with opening("Error opening snapshot file: "):
+    with fail_on_os_error("Error opening snapshot file: "):
         file = open(path, "rb")  # noqa: SIM115 -- closed below
     with file:
         if not file.peek(len(backup.MAGIC)).startswith(backup.MAGIC):
             yield file
             return
         with tempfile.TemporaryFile() as plain:
-            with opening(f"Error decrypting {path}: "), failing(f"Error decrypting {path}", DecodeError):
-                plain.writelines(backup.decrypted(pieces_of(file), read_backup_keys(context)))
+            with fail_on_os_error(f"Error decrypting {path}: "), fail_on_error(f"Error decrypting {path}", DecodeError):
+                plain.writelines(backup.decrypted(read_chunks(file), read_backup_keys(context)))
                 plain.seek(0)
             yield plain
 
@@ -57,22 +57,22 @@ def open_archive(context: Context, path: str) -> Iterator[IO[bytes]]:
 def open_state(context: Context, path: str) -> Iterator[tuple[SnapshotMeta, Iterator[bytes]]]:
     """Verify a whole archive or backup, then provide its metadata and its state stream. Raises Failure."""
     with open_archive(context, path) as file, tempfile.TemporaryFile() as state:
-        with failing("Error reading snapshot", DecodeError, OSError):
+        with fail_on_error("Error reading snapshot", DecodeError, OSError):
             meta = read_archive(file, state.write)
         state.seek(0)
-        with failing("Error extracting snapshot data", DecodeError):
-            yield meta, pieces_of(state)
+        with fail_on_error("Error extracting snapshot data", DecodeError):
+            yield meta, read_chunks(state)
 
 
 def read_archive(file: IO[bytes], write_state: Callable[[bytes], object]) -> SnapshotMeta:
     """Read a whole archive, and return its metadata. Raises OSError, DecodeError."""
     reader = ArchiveReader(write_state)
-    for piece in pieces_of(file):
+    for piece in read_chunks(file):
         reader.feed(piece)
     return reader.finish()
 
 
-def pieces_of(file: IO[bytes]) -> Iterator[bytes]:
+def read_chunks(file: IO[bytes]) -> Iterator[bytes]:
     """Yield the remaining contents of a file in chunks."""
     while piece := file.read(PIECE_BYTES):
         yield piece
@@ -89,10 +89,10 @@ def create_private_file(path: str, data: bytes) -> None:
     except OSError:
         os.remove(path)
         raise
-    sync_directory_of(path)
+    sync_parent_directory(path)
 
 
-def sync_directory_of(path: str) -> None:
+def sync_parent_directory(path: str) -> None:
     """Fsync a file's parent directory, so that the directory entry survives a crash. Raises OSError."""
     descriptor = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -15,7 +15,7 @@ from pyconsul_agent.watch.handler import shell_arguments
 Signals = Callable[[int, FrameType | None], Any]
 
 
-def arguments_of(words: Sequence[str], *, shell: bool, environ: Mapping[str, str]) -> list[str]:
+def command_arguments(words: Sequence[str], *, shell: bool, environ: Mapping[str, str]) -> list[str]:
     """Return the argument list that runs `words`, either as one shell command or directly."""
     return list(shell_arguments(" ".join(words), environ)) if shell else list(words)
 
@@ -69,7 +69,7 @@ def could_not_start(program: str, error: OSError) -> str:
     return f'exec: "{program}": executable file not found in $PATH' if error.errno == 2 else f"{program}: {reason}"
 
 
-def outcome(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe an exit code as Go does: "" for 0, `exit status 7`, or `signal: terminated`."""
     if code == 0:
         return ""
@@ -103,7 +103,7 @@ def on_signals(handler: Signals, *numbers: int) -> None:
         signal.signal(number, handler)
 
 
-FORWARDED = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGCONT, signal.SIGWINCH)
+FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGCONT, signal.SIGWINCH)
 """The signals that are forwarded to the child. The command handles SIGINT and SIGTERM itself."""
 
 
@@ -114,4 +114,4 @@ def forward(process: subprocess.Popen[bytes]) -> None:
         if process.poll() is None:
             os.kill(process.pid, number)
 
-    on_signals(passed, *FORWARDED)
+    on_signals(passed, *FORWARDED_SIGNALS)

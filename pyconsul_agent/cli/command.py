@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
 
 from pyconsul_agent import patterns
-from pyconsul_agent.cli.failures import Contact, Failure
-from pyconsul_agent.cli.flags import Flag, Value, after_mistake, usage
-from pyconsul_agent.cli.terminal import RED, colored, paint
+from pyconsul_agent.cli.failures import Failure, LastRequestState
+from pyconsul_agent.cli.flags import Flag, Value, usage, usage_hint
+from pyconsul_agent.cli.terminal import RED, colorize, supports_color
 
 if TYPE_CHECKING:
     from pyconsul_agent.cli.http_api import API
@@ -102,9 +102,9 @@ class Context:
     usage: str = ""
     about_flag: Callable[[str], str] = str
     """A callable that returns the text to print after an error about the named flag."""
-    contact: Contact = field(default_factory=Contact)
+    contact: LastRequestState = field(default_factory=LastRequestState)
 
-    def say(self, text: str = "") -> None:
+    def print_line(self, text: str = "") -> None:
         """Print a line to stdout."""
         self.out.write(f"{text}\n")
 
@@ -115,19 +115,19 @@ class Context:
             raise Failure(f"Invalid format {form!r}: must be pretty or json")
         return form == "json"
 
-    def say_json(self, document: object) -> None:
+    def print_json(self, document: object) -> None:
         """Print the result as one JSON document."""
         import json
 
-        self.say(json.dumps(document, indent=4))
+        self.print_line(json.dumps(document, indent=4))
 
-    def complain(self, text: str) -> int:
+    def print_error(self, text: str) -> int:
         """Print an error to stderr, and return exit code 1."""
         text = without_join_tokens(text)
-        self.err.write(f"{paint(text, RED) if colored(self.err, self.environ) else text}\n")
+        self.err.write(f"{colorize(text, RED) if supports_color(self.err, self.environ) else text}\n")
         return 1
 
-    def misused(self, text: str) -> int:
+    def usage_error(self, text: str) -> int:
         """Print an error and the usage to stderr, and return exit code 1."""
         self.err.write(f"{without_join_tokens(text)}\n\n{self.usage}")
         return 1
@@ -145,12 +145,12 @@ class Context:
         assert isinstance(value, int)
         return value
 
-    def several(self, flag: str) -> list[str]:
+    def flag_values(self, flag: str) -> list[str]:
         """Return the values of a repeatable flag."""
         value = self.values[flag]
         return value if isinstance(value, list) else []
 
-    def pairs(self, flag: str) -> dict[str, str]:
+    def flag_pairs(self, flag: str) -> dict[str, str]:
         """Return the pairs given to a key=value flag."""
         value = self.values[flag]
         assert isinstance(value, dict)
@@ -165,9 +165,9 @@ class Context:
 
     def api(self) -> API:
         """Return the HTTP client configured by the flags and the environment. Raises SetupError."""
-        from pyconsul_agent.cli.http_api import api_of
+        from pyconsul_agent.cli.http_api import build_api
 
-        return api_of(self.values, self.environ, self.err, self.contact)
+        return build_api(self.values, self.environ, self.err, self.contact)
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,9 +200,9 @@ class Command:
         text = f"Example:\n\n  $ {program} {example}\n\n{self.help}" if example else self.help
         return usage(line, text, [("Command Options", self.flags), ("HTTP API Options", shared)])
 
-    def after_mistake(self, call: str, flag: str) -> str:
+    def usage_hint(self, call: str, flag: str) -> str:
         """Return the text to print after an error about a flag. `call` is the command's invocation."""
-        return after_mistake(call, self.all_flags(), flag)
+        return usage_hint(call, self.all_flags(), flag)
 
 
 def without_join_tokens(text: str) -> str:

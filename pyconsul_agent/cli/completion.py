@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TextIO
 
-NAMES = ("consul", "pyconsul")
+PROGRAM_NAMES = ("consul", "pyconsul")
 POINT_VARIABLE = "COMP_POINT"
 LINE_CHARACTERS_MAX = 64 * 1024
 INSTALL = "-autocomplete-install"
@@ -21,7 +21,7 @@ Flags = Callable[[str], Sequence[str]]
 """A function that returns the flag names (without the leading dash) for a command name."""
 
 
-def words_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:
+def completions_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:
     """Return the completions for the end of `line`. `commands` holds full names such as `kv get`, and group names."""
     *done, begun = _split(line[:LINE_CHARACTERS_MAX])
     name = ""
@@ -56,8 +56,8 @@ def _lines(program: str) -> dict[str, list[str]]:
     """Return the lines to add to each shell startup file. Only existing files are modified."""
     command = shlex.quote(program)
     return {
-        ".bashrc": [f"complete -C {command} {name}" for name in NAMES],
-        ".zshrc": [ZSH_PREPARE, *(f"complete -o nospace -C {command} {name}" for name in NAMES)],
+        ".bashrc": [f"complete -C {command} {name}" for name in PROGRAM_NAMES],
+        ".zshrc": [ZSH_PREPARE, *(f"complete -o nospace -C {command} {name}" for name in PROGRAM_NAMES)],
     }
 
 
@@ -81,7 +81,9 @@ class _Changes:
         self.problems: list[str] = []
 
 
-def change(arguments: Sequence[str], environ: Mapping[str, str], program: str, out: TextIO, err: TextIO) -> int:
+def update_shell_setup(
+    arguments: Sequence[str], environ: Mapping[str, str], program: str, out: TextIO, err: TextIO
+) -> int:
     """Install or uninstall completion, report each changed file, and return the exit code."""
     home = environ.get("HOME", "")
     if not home:
@@ -111,7 +113,7 @@ def _fish_files(home: Path, environ: Mapping[str, str]) -> list[tuple[str, Path]
     """Return each program name with its fish completion file, or nothing if fish is not set up."""
     base = Path(environ["XDG_CONFIG_HOME"]) if environ.get("XDG_CONFIG_HOME") else home / ".config"
     folder = base / "fish"
-    return [(name, folder / "completions" / f"{name}.fish") for name in NAMES] if folder.is_dir() else []
+    return [(name, folder / "completions" / f"{name}.fish") for name in PROGRAM_NAMES] if folder.is_dir() else []
 
 
 def _read(path: Path) -> str:

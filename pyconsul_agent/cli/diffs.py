@@ -30,7 +30,7 @@ def preview(value: bytes) -> str:
     return shown if len(text) <= PREVIEW_CHARACTERS else f"{shown}... ({len(value)} bytes)"
 
 
-def difference(old: bytes, new: bytes) -> Iterator[str]:
+def diff_lines(old: bytes, new: bytes) -> Iterator[str]:
     """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
     if old == new:
         return

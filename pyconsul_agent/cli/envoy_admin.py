@@ -33,7 +33,7 @@ class EnvoyAdmin:
     port: int
 
     @classmethod
-    def at(cls, address: str) -> EnvoyAdmin:
+    def from_address(cls, address: str) -> EnvoyAdmin:
         """Parse `host:port`. Raises Failure."""
         host, _, port = address.rpartition(":")
         is_port = port.isascii() and port.isdecimal() and len(port) <= len(str(PORT_MAX)) and 0 < int(port) <= PORT_MAX
@@ -67,7 +67,7 @@ class EnvoyAdmin:
 
 
 @dataclass(frozen=True)
-class Path:
+class TrafficPath:
     """Where a filter chain sends its traffic. `missing_routes` names a route table that Envoy has not received."""
 
     clusters: Sequence[str]
@@ -113,11 +113,11 @@ class EnvoyConfig:
                 found.add(_identifier(listener))
         return sorted(found.difference(NOT_UPSTREAMS, [""]))
 
-    def paths_of(self, identifier: str) -> list[Path]:
+    def paths_of(self, identifier: str) -> list[TrafficPath]:
         """Return the traffic paths of the listeners with this ID."""
         return self._paths([each for each in self.listeners if _identifier(each) == identifier])
 
-    def gateway_paths(self, service: str) -> list[Path]:
+    def gateway_paths(self, service: str) -> list[TrafficPath]:
         """Return the gateway's traffic paths to a service, each reduced to that service's clusters."""
         found = []
         for path in self._paths([each for each in self.listeners if _is_of_gateway(each)]):
@@ -126,29 +126,31 @@ class EnvoyConfig:
                 found.append(replace(path, clusters=clusters))
         return found
 
-    def transparent_paths(self) -> list[Path]:
+    def transparent_paths(self) -> list[TrafficPath]:
         """Return the traffic paths that a transparent proxy selects by destination address."""
         return [path for path in self.paths_of(TRANSPARENT_LISTENER) if path.addresses]
 
-    def _paths(self, listeners: Sequence[Json]) -> list[Path]:
+    def _paths(self, listeners: Sequence[Json]) -> list[TrafficPath]:
         return [self._path(chain) for each in listeners for chain in _forwarding_chains(each)]
 
-    def _path(self, chain: Json) -> Path:
+    def _path(self, chain: Json) -> TrafficPath:
         ranges = chain.get("filter_chain_match", {}).get("prefix_ranges", ())
         addresses = [each["address_prefix"] for each in ranges]
         config = chain["filters"][-1].get("typed_config", {})
         if config.get("cluster", "").startswith("*."):  # a mesh gateway selects the cluster by the server name
             suffix = config["cluster"].removeprefix("*")
-            return Path([name for name in self.clusters if name.endswith(suffix) and "~" not in name], is_http=False)
+            return TrafficPath(
+                [name for name in self.clusters if name.endswith(suffix) and "~" not in name], is_http=False
+            )
         if "rds" not in config and "route_config" not in config:
-            return Path(list(_clusters(config)), is_http=False, addresses=addresses)
+            return TrafficPath(list(_clusters(config)), is_http=False, addresses=addresses)
         name = config.get("rds", {}).get("route_config_name", "")
         table = config.get("route_config") or self.routes.get(name)
         if table is None:
-            return Path([], is_http=True, addresses=addresses, missing_routes=name)
+            return TrafficPath([], is_http=True, addresses=addresses, missing_routes=name)
         routes = [route for host in table.get("virtual_hosts", ()) for route in host.get("routes", ())]
         clusters = {cluster for route in routes for cluster in _clusters(route.get("route", {}))}
-        return Path(sorted(clusters), is_http=True, addresses=addresses)
+        return TrafficPath(sorted(clusters), is_http=True, addresses=addresses)
 
 
 def _by_name(rows: Sequence[Json], key: str) -> dict[str, Json]:

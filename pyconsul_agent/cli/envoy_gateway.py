@@ -15,23 +15,23 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.structs.unsupported import Unsupported
 
-SERVED = ("api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
+SUPPORTED_KINDS = ("api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
 DEFAULT_PORT = 8443
 
 
-def kind_of(context: Context) -> str:
+def gateway_kind(context: Context) -> str:
     """Return the service kind that the flags select, or "" for a sidecar."""
     name = context.text("gateway") or ("mesh" if context.on("mesh-gateway") else "")
     if context.on("expose-servers"):
         raise ValueError(f"-expose-servers: {Unsupported.WAN_FEDERATION.refusal()}")
-    if name and f"{name}-gateway" not in SERVED:
+    if name and f"{name}-gateway" not in SUPPORTED_KINDS:
         raise ValueError("Gateway must be one of: api, mesh, terminating or ingress")
     if context.on("register") and not name:
         raise ValueError("Auto-Registration can only be used for gateways")
     return name and f"{name}-gateway"
 
 
-def only_one(api: API, kind: str, name: str) -> str:
+def find_only_gateway(api: API, kind: str, name: str) -> str:
     """Return the ID of the agent's only gateway of this kind and, if given, this name."""
     try:
         services = api.json(call(LocalAgent.services))
@@ -73,11 +73,11 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     except APIError as error:
         raise ValueError(f'Error registering service "{name}": {error}') from None
     if not context.on("bootstrap"):
-        context.say(f"Registered service: {name}")
+        context.print_line(f"Registered service: {name}")
 
 
 def _binding(context: Context, lan: str, wan: str) -> dict[str, Any]:
-    if pairs := [each.partition("=") for each in context.several("bind-address")]:
+    if pairs := [each.partition("=") for each in context.flag_values("bind-address")]:
         if not all(equals for _, equals, _ in pairs):
             raise ValueError("Invalid -bind-address: expected <name>=<ip>:<port>")
         return {"envoy_gateway_bind_addresses": {name: _address("bind-address", text) for name, _, text in pairs}}

@@ -26,17 +26,17 @@ class _Ports(Record):
     is_separate: bool
 
 
-def agent_of(context: Context, api: API) -> tuple[dict[str, Any], dict[str, Any] | None]:
+def agent_grpc_target(context: Context, api: API) -> tuple[dict[str, Any], dict[str, Any] | None]:
     """Return the agent's address for Envoy, and its common TLS context. Raises ValueError or ConfigError."""
     if url := _setting(context, "grpc-addr", "CONSUL_GRPC_ADDR"):
         with_tls = _speaks_tls(context, api, url)
     else:
         url, with_tls = _discovered(context, api)
-    at = resolved("grpc-addr", url if url.startswith("unix://") else url.rpartition("://")[2])
+    at = resolve_address("grpc-addr", url if url.startswith("unix://") else url.rpartition("://")[2])
     return at, _tls(context, api, at) if with_tls else None
 
 
-def resolved(flag: str, text: str) -> dict[str, Any]:
+def resolve_address(flag: str, text: str) -> dict[str, Any]:
     """Resolve an address for Envoy, which needs an IP here. Prefer IPv4, the agents' default. Raises ValueError."""
     host, colon, port = text.rpartition(":")
     try:
@@ -47,7 +47,7 @@ def resolved(flag: str, text: str) -> dict[str, Any]:
         raise ValueError(f"Invalid -{flag}: {error}") from None
 
 
-def trusting(file: str, folder: str) -> dict[str, Any] | None:
+def validation_context(file: str, folder: str) -> dict[str, Any] | None:
     """Return a validation context that inlines these CAs, or None if there are none. Raises ConfigError."""
     text = "".join(map(ssl.DER_cert_to_PEM_cert, load_authorities(file, folder)))
     return {"trusted_ca": {"inline_string": text}} if text else None
@@ -85,7 +85,7 @@ def _discovered(context: Context, api: API) -> tuple[str, bool]:
     try:
         ports = _ports(api)
     except APIError as error:
-        context.complain(
+        context.print_error(
             f"Assuming -grpc-addr={DEFAULT_GRPC}, because the agent's port cannot be read (needs agent:read): {error}"
         )
         return DEFAULT_GRPC, is_https
@@ -94,7 +94,7 @@ def _discovered(context: Context, api: API) -> tuple[str, bool]:
     elif ports.plain:
         url, with_tls = ports.plain[0], is_https and not ports.is_separate
     else:
-        context.complain(f"Assuming -grpc-addr={DEFAULT_GRPC}, but the agent has no gRPC port: set ports.grpc")
+        context.print_error(f"Assuming -grpc-addr={DEFAULT_GRPC}, but the agent has no gRPC port: set ports.grpc")
         return DEFAULT_GRPC, is_https
     parts = urlsplit(url)
     if parts.hostname in ("0.0.0.0", "::"):  # noqa: S104
@@ -114,7 +114,7 @@ def _ca_paths(context: Context) -> tuple[str, str]:
 
 
 def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
-    if (validation := trusting(*_ca_paths(context))) is None:
+    if (validation := validation_context(*_ca_paths(context))) is None:
         raise ValueError("TLS to the agent's gRPC port needs -ca-file or -grpc-ca-file")
     if api.connection.server_name:
         validation["match_typed_subject_alt_names"] = [

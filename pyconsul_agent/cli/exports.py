@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.http_api import API, APIError, call
 
 KIND, NAME = "exported-services", "default"
@@ -24,7 +24,7 @@ def names_in(text: str, flag: str) -> list[str]:
 def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None:
     """Export each service to each peer, preserving existing and concurrently added exports. Raises Failure."""
     for _ in range(ATTEMPTS_MAX):
-        with failing(f"Error reading config entry {KIND}/{NAME}", APIError):
+        with fail_on_error(f"Error reading config entry {KIND}/{NAME}", APIError):
             entry = api.json(call(ConfigEntries.get, KIND, NAME), absent=404) or {}
         exported = [dict(each) for each in entry.get("Services") or ()]
         for service in services:

@@ -14,7 +14,7 @@ NO_AGENT_ADVICE = (
 NOT_AN_AGENT = "the response is not from a Consul agent: check the port in -http-addr or CONSUL_HTTP_ADDR"
 
 
-class Contact:
+class LastRequestState:
     """Records whether a command's latest request failed because it could not connect to the agent."""
 
     has_failed = False
@@ -25,7 +25,7 @@ class Failure(Exception):
 
 
 @contextmanager
-def failing(text: str, *kinds: type[Exception]) -> Iterator[None]:
+def fail_on_error(text: str, *kinds: type[Exception]) -> Iterator[None]:
     """Convert errors of these types into a Failure, with `text` before the error's message."""
     try:
         yield
@@ -34,7 +34,7 @@ def failing(text: str, *kinds: type[Exception]) -> Iterator[None]:
 
 
 @contextmanager
-def opening(text: str = "") -> Iterator[None]:
+def fail_on_os_error(text: str = "") -> Iterator[None]:
     """Convert an OSError into a Failure, with `text` before Go's message about the file that could not be opened."""
     try:
         yield
@@ -42,7 +42,7 @@ def opening(text: str = "") -> Iterator[None]:
         raise Failure(f"{text}open {reason_of(error)}") from None
 
 
-def at_most(arguments: Sequence[str], count: int, prefix: str = "") -> None:
+def check_max_arguments(arguments: Sequence[str], count: int, prefix: str = "") -> None:
     """Raise Failure if there are more than `count` arguments."""
     if len(arguments) > count:
         raise Failure(f"{prefix}Too many arguments (expected {count}, got {len(arguments)})")

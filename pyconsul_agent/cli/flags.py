@@ -47,12 +47,12 @@ class UsageError(Exception):
         self.flag = flag
 
 
-class HelpAsked(Exception):
+class HelpRequested(Exception):
     """`-h`, `-help` or `--help` was given."""
 
 
 def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Value], list[str]]:
-    """Return the given flags by name, and the remaining arguments. Raises UsageError or HelpAsked."""
+    """Return the given flags by name, and the remaining arguments. Raises UsageError or HelpRequested."""
     known = {flag.name: flag for flag in flags}
     given: dict[str, Value] = {}
     rest = list(arguments)
@@ -69,7 +69,7 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
         flag = known.get(name)
         if flag is None:
             if name in ("h", "help"):
-                raise HelpAsked
+                raise HelpRequested
             raise UsageError(f"flag provided but not defined: -{name}", name)
         if flag.kind == "bool":
             given[flag.store or name] = _boolean(name, text) if equals else True
@@ -85,10 +85,10 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
 
 def with_defaults(flags: Sequence[Flag], given: Mapping[str, Value]) -> dict[str, Value]:
     """Return `given` with the defaults filled in."""
-    return {kept: given.get(kept, default_of(flag)) for flag in flags for kept in (flag.store or flag.name,)}
+    return {kept: given.get(kept, default_value(flag)) for flag in flags for kept in (flag.store or flag.name,)}
 
 
-def default_of(flag: Flag) -> Value:
+def default_value(flag: Flag) -> Value:
     """Return a flag's value when it is not given."""
     empty: dict[str, Value] = {"bool": False, "int": 0, "uint": 0, "strings": [], "pairs": {}}
     return flag.default if flag.default != "" else empty.get(flag.kind, "")
@@ -159,7 +159,7 @@ def usage(usage_line: str, text: str, groups: Sequence[tuple[str, Sequence[Flag]
     return "".join(parts)
 
 
-def after_mistake(command: str, flags: Sequence[Flag], name: str) -> str:
+def usage_hint(command: str, flags: Sequence[Flag], name: str) -> str:
     """Return the text that follows a flag error: that flag's help or similar flags, and how to list all flags."""
     from difflib import get_close_matches  # imported lazily, because it is only needed after a usage error
 

@@ -26,7 +26,7 @@ from pyconsul_agent.api.connection import BadVariable, Connection, from_environm
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply, build_reply
 from pyconsul_agent.api.transports.blocking import PIECE_BYTES, TRANSPORT_ERRORS, HTTPTransport, Readable
-from pyconsul_agent.cli.failures import NOT_AN_AGENT, Contact, failing
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, LastRequestState, fail_on_error
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -36,8 +36,10 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 P = ParamSpec("P")
 
 ERROR_BODY_BYTES_MAX = 64 * 1024
-REDIRECTED = 'redirect not followed; an agent redirects any name that contains "//", or has "." or ".." between slashes'
-UNVERIFIED = "tls: failed to verify certificate: "
+REDIRECT_ERROR = (
+    'redirect not followed; an agent redirects any name that contains "//", or has "." or ".." between slashes'
+)
+TLS_VERIFY_ERROR = "tls: failed to verify certificate: "
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
 _TRUE = {"keys": "", "recurse": "", "stale": "", "global": "", "wan": "1", "prune": "1", "passing": "1"}
 """The Go client's values for boolean query parameters that it does not send as "true". Errors show the URL."""
@@ -75,7 +77,7 @@ class API:
     """The timeout of each read, for commands that must finish even if the agent hangs."""
     limited_s: float | None = None
     """How long to retry a read while the agent returns 429. Defaults to the full `timeout_s`."""
-    contact: Contact = field(default_factory=Contact, compare=False)
+    contact: LastRequestState = field(default_factory=LastRequestState, compare=False)
 
     @property
     def scheme(self) -> str:
@@ -143,11 +145,11 @@ class API:
     def json(self, call: Call[Any], *, absent: int = 0) -> Any:
         """Return the decoded JSON body, or None if the status is `absent`. Raises APIError like `body`."""
         reply = self.reply(call)
-        return None if reply.status == absent else decoded(expect_ok(reply).body)
+        return None if reply.status == absent else decode_body(expect_ok(reply).body)
 
     def read(self, failed: str, call: Call[Any]) -> Any:
         """Return the decoded JSON body. On error, raise Failure with `failed` as the message prefix."""
-        with failing(failed, APIError):
+        with fail_on_error(failed, APIError):
             return self.json(call)
 
     def perform(self, failed: str, call: Call[Any]) -> bool:
@@ -155,7 +157,7 @@ class API:
 
         Raises Failure like `read`.
         """
-        with failing(failed, APIError):
+        with fail_on_error(failed, APIError):
             return self.body(call).strip() == b"true"
 
     def lines(self, call: Call[Any]) -> Iterator[bytes]:
@@ -241,7 +243,7 @@ class API:
             return "http: server gave HTTP response to HTTPS client"
         if isinstance(error, ssl.SSLError):
             doubted = isinstance(error, ssl.SSLCertVerificationError)
-            return (UNVERIFIED if doubted else "") + tls_reason(error)
+            return (TLS_VERIFY_ERROR if doubted else "") + tls_reason(error)
         if isinstance(error, socket.gaierror):
             host = self.host.rpartition(":")[0] or self.host
             return f"dial tcp: lookup {host}: no such host"
@@ -260,7 +262,7 @@ class API:
 
 def _unexpected(status: int, body: bytes) -> str:
     # compat: Go's client follows the redirect, and so reads another key or reports a write that it has not made.
-    text = REDIRECTED if status == 301 else body.decode("utf-8", "replace")
+    text = REDIRECT_ERROR if status == 301 else body.decode("utf-8", "replace")
     shortened = "" if text.endswith("\n\n") else text.rstrip("\n")
     return f"Unexpected response code: {status} ({shortened or text})"
 
@@ -272,7 +274,7 @@ def expect_ok(reply: Reply) -> Reply:
     return reply
 
 
-def decoded(body: bytes) -> Any:
+def decode_body(body: bytes) -> Any:
     """Decode a JSON response body. Raises APIError."""
     try:
         return json.loads(body)
@@ -301,7 +303,7 @@ def _is_dial_failure(error: Exception) -> bool:
 # --- flags and environment -----------------------------------------------------------------------------------------
 
 
-VARIABLES = {
+ENV_VARS = {
     "http-addr": "CONSUL_HTTP_ADDR",
     "token": "CONSUL_HTTP_TOKEN",
     "token-file": "CONSUL_HTTP_TOKEN_FILE",
@@ -325,9 +327,11 @@ def require_one_address(text: str, *, is_flag: bool) -> None:
         raise SetupError(f"{source} lists {count} agents, but a command uses only one: pass its address in -http-addr")
 
 
-def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO, contact: Contact | None = None) -> API:
+def build_api(
+    values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO, contact: LastRequestState | None = None
+) -> API:
     """Build the client from a command's flags and environment. Raises SetupError."""
-    settings = {**environ, **{variable: str(values[flag]) for flag, variable in VARIABLES.items() if values.get(flag)}}
+    settings = {**environ, **{variable: str(values[flag]) for flag, variable in ENV_VARS.items() if values.get(flag)}}
     # compat: this follows Consul 1.16; in 1.10, CONSUL_HTTP_TOKEN_FILE overrides -token.
     if values.get("token") and not values.get("token-file"):
         settings.pop("CONSUL_HTTP_TOKEN_FILE", None)
@@ -343,7 +347,7 @@ def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO,
         connection = from_environment({**settings, "CONSUL_CLIENT_CERT": ""} if is_half_a_pair else settings)
     if is_half_a_pair and connection.tls is not None:
         raise SetupError("both client cert and client key must be provided")
-    return API(connection, _shared_query(values, environ), contact=contact or Contact())
+    return API(connection, _shared_query(values, environ), contact=contact or LastRequestState())
 
 
 @contextmanager

@@ -36,9 +36,9 @@ def _connected(
                 with IPCClient(address) as client:
                     return use(context, client, *more, **named)
             except DialFailed as error:
-                context.say(f"Error connecting to Consul agent: {error}")
+                context.print_line(f"Error connecting to Consul agent: {error}")
             except IPCError as error:
-                context.say(f"{failed}: {error}")
+                context.print_line(f"{failed}: {error}")
             return 1
 
         return run
@@ -54,7 +54,7 @@ def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) 
     shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
     if not shown:
         return NOTHING_TO_SHOW
-    context.say(columnize(_detailed(shown) if context.on("detailed") else _standard(shown)))
+    context.print_line(columnize(_detailed(shown) if context.on("detailed") else _standard(shown)))
     return 0
 
 
@@ -90,7 +90,7 @@ def _detailed(rows: Sequence[MemberRow]) -> list[list[str]]:
 def join(context: Context, client: IPCClient, addresses: Sequence[str]) -> int:
     """Join with all addresses in one request."""
     joined = client.ask("join", Joined, Join(existing=tuple(addresses), wan=context.on("wan")))
-    context.say(f"Successfully joined cluster by contacting {joined.num} nodes.")
+    context.print_line(f"Successfully joined cluster by contacting {joined.num} nodes.")
     return 0
 
 
@@ -98,7 +98,7 @@ def join(context: Context, client: IPCClient, addresses: Sequence[str]) -> int:
 def leave(context: Context, client: IPCClient) -> int:
     """Make the agent leave and stop."""
     client.call("leave")
-    context.say("Graceful leave complete")
+    context.print_line("Graceful leave complete")
     return 0
 
 
@@ -113,7 +113,7 @@ def force_leave(context: Context, client: IPCClient, node: str) -> int:
 def reload(context: Context, client: IPCClient) -> int:
     """Ask the agent to reload its configuration, without waiting for the result."""
     client.call("reload")
-    context.say("Configuration reload triggered")
+    context.print_line("Configuration reload triggered")
     return 0
 
 
@@ -121,9 +121,9 @@ def reload(context: Context, client: IPCClient) -> int:
 def info(context: Context, client: IPCClient) -> int:
     """Print the statistics, sorted by group and key."""
     for group, values in sorted(client.stats().items()):
-        context.say(f"{group}:")
+        context.print_line(f"{group}:")
         for key, value in sorted(values.items()):
-            context.say(f"\t{key} = {value}")
+            context.print_line(f"\t{key} = {value}")
     return 0
 
 
@@ -138,24 +138,24 @@ def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
     if action == "list" and factor:
         # Only Consul 0.7 supports the relay factor, which it expects in a request body.
         body = KeyOperation(relay_factor=factor)
-    context.say(f"==> {text}")
+    context.print_line(f"==> {text}")
     answer = client.ask(command, KeyringAnswer, body)
     pools = [(info.datacenter, info.pool) for info in answer.info or ()]
     broken = [info for info in answer.info or () if info.error]
     for info in broken:
-        context.say(f"\n{_pool_name(info.datacenter, info.pool)} error: {info.error}")
+        context.print_line(f"\n{_pool_name(info.datacenter, info.pool)} error: {info.error}")
         for message in answer.messages or ():
             if (message.datacenter, message.pool) == (info.datacenter, info.pool):
-                context.say(f"  {message.node}: {message.message}")
+                context.print_line(f"  {message.node}: {message.message}")
     if broken:
         return 1
-    context.say("==> Done!")
+    context.print_line("==> Done!")
     nodes = {(info.datacenter, info.pool): info.num_nodes for info in answer.info or ()}
     for pool in pools if action == "list" else ():
-        context.say(f"\n{_pool_name(*pool)}:")
+        context.print_line(f"\n{_pool_name(*pool)}:")
         for key in answer.keys or ():
             if (key.datacenter, key.pool) == pool:
-                context.say(f"  {key.key} [{key.count}/{nodes[pool]}]")
+                context.print_line(f"  {key.key} [{key.count}/{nodes[pool]}]")
     return 0
 
 
@@ -169,11 +169,13 @@ def monitor(context: Context, client: IPCClient) -> int:
     lines = client.monitor(context.text("log-level"))
     try:
         for line in lines:
-            context.say(line)
+            context.print_line(line)
             context.out.flush()
     except KeyboardInterrupt:
         with suppress(IPCError):  # the agent may be gone already
             client.stop()
         return 0
-    context.say("\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.")
+    context.print_line(
+        "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed."
+    )
     return 1

@@ -10,8 +10,8 @@ from typing import Any
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.failures import Failure, failing
-from pyconsul_agent.cli.http_api import API, APIError, decoded, expect_ok
+from pyconsul_agent.cli.failures import Failure, fail_on_error
+from pyconsul_agent.cli.http_api import API, APIError, decode_body, expect_ok
 
 ANONYMOUS_ADVICE = (
     "No token was given, and ACLs hide everything from callers without one. Use -token-file or "
@@ -23,11 +23,11 @@ ANONYMOUS_ADVICE = (
 def read_listing(context: Context, failed: str, listing: Call[Any], api: API | None = None) -> Any:
     """Return the decoded response, and warn if it is empty and ACLs may be the cause. Raises Failure."""
     api = api or context.api()
-    with failing(failed, APIError):
+    with fail_on_error(failed, APIError):
         reply = expect_ok(api.reply(listing))
-        rows = decoded(reply.body)
+        rows = decode_body(reply.body)
     if not rows and (reason := why_hidden(api, reply)):
-        context.complain(reason)
+        context.print_error(reason)
     return rows
 
 
@@ -46,7 +46,7 @@ def denial_advice(api: API, status: int, needed: str) -> str:
 
 
 @contextmanager
-def needing(api: API, needed: str, failed: str) -> Iterator[None]:
+def fail_on_api_error(api: API, needed: str, failed: str) -> Iterator[None]:
     """Turn an APIError into a Failure.
 
     For an ACL denial, the message names the missing token or the `needed` permission.

@@ -19,11 +19,11 @@ from typing import Any, BinaryIO, TextIO
 from pyconsul_agent.cli.command import Command, Context, without_join_tokens
 from pyconsul_agent.cli.examples import EXAMPLES
 from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, Failure
-from pyconsul_agent.cli.flags import HelpAsked, SetupError, UsageError, parse, with_defaults
+from pyconsul_agent.cli.flags import HelpRequested, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import reason_of
 from pyconsul_agent.wire.go.gotypes import quote
 
-NAMES = ("consul", "pyconsul")
+PROGRAM_NAMES = ("consul", "pyconsul")
 """The names under which the program is installed. If invoked by another name, it uses the first."""
 HELP_FLAGS = ("-h", "-help", "--help")
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -336,11 +336,11 @@ def main(
         if error.filename is None and error.errno in NO_ROOM:  # code that writes to its own file sets the name
             error.filename = "standard output"
             _give_up_output()
-        return context.complain(f"Error: {reason_of(error)}")
+        return context.print_error(f"Error: {reason_of(error)}")
     except ModuleNotFoundError as error:
         from pyconsul_agent.api.extras import missing_dependency_message
 
-        return context.complain(f"Error: {missing_dependency_message('this command', error)}")
+        return context.print_error(f"Error: {missing_dependency_message('this command', error)}")
     except KeyboardInterrupt:
         return 130
 
@@ -359,11 +359,13 @@ def _completion(context: Context, words: list[str]) -> int | None:
     from pyconsul_agent.cli import completion
 
     if line is None:
-        return completion.change(words, context.environ, os.path.abspath(sys.argv[0]), context.out, context.err)
+        return completion.update_shell_setup(
+            words, context.environ, os.path.abspath(sys.argv[0]), context.out, context.err
+        )
     point = context.environ.get(completion.POINT_VARIABLE, "")
     cut = line[: int(point)] if point.isdigit() else line
-    for word in completion.words_for(cut, list(COMMANDS), _flags_of):
-        context.say(word)
+    for word in completion.completions_for(cut, list(COMMANDS), _flags_of):
+        context.print_line(word)
     return 0
 
 
@@ -378,7 +380,7 @@ def _flags_of(name: str) -> list[str]:
 def _program() -> str:
     """Return the name by which the user invoked the program."""
     name = os.path.basename(sys.argv[0])
-    return name if name in NAMES else NAMES[0]
+    return name if name in PROGRAM_NAMES else PROGRAM_NAMES[0]
 
 
 def _dispatch(context: Context, words: list[str], program: str) -> int:
@@ -422,18 +424,18 @@ def load(entry: Entry) -> Command:
 def _run(context: Context, command: Command, arguments: Sequence[str], program: str, name: str) -> int:
     context.program = program
     context.usage = command.usage_text(program, f"{name} {EXAMPLES[name]}".strip() if name in EXAMPLES else "")
-    context.about_flag = lambda flag: command.after_mistake(f"{program} {name}", flag)
+    context.about_flag = lambda flag: command.usage_hint(f"{program} {name}", flag)
     flags = command.all_flags()
     try:
         context.given, rest = parse(flags, arguments)
         unparsed = [] if command.runs_program else _before_double_dash(arguments, rest)
         if any(word in HELP_FLAGS for word in unparsed):
-            raise HelpAsked
+            raise HelpRequested
         if command.flags_follow and rest:
             end = next((at for at in range(1, len(rest)) if rest[at].startswith("-")), len(rest))
             later, rest[end:] = parse(flags, rest[end:])
             context.given = {**context.given, **later}
-    except HelpAsked:
+    except HelpRequested:
         context.out.write(context.usage)
         return 0
     except UsageError as error:
@@ -443,15 +445,15 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     try:
         code = command.run(context, rest)
     except Failure as failure:
-        code = context.complain(str(failure))
+        code = context.print_error(str(failure))
     except SetupError as error:
-        return context.complain(f"Error connecting to Consul agent: {error}")
+        return context.print_error(f"Error connecting to Consul agent: {error}")
     if code and context.contact.has_failed and name not in EXPLAIN_A_MISSING_AGENT:
-        context.complain(NO_AGENT_ADVICE)
+        context.print_error(NO_AGENT_ADVICE)
     known = {flag.name for flag in flags}
     misplaced = [word for word in unparsed if word.startswith("-") and word.lstrip("-").partition("=")[0] in known]
     if code and misplaced and not command.flags_follow:
-        context.complain(
+        context.print_error(
             f"Flags must come before arguments: move {misplaced[0].partition('=')[0]} before the first argument."
         )
     return code

@@ -9,7 +9,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
 from pyconsul_agent.cli.listings import why_hidden
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -141,7 +141,7 @@ def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None
         if error.status == 404:
             raise APIError(NOT_AN_AGENT) from None
         return (), str(error), False
-    nodes = decoded(reply.body) or ()
+    nodes = decode_body(reply.body) or ()
     if not nodes and reply.is_filtered is not False:  # every catalog has at least one server
         raise Failure(why_hidden(api, reply) or "The token cannot read any node. It needs node:read and service:read.")
     return nodes, "", reply.is_filtered

@@ -55,7 +55,7 @@ class ProcessGroup:
 
     def forward_signals(self) -> None:
         """Forward signals to the child. Ctrl-Z and `fg` stop and continue the whole group along with this process."""
-        for number in children.FORWARDED:
+        for number in children.FORWARDED_SIGNALS:
             children.on_signals(lambda number, _: self._signal_leader(number), number)
         children.on_signals(lambda *_: self.signal(signal.SIGCONT), signal.SIGCONT)
         children.on_signals(lambda *_: self._suspend(), signal.SIGTSTP)

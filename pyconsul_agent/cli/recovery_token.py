@@ -11,13 +11,14 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.hostport import split
 
-NAME = "recovery.token"
+FILE_NAME = "recovery.token"
 DEFAULT_FOLDERS = ("/var/lib/pyconsul", "/data", "/consul/data")
 """The default data directories: one for the systemd service, and two for the container image."""
 DATA_DIR = Flag(
     "data-dir",
     "string",
-    f"The agent's data directory, whose {NAME} is used; this works without servers. If neither this flag nor a token "
+    f"The agent's data directory, whose {FILE_NAME} is used; this works without servers. If neither this "
+    "flag nor a token "
     f"is given and the agent is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
     shown="path",
 )
@@ -33,13 +34,13 @@ ADMIN_DATA_DIR = Flag(
 def admin_client(context: Context) -> API:
     """Return the client with the given token, or else with this machine's admin.token. Raises SetupError."""
     problems: list[str] = []
-    api = next(clients(context, problems, "admin.token"))
+    api = next(candidate_clients(context, problems, "admin.token"))
     if problems and not api.connection.token:
-        context.complain(f"Warning: {problems[0]}")
+        context.print_error(f"Warning: {problems[0]}")
     return api
 
 
-def clients(context: Context, problems: list[str], name: str = NAME) -> Iterator[API]:
+def candidate_clients(context: Context, problems: list[str], name: str = FILE_NAME) -> Iterator[API]:
     """Yield the clients to try in order, and add to `problems` why a token file is unusable. Raises SetupError.
 
     `name` is the file's name. A token that the user did not specify is never sent to another machine.

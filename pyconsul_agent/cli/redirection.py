@@ -43,7 +43,7 @@ class Redirection:
     dns_port: int = 0
 
 
-def script(wanted: Redirection, saved: str) -> str:
+def iptables_script(wanted: Redirection, saved: str) -> str:
     """Return the input for `iptables-restore --noflush` that replaces our rules in `saved`, the current nat table."""
     declarations = [f":{chain} - [0:0]" for chain in CHAINS]  # declaring a chain empties it
     old_jumps = [
@@ -100,7 +100,7 @@ class Firewall:
     def apply(self, wanted: Redirection) -> bool:
         """Install the redirection rules, and return whether they replaced existing rules."""
         saved = self._run("iptables", "--wait", str(LOCK_WAIT_S), "--table", "nat", "--list-rules")
-        self._run("iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=script(wanted, saved))
+        self._run("iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=iptables_script(wanted, saved))
         return f"-N {OUTBOUND}" in saved.splitlines()
 
     def _find(self, program: str, package: str) -> str:

@@ -37,13 +37,13 @@ OTHER_COMMANDS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul")
 """Optional links, which follow the active release if the operator has created them."""
 DISTRIBUTION = "pyconsul-agent"
 TOOLS = ("pip", "setuptools", "wheel")
-OF_EXTRAS = ("botocore", "pyyaml")
+EXTRA_PACKAGES = ("botocore", "pyyaml")
 """The packages installed by the agent's own extras. pip does not mark these as requested."""
 ERROR_LINES = 8
 
 
 @contextmanager
-def locked() -> Iterator[None]:
+def upgrade_lock() -> Iterator[None]:
     """Hold the lock that prevents concurrent upgrades. Raises Failure if another upgrade is running, or OSError."""
     RELEASES.mkdir(parents=True, exist_ok=True)
     for directory in (RELEASES.parent, RELEASES):
@@ -56,12 +56,12 @@ def locked() -> Iterator[None]:
         yield
 
 
-def program_of(release: Path) -> list[str]:
+def release_program(release: Path) -> list[str]:
     """Return the command that runs a release."""
     return [str(release / "bin" / "pyconsul")]
 
 
-def environment_of(program: Sequence[str]) -> Path:
+def environment_directory(program: Sequence[str]) -> Path:
     """Return the environment directory whose `bin` contains the program."""
     return Path(program[0]).parent.parent
 
@@ -116,13 +116,13 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
     return [
         f"{name}=={each.version}"
         for name, each in sorted(_distributions(active).items())
-        if name not in present and (name in OF_EXTRAS or each.read_text("REQUESTED") is not None)
+        if name not in present and (name in EXTRA_PACKAGES or each.read_text("REQUESTED") is not None)
     ]
 
 
 def version_of(program: Sequence[str]) -> str:
     """Return a release's version and location, for messages."""
-    environment = environment_of(program)
+    environment = environment_directory(program)
     found = _distributions(environment).get(DISTRIBUTION)
     return f"pyconsul {found.version} in {environment}" if found else f"pyconsul in {environment}"
 
@@ -154,7 +154,7 @@ def release_of(program: Sequence[str], environ: Mapping[str, str]) -> Release:
     return release
 
 
-def previous() -> list[str]:
+def previous_program() -> list[str]:
     """Return the command that runs the release from before the last upgrade. It is empty if there was no upgrade."""
     try:
         return [str(word) for word in json.loads((RELEASES / PREVIOUS_FILE).read_bytes())]
@@ -162,11 +162,11 @@ def previous() -> list[str]:
         return []
 
 
-def linked() -> Path | None:
+def linked_environment() -> Path | None:
     """Return the environment that the `pyconsul` command links to, if it is a release managed by this module."""
     for link in (COMMAND, OTHER_COMMANDS[0]):
         if link.is_symlink() and link.resolve().is_relative_to(HOME.resolve()):
-            return environment_of([str(link.resolve())])
+            return environment_directory([str(link.resolve())])
     return None
 
 
@@ -192,7 +192,7 @@ def discard(release: Path) -> None:
 
 def prune(active: Path) -> None:
     """Delete all releases but the active one, the previous one, and any that a running process uses."""
-    kept = {active, *([environment_of(previous())] if previous() else [])}
+    kept = {active, *([environment_directory(previous_program())] if previous_program() else [])}
     command_lines = b""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):  # the process has exited

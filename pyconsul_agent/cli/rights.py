@@ -12,7 +12,7 @@ QUESTIONS_MAX = 64
 """The maximum number of permission queries in one request."""
 
 
-def allowed(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
+def check_permissions(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
     """Return whether the token has each (resource, name, access) permission. Raises APIError."""
     found: list[bool] = []
     for start in range(0, len(questions), QUESTIONS_MAX):
@@ -39,19 +39,19 @@ class AgentAuthorizer:
         def ask(name: str = "") -> bool:
             question = (resource, name, access)
             if question not in self._known:
-                self._known[question] = allowed(self._api, [question])[0]
+                self._known[question] = check_permissions(self._api, [question])[0]
             return self._known[question]
 
         return ask
 
 
-def reads_prefix(api: API, resource: str, prefix: str) -> bool | None:
+def may_read_prefix(api: API, resource: str, prefix: str) -> bool | None:
     """Return whether the token may read every key, service or intention with a prefix, or None if the agent cannot say.
 
     Raises APIError.
     """
     try:
-        return allowed(api, [(resource, prefix, "read-prefix")])[0]
+        return check_permissions(api, [(resource, prefix, "read-prefix")])[0]
     except APIError as error:
         if error.status not in (400, 500) or not has_code(error, ErrorCode.UNKNOWN_ACCESS_LEVEL):
             raise
@@ -60,9 +60,9 @@ def reads_prefix(api: API, resource: str, prefix: str) -> bool | None:
 
 def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
     """Return whether the token can definitely read every key, service or intention with a prefix. Raises APIError."""
-    if (known := reads_prefix(api, resource, prefix)) is not None:
+    if (known := may_read_prefix(api, resource, prefix)) is not None:
         return known
     # Consul and pyconsul 0.3.0 can only confirm the stronger permission to write the whole prefix.
     if resource == "key":
-        return allowed(api, [("key", prefix, "write-prefix")])[0]
-    return all(allowed(api, [("intention", "*", "write"), (resource, "\0", "read")]))
+        return check_permissions(api, [("key", prefix, "write-prefix")])[0]
+    return all(check_permissions(api, [("intention", "*", "write"), (resource, "\0", "read")]))

@@ -7,7 +7,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.errors import ConfigError
 
 
-def sidecar_of(api: API, service_id: str) -> str:
+def find_sidecar_id(api: API, service_id: str) -> str:
     """Return the ID of a service's only sidecar proxy. Raises ConfigError."""
     try:
         services = api.json(call(LocalAgent.services))

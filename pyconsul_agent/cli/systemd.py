@@ -21,11 +21,17 @@ NAME = "pyconsul"
 """The name of the unit, its user and its group."""
 UNIT = f"{NAME}.service"
 UNIT_FILE = Path("/etc/systemd/system", UNIT)
-BOOTED = Path("/run/systemd/system")
+SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 """A directory that exists if systemd is the init system. See sd_booted(3)."""
-MARK = "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
+GENERATED_MARKER = (
+    "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
+)
 LOG_LINES_MAX = 200
-COMPLAINTS = ("^==> (?!Starting|Consul agent|Log data|WARNING|Joining)", "fatal error|Error starting", "(?i)error|warn")
+ERROR_LINE_PATTERNS = (
+    "^==> (?!Starting|Consul agent|Log data|WARNING|Joining)",
+    "fatal error|Error starting",
+    "(?i)error|warn",
+)
 """The patterns of log lines that explain why the agent is not running, most informative first."""
 
 _TEXT = """\
@@ -87,7 +93,7 @@ class Unit:
 
     def text(self) -> str:
         """Return the contents of the unit file."""
-        return MARK + _TEXT.format(
+        return GENERATED_MARKER + _TEXT.format(
             command=_line(self.command),
             assertion=_ASSERTION.format(self.identity_file) if self.identity_file else "",
             group=_GROUP.format(self.docker_group) if self.docker_group else "",
@@ -121,11 +127,11 @@ def parse_unit(text: str) -> Unit:
 
 def installed_text() -> str:
     """Return the text of the installed unit, or "" if there is none. Raises Failure if `install` did not write it."""
-    if not BOOTED.is_dir():
+    if not SYSTEMD_RUN_DIR.is_dir():
         return ""
     text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
     found = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else state().file
-    if found and os.path.lexists(found) and not text.startswith(MARK):
+    if found and os.path.lexists(found) and not text.startswith(GENERATED_MARKER):
         raise Failure(
             f"Error: {found} was not written by install: stop the service, move that file away, and try again"
         )
@@ -169,7 +175,7 @@ def _words(line: str) -> list[str]:
     return [*words[:1], *(word.replace("$$", "$") for word in words[1:])]
 
 
-def call(*command: str) -> str:
+def run_program(*command: str) -> str:
     """Run a system program and return its output. Raises Failure with its error output."""
     try:
         # Use a separate session, so that a signal to our process group cannot interrupt a rollback.
@@ -199,7 +205,9 @@ class State:
 
 def state() -> State:
     """Return the unit's current state. Raises Failure."""
-    shown = call("systemctl", "show", "--property=FragmentPath,ActiveState,SubState,Job,MainPID,InvocationID", UNIT)
+    shown = run_program(
+        "systemctl", "show", "--property=FragmentPath,ActiveState,SubState,Job,MainPID,InvocationID", UNIT
+    )
     told = dict(line.partition("=")[::2] for line in shown.splitlines())
     is_wanted = told["ActiveState"] not in ("inactive", "failed") or bool(told.get("Job"))
     return State(
@@ -212,9 +220,9 @@ def state() -> State:
     )
 
 
-def shown(name: str) -> str:
+def unit_property(name: str) -> str:
     """Return the effective value of a unit property, with drop-ins applied. Raises Failure."""
-    return call("systemctl", "show", "--value", f"--property={name}", UNIT).strip()
+    return run_program("systemctl", "show", "--value", f"--property={name}", UNIT).strip()
 
 
 def restart() -> None:
@@ -226,20 +234,22 @@ def restart() -> None:
     if pid := state().pid:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGUSR2)
-    call("systemctl", "restart", "--no-block", UNIT)
+    run_program("systemctl", "restart", "--no-block", UNIT)
 
 
-def last_complaint(invocation: str) -> str:
+def last_error_line(invocation: str) -> str:
     """Return the log line that explains a failed start.
 
     Falls back to the last error or warning, or "". Raises Failure.
     """
     if not invocation:
         return ""
-    call("journalctl", "--sync")
+    run_program("journalctl", "--sync")
     match = f"_SYSTEMD_INVOCATION_ID={invocation}"
-    lines = call("journalctl", "--quiet", "--all", "--output=cat", f"--lines={LOG_LINES_MAX}", match).splitlines()
-    for sign in COMPLAINTS:
+    lines = run_program(
+        "journalctl", "--quiet", "--all", "--output=cat", f"--lines={LOG_LINES_MAX}", match
+    ).splitlines()
+    for sign in ERROR_LINE_PATTERNS:
         if found := [line for line in lines if re.search(sign, line)]:
             return found[-1].removeprefix("==> ")
     return ""

@@ -20,7 +20,7 @@ def columnize(rows: Sequence[Sequence[str]]) -> str:
     )
 
 
-def tab_stops(rows: Sequence[Sequence[str]], padding: int = 6) -> str:
+def align_to_tab_stops(rows: Sequence[Sequence[str]], padding: int = 6) -> str:
     """Format rows as lines. Each field except the last is padded to its column's width plus `padding`."""
     widths = [max(len(row[i]) for row in rows) + padding for i in range(len(rows[0]) - 1)]
     return "\n".join("".join(f"{row[i]:<{width}}" for i, width in enumerate(widths)) + row[-1] for row in rows)

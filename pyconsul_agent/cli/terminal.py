@@ -13,12 +13,12 @@ STEP_BYTES = 256 * 1024
 """The number of bytes between progress updates when the total is unknown."""
 
 
-def colored(stream: TextIO, environ: Mapping[str, str]) -> bool:
+def supports_color(stream: TextIO, environ: Mapping[str, str]) -> bool:
     """Return True if colors may be written to a stream."""
     return stream.isatty() and not environ.get("NO_COLOR") and environ.get("TERM") != "dumb"
 
 
-def paint(text: str, color: str) -> str:
+def colorize(text: str, color: str) -> str:
     """Return `text` wrapped in the escape codes for a color."""
     return f"\x1b[{color}m{text}\x1b[0m"
 
@@ -62,7 +62,7 @@ class Progress:
             self._err.flush()
 
 
-class Counted:
+class ProgressReader:
     """A file wrapper that reports the bytes read as progress."""
 
     def __init__(self, file: IO[bytes], progress: Progress) -> None:

@@ -10,7 +10,7 @@ import time
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli import http_api
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.troubleshoot import examine, tell
+from pyconsul_agent.cli.commands.troubleshoot import diagnose_agent, print_outcome
 from pyconsul_agent.sim.certificates import FOLDER, NAMES, SETTINGS
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.env import WALL_START_NS, make_env
@@ -127,13 +127,13 @@ class SecuredCluster:
         fetched = Fetched()
         while True:
             try:
-                outcome = examine([fetched], lambda address, port: "")
+                outcome = diagnose_agent([fetched], lambda address, port: "")
                 break
             except Unasked as unasked:
                 answer = await self.api(name).ask(f"GET {unasked}", token=self.recovery(name))
                 fetched.answers[str(unasked)] = Reply(answer.status, 0, answer.body)
         text = io.StringIO()
-        return tell(Context(text, text, io.BytesIO(), {}, make_env=dict), outcome), text.getvalue()
+        return print_outcome(Context(text, text, io.BytesIO(), {}, make_env=dict), outcome), text.getvalue()
 
     async def until_well(self, within_s=60.0):
         """Wait until no agent has a finding."""

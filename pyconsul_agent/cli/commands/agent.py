@@ -205,7 +205,7 @@ FLAGS = (
 _WITHOUT_EFFECT = ("read_replica", "primary_gateways", "segment")
 
 
-def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:
+def sources_from_flags(given: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:
     """Convert the flags to configuration keys."""
     flags: dict[str, Any] = {}
     list_flags: dict[str, Any] = {}
@@ -245,7 +245,7 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
     )
 
 
-def options_of(sources: Sources, env: Env) -> Options:
+def build_options(sources: Sources, env: Env) -> Options:
     """Build the options from these sources for this host. This runs again on each reload. Raises ConfigError."""
     return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
@@ -253,16 +253,16 @@ def options_of(sources: Sources, env: Env) -> Options:
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Run an agent and return its exit code."""
     if arguments:
-        return context.complain(f"==> Unexpected extra arguments: [{' '.join(arguments)}]")
+        return context.print_error(f"==> Unexpected extra arguments: [{' '.join(arguments)}]")
     env = context.make_env()
 
     def read() -> Options:
-        return options_of(sources_of(context.given, context.environ), env)
+        return build_options(sources_from_flags(context.given, context.environ), env)
 
     try:
         options = read()
     except ConfigError as error:
-        return context.complain(f"==> {error}")
+        return context.print_error(f"==> {error}")
     # Objects created at startup are long-lived, and scanning them repeatedly would cost a tenth of the startup time.
     # The agent re-enables garbage collection.
     gc.disable()

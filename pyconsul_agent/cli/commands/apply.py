@@ -10,15 +10,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVER_FLAGS, Command, Context
-from pyconsul_agent.cli.diffs import difference, printable
-from pyconsul_agent.cli.failures import Failure, at_most, opening
+from pyconsul_agent.cli.diffs import diff_lines, printable
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.settings import access, entries, history, keys
 from pyconsul_agent.cli.settings.contents import Contents
 from pyconsul_agent.cli.settings.directory import INCOMPLETE, SECTIONS, Directory, read_directory
 from pyconsul_agent.cli.settings.scope import MANIFEST, Scope
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, listed
+from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, format_names
 from pyconsul_agent.cli.terminal import Progress
 
 ERRORS_SHOWN = 50
@@ -47,13 +47,13 @@ _DONE = {CREATE: "Created", UPDATE: "Updated", DELETE: "Deleted"}
 def run_apply(context: Context, arguments: Sequence[str]) -> int:
     """Validate a directory, then show or perform its changes."""
     if not arguments or not arguments[0]:
-        return context.complain("Error! Missing DIR argument")
-    at_most(arguments, 1, "Error! ")
+        return context.print_error("Error! Missing DIR argument")
+    check_max_arguments(arguments, 1, "Error! ")
     context.wants_json()  # an unknown format must fail before anything is written
-    return within_memory(lambda: _apply(context, Path(arguments[0])))
+    return run_with_memory_guard(lambda: _apply(context, Path(arguments[0])))
 
 
-def within_memory(run: Callable[[], int]) -> int:
+def run_with_memory_guard(run: Callable[[], int]) -> int:
     """Run `apply` or `export`, which hold all settings in memory. Raises Failure if there is not enough."""
     with suppress(MemoryError):  # leaving the block frees the memory that the message needs
         return run()
@@ -61,32 +61,32 @@ def within_memory(run: Callable[[], int]) -> int:
 
 
 def _apply(context: Context, root: Path) -> int:
-    with opening("Error! Cannot "):
+    with fail_on_os_error("Error! Cannot "):
         directory = read_directory(root)
     plan, scope = _plan(context, directory)
     context.err.writelines(f"{printable(note)}\n" for note in plan.notes)
     if plan.errors or (plan.denials and not context.on("dry-run")):
         errors = plan.errors + plan.denials
         lacks_token = plan.lacks_permission and not context.api().connection.token
-        return refuse(context, [NO_TOKEN, *errors] if lacks_token else errors)
+        return report_errors(context, [NO_TOKEN, *errors] if lacks_token else errors)
     context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
         return _perform(context, plan, scope, changes)
     if context.wants_json():
-        context.say_json(_summary(changes, plan, applied=0))
+        context.print_json(_summary(changes, plan, applied=0))
     else:
         _show_diff(context, changes, plan)
     return DIFFERS if changes else 0
 
 
-def refuse(context: Context, errors: Sequence[str]) -> int:
+def report_errors(context: Context, errors: Sequence[str]) -> int:
     """Print errors that were found before the first write, and return the exit code."""
     for error in errors[:ERRORS_SHOWN]:
-        context.complain(printable(error))
+        context.print_error(printable(error))
     if len(errors) > ERRORS_SHOWN:
-        context.complain(f"... and {len(errors) - ERRORS_SHOWN} more errors")
-    return context.complain("Error! Nothing was written.")
+        context.print_error(f"... and {len(errors) - ERRORS_SHOWN} more errors")
+    return context.print_error("Error! Nothing was written.")
 
 
 @contextmanager
@@ -109,10 +109,10 @@ def _plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
         raise Failure(f"Error! {directory.root} contains none of the directories {', '.join(SECTIONS)}")
     if prune and directory.is_incomplete:
         plan.errors.append(f"Cannot prune: {directory.root / INCOMPLETE} marks the directory as an incomplete export")
-    contents = Contents.of(directory, plan.errors)
+    contents = Contents.from_directory(directory, plan.errors)
     scope = directory.manifest or contents.inferred_scope()
     if is_stated and not plan.errors:
-        plan.errors += (f"{file.shown}: {OUTSIDE}" for file in contents.outside(scope))
+        plan.errors += (f"{file.shown}: {OUTSIDE}" for file in contents.files_out_of_scope(scope))
         plan.notes += contents.exclusion_notes(scope)
     if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
         return plan, scope
@@ -128,13 +128,13 @@ def _plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
 
 def _show_diff(context: Context, changes: Sequence[Change], plan: Plan) -> None:
     for change in changes:
-        context.say(f"--- {'/dev/null' if change.action == CREATE else change}")
-        context.say(f"+++ {'/dev/null' if change.action == DELETE else change}")
+        context.print_line(f"--- {'/dev/null' if change.action == CREATE else change}")
+        context.print_line(f"+++ {'/dev/null' if change.action == DELETE else change}")
         if change.note:
-            context.say(change.note)
-        context.out.writelines(f"{line}\n" for line in difference(change.old, change.new))
+            context.print_line(change.note)
+        context.out.writelines(f"{line}\n" for line in diff_lines(change.old, change.new))
     counts = Counter(change.action for change in changes)
-    context.say(
+    context.print_line(
         f"Dry run: {counts[CREATE]} to create, {counts[UPDATE]} to update, {counts[DELETE]} to delete, "
         f"{plan.unchanged} unchanged. Nothing was written."
     )
@@ -165,14 +165,14 @@ def _perform(context: Context, plan: Plan, scope: Scope, changes: Sequence[Chang
             if not context.wants_json():
                 report(context, (f"{_DONE[change.action]} {change}" for change in step.changes))
     if context.wants_json():
-        context.say_json(_summary(changes, plan, applied))
+        context.print_json(_summary(changes, plan, applied))
     elif failure is None:
         counts = Counter(change.action for change in changes)
         totals = f"{counts[CREATE]} created, {counts[UPDATE]} updated, {counts[DELETE]} deleted"
         report(context, [f"Success! {totals}, {plan.unchanged} unchanged."])
     if failure is not None:
-        context.complain(f"Error! {failure}")
-        return context.complain(f"{applied} of {len(changes)} changes were applied. Run apply again to finish.")
+        context.print_error(f"Error! {failure}")
+        return context.print_error(f"{applied} of {len(changes)} changes were applied. Run apply again to finish.")
     if index_before is not None:
         _show_undo(context, scope, changes, index_before)
     return 0
@@ -194,7 +194,7 @@ def _show_undo(context: Context, scope: Scope, changes: Sequence[Change], index:
     lines = ["To undo this run:"] if commands else []
     lines += (f"  {printable(shlex.join(['pyconsul', *words[:2], *flags, *words[2:]]))}" for words in commands)
     if missed:
-        lines.append(f"To undo these changes, revert the files and apply again: {listed([*map(str, missed)])}")
+        lines.append(f"To undo these changes, revert the files and apply again: {format_names([*map(str, missed)])}")
     context.err.writelines(f"{line}\n" for line in lines)
 
 

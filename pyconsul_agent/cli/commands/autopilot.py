@@ -17,7 +17,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print the autopilot configuration."""
     config = context.api().read("Error querying Autopilot configuration", call(Operator.autopilot))
     if context.wants_json():
-        context.say_json(config)
+        context.print_json(config)
         return 0
     for key in (
         "CleanupDeadServers",
@@ -27,10 +27,10 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         "ServerStabilizationTime",
     ):
         value = config.get(key, 0)
-        context.say(f"{key} = {str(value).lower() if isinstance(value, bool) else value}")
-    context.say(f'RedundancyZoneTag = "{config.get("RedundancyZoneTag", "")}"')
-    context.say(f"DisableUpgradeMigration = {str(config.get('DisableUpgradeMigration', False)).lower()}")
-    context.say(f'UpgradeVersionTag = "{config.get("UpgradeVersionTag", "")}"')
+        context.print_line(f"{key} = {str(value).lower() if isinstance(value, bool) else value}")
+    context.print_line(f'RedundancyZoneTag = "{config.get("RedundancyZoneTag", "")}"')
+    context.print_line(f"DisableUpgradeMigration = {str(config.get('DisableUpgradeMigration', False)).lower()}")
+    context.print_line(f'UpgradeVersionTag = "{config.get("UpgradeVersionTag", "")}"')
     return 0
 
 
@@ -86,8 +86,8 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
     current = api.read("Error querying Autopilot configuration", call(Operator.autopilot))
     write = call(Operator.set_autopilot, {**current, **changes}, cas=current.get("ModifyIndex", 0))
     if not api.perform("Error setting Autopilot configuration", write):
-        return context.complain("Configuration could not be atomically updated, please try again")
-    context.say("Configuration updated!")
+        return context.print_error("Configuration could not be atomically updated, please try again")
+    context.print_line("Configuration updated!")
     return 0
 
 
@@ -98,12 +98,12 @@ def run_state(context: Context, arguments: Sequence[str]) -> int:
     """Print how autopilot sees the servers."""
     form = context.text("format")
     if form not in ("pretty", "json"):
-        return context.complain(f"Invalid format: {form}")
+        return context.print_error(f"Invalid format: {form}")
     state = context.api().read("Error querying Autopilot state", call(Operator.state))
     if form == "json":
-        context.say(json.dumps(state, indent=4, ensure_ascii=False))
+        context.print_line(json.dumps(state, indent=4, ensure_ascii=False))
         return 0
-    context.say(_pretty(state))
+    context.print_line(_pretty(state))
     return 0
 
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, read_backup_keys
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import DecodeError
@@ -17,14 +17,17 @@ from pyconsul_agent.structs.enrollment import SERVER
 
 def run_verify(context: Context, arguments: Sequence[str]) -> int:
     """Decrypt a backup and load its state as `-init -restore` does, then summarize it."""
-    at_most(arguments, 1)
+    check_max_arguments(arguments, 1)
     if not arguments:
         raise Failure("Missing FILE argument")
     path, env = arguments[0], context.make_env()
     assert isinstance(env, Env)
-    with opening("Error reading -backup-key-file: "), failing("Error reading -backup-key-file", DecodeError):
+    with (
+        fail_on_os_error("Error reading -backup-key-file: "),
+        fail_on_error("Error reading -backup-key-file", DecodeError),
+    ):
         keys = read_backup_keys(context)
-    with opening(f"Error reading {path}: "), failing(f"Error: {path} cannot be restored", DecodeError):
+    with fail_on_os_error(f"Error reading {path}: "), fail_on_error(f"Error: {path} cannot be restored", DecodeError):
         saved = SavedCluster(env.files, path, keys)
     servers = sum(machine.role == SERVER for machine in saved.machines.values())
     when = (
@@ -38,10 +41,10 @@ def run_verify(context: Context, arguments: Sequence[str]) -> int:
         ["Other machines", str(len(saved.machines) - servers)],
         *([name, str(count)] for name, count in saved.counts.items()),
     ]
-    context.say(columnize(rows))
+    context.print_line(columnize(rows))
     if saved.lacks_connect_ca:
-        context.complain("Warning: the Connect CA is encrypted, and consul-ca.key is not next to the file")
-    context.say(f"\n{path} can be restored.")
+        context.print_error("Warning: the Connect CA is encrypted, and consul-ca.key is not next to the file")
+    context.print_line(f"\n{path} can be restored.")
     return 0
 
 

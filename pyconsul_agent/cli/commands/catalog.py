@@ -8,11 +8,11 @@ from typing import Any
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import at_most
+from pyconsul_agent.cli.failures import check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
-from pyconsul_agent.cli.tables import columnize, tab_stops
+from pyconsul_agent.cli.tables import align_to_tab_stops, columnize
 
 SHORT_ID = 8
 NODE_META = Flag("node-meta", "pairs", "List only nodes with this metadata pair. May be given several times.")
@@ -20,19 +20,19 @@ NODE_META = Flag("node-meta", "pairs", "List only nodes with this metadata pair.
 
 def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of the datacenters."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     names = context.api().read("Error listing datacenters", call(Catalog.datacenters))
     if context.wants_json():
-        context.say_json(names)
+        context.print_json(names)
         return 0
     for name in names:
-        context.say(name)
+        context.print_line(name)
     return 0
 
 
 def run_nodes(context: Context, arguments: Sequence[str]) -> int:
     """Print a table of nodes in the order of the response: by name or by distance."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     near, meta, expression = context.text("near"), _node_meta(context), context.text("filter")
     if service := context.text("service"):
         listing = call(Catalog.service, service, near=near, node_meta=meta, filter=expression)
@@ -40,20 +40,20 @@ def run_nodes(context: Context, arguments: Sequence[str]) -> int:
         listing = call(Catalog.nodes, near=near, node_meta=meta, filter=expression)
     nodes = read_listing(context, "Error listing nodes", listing)
     if context.wants_json():
-        context.say_json(nodes or [])
+        context.print_json(nodes or [])
         return 0
     if not nodes:
-        context.complain("No nodes match the given query - try expanding your search.")
+        context.print_error("No nodes match the given query - try expanding your search.")
         return 0
     unique = {node["Node"]: node for node in nodes}
     rows = [_node_row(node, context.on("detailed")) for node in unique.values()]
     header = ["Node", "ID", "Address", "DC", *(["TaggedAddresses", "Meta"] if context.on("detailed") else [])]
-    context.say(columnize([header, *rows]))
+    context.print_line(columnize([header, *rows]))
     return 0
 
 
 def _node_meta(context: Context) -> dict[str, str]:
-    return dict(sorted(context.pairs("node-meta").items()))
+    return dict(sorted(context.flag_pairs("node-meta").items()))
 
 
 def _node_row(node: Mapping[str, Any], detailed: bool) -> list[str]:
@@ -70,19 +70,19 @@ def _pairs(values: Mapping[str, str] | None) -> str:
 
 def run_services(context: Context, arguments: Sequence[str]) -> int:
     """Print the service names, with their tags if requested."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     services = _services(context)
     if context.wants_json():
-        context.say_json({name: sorted(services[name]) for name in sorted(services)})
+        context.print_json({name: sorted(services[name]) for name in sorted(services)})
         return 0
     if not services:
-        context.complain("No services match the given query - try expanding your search.")
+        context.print_error("No services match the given query - try expanding your search.")
         return 0
     if context.on("tags"):
         rows = [(name, ",".join(sorted(services[name]))) for name in sorted(services)]
-        context.say(tab_stops(rows))
+        context.print_line(align_to_tab_stops(rows))
     else:
-        context.say("\n".join(sorted(services)))
+        context.print_line("\n".join(sorted(services)))
     return 0
 
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
-from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError, decoded
-from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
+from pyconsul_agent.cli.http_api import APIError, decode_body
+from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, candidate_clients
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
 from pyconsul_agent.errors import DecodeError
@@ -34,7 +34,7 @@ ADMIN_POLLS_MAX = 40
 OLDER_RELEASE = "this agent or a server runs release 0.3.0, which does not support this command: upgrade it"
 START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
-LATER_ROUTES = ("removal-plan", "retirement")
+NEWER_ROUTES = ("removal-plan", "retirement")
 STAGES = {
     "shut": "Revoking the machine's access",
     "spread": "Distributing the new secrets",
@@ -54,20 +54,20 @@ class TokenReplaced(Failure):
     """Raised when the servers no longer recognize the token that this command started with."""
 
 
-def ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
+def enrollment_request(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
     """Send an enrollment request and return the JSON response. Raises APIError."""
     problems: list[str] = []
-    for api in clients(context, problems, ADMIN_FILE):
+    for api in candidate_clients(context, problems, ADMIN_FILE):
         with _noting_delay(context, changes=method != "GET" and name != "removal-plan"):
             answer = api.reply(command_calls.enrollment(method, name, body))
         if answer.status != 403:
             break
     if answer.status == 200:
-        return decoded(answer.body)
+        return decode_body(answer.body)
     cause = answer.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
     if answer.status == 403:
         cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or provide a token with acl:write"])
-    elif answer.status == 404 and name in LATER_ROUTES:
+    elif answer.status == 404 and name in NEWER_ROUTES:
         cause = f"either {OLDER_RELEASE}, or the cluster was not created with `agent -init`"
     elif answer.status == 404:
         cause = "this agent is not enrolled: its cluster was not created with `agent -init`"
@@ -97,19 +97,21 @@ def _noting_delay(context: Context, *, changes: bool) -> Iterator[None]:
 
 def run_token(context: Context, arguments: Sequence[str]) -> int:
     """Create, list or revoke join tokens."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     making = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
     if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
         raise Failure("-list, -revoke and the flags for creating a token are mutually exclusive")
     as_json = wants_json_list(context)
-    with failing("Error", APIError):
+    with fail_on_error("Error", APIError):
         if as_json:
-            context.say_json([_described(each) for each in ask(context, "GET", "tokens")["Tokens"] or ()])
+            context.print_json(
+                [_described(each) for each in enrollment_request(context, "GET", "tokens")["Tokens"] or ()]
+            )
         elif context.on("list"):
-            context.say(_table(ask(context, "GET", "tokens")["Tokens"]))
+            context.print_line(_table(enrollment_request(context, "GET", "tokens")["Tokens"]))
         elif "revoke" in context.given:
-            revoked = ask(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
-            context.say(
+            revoked = enrollment_request(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
+            context.print_line(
                 f"Revoked {revoked['ID']}. Machines that enrolled with it remain in the cluster: {revoked['Uses']}"
             )
         else:
@@ -119,9 +121,9 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
                 wanted["RetireAfter"] = retire_after_s
             made = _new_token(context, wanted)
             if retire_after_s and not made.get("RetireAfter"):  # a 0.3.0 agent created a non-ephemeral token
-                ask(context, "DELETE", "tokens", {"Subject": made["ID"]})
+                enrollment_request(context, "DELETE", "tokens", {"Subject": made["ID"]})
                 raise Failure(f"Error: {OLDER_RELEASE}")
-            context.say(made["Token"])
+            context.print_line(made["Token"])
     return 0
 
 
@@ -137,11 +139,11 @@ def _described(token: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "ID": token["ID"],
         "Role": token["Role"],
-        "Expires": utc(token["Ends"]),
+        "Expires": format_utc(token["Ends"]),
         "Uses": token["Uses"],
         "UsesMax": token["UsesMax"] or None,
         "Ephemeral": bool(token.get("RetireAfter")),
-        "RetireAfter": span(token["RetireAfter"]) if token.get("RetireAfter") else None,
+        "RetireAfter": format_short_duration(token["RetireAfter"]) if token.get("RetireAfter") else None,
     }
 
 
@@ -167,7 +169,7 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
     deadline, refusals = time.monotonic() + START_S_MAX, 0
     while True:
         try:
-            return ask(context, "POST", "tokens", wanted)
+            return enrollment_request(context, "POST", "tokens", wanted)
         except APIError as error:
             if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
                 raise Failure(f"Error: {OLDER_RELEASE}") from None
@@ -192,21 +194,21 @@ def _id_of(text: str) -> str:
         ) from None
 
 
-def utc(unix_seconds: int) -> str:
+def format_utc(unix_seconds: int) -> str:
     """Format a Unix time as RFC 3339."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_seconds))
 
 
-def span(duration_s: int) -> str:
+def format_short_duration(duration_s: int) -> str:
     """Format a duration in flag syntax, omitting trailing units that are zero."""
     text = format_duration(duration_s * 10**9)
     return text.replace("m0s", "m").replace("h0m", "h") if duration_s % 60 == 0 else text
 
 
-def state_of_files(holder: Mapping[str, Any]) -> str:
+def describe_credentials(holder: Mapping[str, Any]) -> str:
     """Describe whether a holder's credentials are still valid."""
     if holder["Current"]:
-        return f"its credentials are valid until {utc(holder['Ends'])}"
+        return f"its credentials are valid until {format_utc(holder['Ends'])}"
     return "its credentials have expired; it cannot connect until you renew them with `cluster credentials -renew`"
 
 
@@ -216,57 +218,61 @@ def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
         most = f" of {each['UsesMax']}" if each["UsesMax"] else ""
         role = each["Role"]
         if each.get("RetireAfter"):
-            role += f" (ephemeral, {span(each['RetireAfter'])})"
-        rows.append([each["ID"], role, utc(each["Ends"]), f"{each['Uses']}{most}"])
+            role += f" (ephemeral, {format_short_duration(each['RetireAfter'])})"
+        rows.append([each["ID"], role, format_utc(each["Ends"]), f"{each['Uses']}{most}"])
     return columnize(rows)
 
 
 def run_remove(context: Context, arguments: Sequence[str]) -> int:
     """Remove a machine, and show the progress of the resulting secret rotation."""
     if len(arguments) != 1:
-        return context.misused("Specify exactly one node name")
-    with failing("Error", APIError):
+        return context.usage_error("Specify exactly one node name")
+    with fail_on_error("Error", APIError):
         if context.on("dry-run"):
-            context.say(_removal_plan(context, arguments[0]))
-            context.say("Nothing was changed (-dry-run).")
+            context.print_line(_removal_plan(context, arguments[0]))
+            context.print_line("Nothing was changed (-dry-run).")
             return 0
         if context.stdin.isatty() and not context.on("yes") and not _is_confirmed(context, arguments[0]):
-            return context.complain("Nothing was removed.")
+            return context.print_error("Nothing was removed.")
         begun = _begin_removal(context, arguments[0])
     if exposed := begun["ExposedTokens"]:
-        context.say(
+        context.print_line(
             "A server has access to every token. Replace these tokens, then run `cluster rotate` for ca and gossip:"
         )
-        context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
+        context.print_line("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
     if peerings := ", ".join(begun.get("ExposedPeerings") or ()):
-        context.say(
+        context.print_line(
             "The removed server had the secrets for these peerings. Generate and establish a new token for each: "
             f"{peerings}"
         )
     if revoked := ", ".join(begun.get("RevokedTokens") or ()):
-        context.say(
+        context.print_line(
             f"Join tokens known to the removed machine were revoked: {revoked}. New machines need a new token from "
             "`cluster token`."
         )
     try:
         _follow(context, begun)
     except TokenReplaced:
-        context.say(f"The removal replaced the token that this command used: copy the new {ADMIN_FILE} from a server.")
-        context.say("The servers will finish the rotation within a minute.")
-    context.say(f"Removed {arguments[0]}")
+        context.print_line(
+            f"The removal replaced the token that this command used: copy the new {ADMIN_FILE} from a server."
+        )
+        context.print_line("The servers will finish the rotation within a minute.")
+    context.print_line(f"Removed {arguments[0]}")
     if begun.get("ReplacesBackupKey"):
-        context.say(
+        context.print_line(
             "The removed server had the backup key, so the key was replaced: copy backup.key again, because new "
             "backups need it"
         )
     elif begun.get("KnewBackupKey"):
-        context.say("Your copy of backup.key is still valid. If the server was stolen, run `cluster rotate backup`")
+        context.print_line(
+            "Your copy of backup.key is still valid. If the server was stolen, run `cluster rotate backup`"
+        )
     return 0
 
 
 def _removal_plan(context: Context, name: str) -> str:
     """Describe what the removal would do. Raises APIError if it would be refused."""
-    plan = ask(context, "POST", "removal-plan", {"Subject": name})
+    plan = enrollment_request(context, "POST", "removal-plan", {"Subject": name})
     if not plan["Role"]:
         return f"The removal of {name} is under way."
     effects = ["invalidate its key and its certificate"]
@@ -305,31 +311,31 @@ def _begin_removal(context: Context, name: str) -> Any:
     """Start a removal, retrying on failure: the response may have been routed through the server being disconnected."""
     for _ in range(REMOVAL_REPEATS_MAX):
         try:
-            return ask(context, "DELETE", "machines", {"Subject": name})
+            return enrollment_request(context, "DELETE", "machines", {"Subject": name})
         except APIError as error:
             # 403: the removal is replacing admin.token
             if error.status not in (403, 500) or has_code(error, ErrorCode.NO_LEADER):
                 raise
         time.sleep(POLL_S)
-    return ask(context, "DELETE", "machines", {"Subject": name})
+    return enrollment_request(context, "DELETE", "machines", {"Subject": name})
 
 
 def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
     """Start a rotation unless it is already in progress, and show its progress."""
-    at_most(arguments, 0)
-    with failing("Error", APIError):
-        begun = ask(context, "POST", "rotation", {"Subject": subject})
+    check_max_arguments(arguments, 0)
+    with fail_on_error("Error", APIError):
+        begun = enrollment_request(context, "POST", "rotation", {"Subject": subject})
     _follow(context, begun)
-    context.say(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
+    context.print_line(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
     return 0
 
 
 def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
     """Replace admin.token, and wait until the running servers have written the new one."""
-    at_most(arguments, 0)
-    with failing("Error", APIError):
+    check_max_arguments(arguments, 0)
+    with fail_on_error("Error", APIError):
         try:
-            progress = ask(context, "POST", "rotation", {"Subject": "admin"})
+            progress = enrollment_request(context, "POST", "rotation", {"Subject": "admin"})
         except APIError as error:
             if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
                 raise Failure(f"Error: {OLDER_RELEASE}") from None
@@ -340,15 +346,15 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
             progress = _next_progress(context, generation)
             if all(each["Current"] for each in progress["Machines"] if each["Role"] == "server" and each["Alive"]):
                 break
-    context.say(f"Replaced {ADMIN_FILE}. The old token no longer works.")
-    context.say("The new token is in the data directory of each server. Update your own copies.")
+    context.print_line(f"Replaced {ADMIN_FILE}. The old token no longer works.")
+    context.print_line("The new token is in the data directory of each server. Update your own copies.")
     return 0
 
 
 def _follow(context: Context, progress: Any) -> None:
     """Print each rotation stage and the machines that reach it, until the rotation is complete. Raises Failure."""
     if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
-        context.say(
+        context.print_line(
             "Rotation does not update these credential holders, so they need new files from `cluster credentials`: "
             f"{', '.join(ended)}"
         )
@@ -356,26 +362,26 @@ def _follow(context: Context, progress: Any) -> None:
         while progress["Stage"]:
             progress = _follow_stage(context, progress)
     except KeyboardInterrupt:
-        context.complain("Interrupted. The operation continues on the servers.")
+        context.print_error("Interrupted. The operation continues on the servers.")
         raise
     for each in progress["Machines"]:
         state = "up" if each["Alive"] else "offline, will catch up when it returns"
-        context.say(f"{each['Name']}: {state_of_files(each) if each.get('Ends') else state}")
+        context.print_line(f"{each['Name']}: {describe_credentials(each) if each.get('Ends') else state}")
 
 
 def _follow_stage(context: Context, progress: Any) -> Any:
     """Report progress until the current stage ends, and return the first progress report after it."""
-    context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
+    context.print_line(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
     generation, shown, polls = progress["Generation"], set[str](), 0
     while progress["Stage"] and progress["Generation"] == generation:
         agents = [each for each in progress["Machines"] if not each.get("Ends")]
         for name in (each["Name"] for each in agents if each["Current"] and each["Name"] not in shown):
             shown.add(name)
-            context.say(f"    {name}")
+            context.print_line(f"    {name}")
         polls += 1
         late = [each["Name"] for each in agents if each["Alive"] and not each["Current"]]
         if late and polls == QUIET_POLLS:
-            context.say(f"    (waiting for {', '.join(late)})")
+            context.print_line(f"    (waiting for {', '.join(late)})")
         progress = _next_progress(context, generation)
     return progress
 
@@ -387,10 +393,10 @@ def _next_progress(context: Context, generation: int) -> Any:
         context.out.flush()
         time.sleep(POLL_S)
         try:
-            progress = ask(context, "GET", "machines")
+            progress = enrollment_request(context, "GET", "machines")
         except APIError as error:
             if has_code(error, ErrorCode.NO_LEADER) and not find_code(cause, ErrorCode.NO_LEADER):
-                context.say("    (waiting for a leader)")
+                context.print_line("    (waiting for a leader)")
             cause = str(error)
             refusals += error.status == 403 and has_code(error, ErrorCode.UNKNOWN_TOKEN)
             if refusals > REFUSED_POLLS_MAX:

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, create_private_file, read_backup_keys
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, enrollment_request
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.errors import DecodeError
@@ -18,30 +18,35 @@ from pyconsul_agent.wire import backup
 
 def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
     """Write a new key file, and only then send its public key to the servers."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     path = context.text("out")
     if not path:
-        return context.misused("-out is required: specify a new file")
+        return context.usage_error("-out is required: specify a new file")
     if os.path.lexists(path):
         raise Failure(f"{path} already exists: specify a new file, and pass the old one with -backup-key-file")
-    with opening("Error reading -backup-key-file: "), failing("Error reading -backup-key-file", DecodeError):
+    with (
+        fail_on_os_error("Error reading -backup-key-file: "),
+        fail_on_error("Error reading -backup-key-file", DecodeError),
+    ):
         given = read_backup_keys(context)
-    with failing("Error", APIError):
-        current = ask(context, "GET", "backup-key")
+    with fail_on_error("Error", APIError):
+        current = enrollment_request(context, "GET", "backup-key")
     new_key = secrets.token_bytes(backup.KEY_BYTES)
     keys = backup.merged_keys([new_key], map(bytes.fromhex, current["PrivateKeys"] or ()), given)
-    with opening("Error writing the new key, so nothing was changed: "):
+    with fail_on_os_error("Error writing the new key, so nothing was changed: "):
         create_private_file(path, backup.encode_keys(keys))
     try:
-        ask(context, "PUT", "backup-key", {"Subject": backup.public_key_of(new_key).hex()})
+        enrollment_request(context, "PUT", "backup-key", {"Subject": backup.public_key_of(new_key).hex()})
     except APIError as error:
         raise Failure(
             f"Error: {error}. The servers may already use the key in {path}: "
             f"run the command again with -backup-key-file {path} and another -out"
         ) from None
-    context.say(f"Wrote {path}. The servers do not have this key, and new backups cannot be decrypted without it")
+    context.print_line(
+        f"Wrote {path}. The servers do not have this key, and new backups cannot be decrypted without it"
+    )
     if current["PublicKey"] not in (backup.public_key_of(key).hex() for key in keys):
-        context.say("Keep the previous key file too: earlier backups need it")
+        context.print_line("Keep the previous key file too: earlier backups need it")
     return 0
 
 

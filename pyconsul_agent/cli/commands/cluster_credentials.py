@@ -9,9 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, state_of_files, utc, wants_json_list
+from pyconsul_agent.cli.commands.cluster import (
+    DATA_DIR,
+    describe_credentials,
+    enrollment_request,
+    format_utc,
+    wants_json_list,
+)
 from pyconsul_agent.cli.commands.tls import save_new
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
@@ -28,16 +34,16 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
     """Write the credential files, or list the holders of issued credentials."""
     as_json = wants_json_list(context)
     if context.on("list"):
-        at_most(arguments, 0)
+        check_max_arguments(arguments, 0)
         _list_holders(context, as_json=as_json)
         return 0
     if len(arguments) != 1 or not context.text("out"):
-        return context.misused("Specify exactly one name and -out")
+        return context.usage_error("Specify exactly one name and -out")
     name, role, folder = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
     ttl_s = int(seconds(parse_duration(context.text("ttl"))))
     wanted = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _request(context, folder)}
-    with failing("Error", APIError):
-        issued = ask(context, "POST", "credentials", wanted)
+    with fail_on_error("Error", APIError):
+        issued = enrollment_request(context, "POST", "credentials", wanted)
     place = Path(context.text("installed") or folder).absolute()
     files = {AUTHORITY: issued["Authority"], CERTIFICATE: issued["Certificate"]}
     if role == CONSUL:
@@ -50,25 +56,25 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         cut = "`cluster rotate ca` or the removal of a server"
     for file, text in files.items():
         save_new(context, str(folder / file), text.encode(), 0o600)
-    context.say(f"{use}\nThe credentials expire at {utc(issued['Ends'])}, or earlier after {cut}.")
-    context.say(
+    context.print_line(f"{use}\nThe credentials expire at {format_utc(issued['Ends'])}, or earlier after {cut}.")
+    context.print_line(
         f"They are not renewed automatically: run this command again with -renew. `cluster remove {name}` revokes them."
     )
     return 0
 
 
 def _list_holders(context: Context, *, as_json: bool) -> None:
-    with failing("Error", APIError):
-        holders = [each for each in ask(context, "GET", "machines")["Machines"] if each.get("Ends")]
+    with fail_on_error("Error", APIError):
+        holders = [each for each in enrollment_request(context, "GET", "machines")["Machines"] if each.get("Ends")]
     if as_json:
         described = [
-            {"Name": each["Name"], "Role": each["Role"], "Expires": utc(each["Ends"]), "Valid": each["Current"]}
+            {"Name": each["Name"], "Role": each["Role"], "Expires": format_utc(each["Ends"]), "Valid": each["Current"]}
             for each in holders
         ]
-        context.say_json(described)
+        context.print_json(described)
     else:
-        rows = [[each["Name"], each["Role"], state_of_files(each)] for each in holders]
-        context.say(columnize([["Name", "Role", "State"], *rows]))
+        rows = [[each["Name"], each["Role"], describe_credentials(each)] for each in holders]
+        context.print_line(columnize([["Name", "Role", "State"], *rows]))
 
 
 def _request(context: Context, folder: Path) -> str:
@@ -77,7 +83,7 @@ def _request(context: Context, folder: Path) -> str:
 
     own, earlier = folder / KEY, context.text("renew")
     source = Path(earlier, KEY) if earlier else own
-    with opening(), failing(f"Error in {source}", ValueError):
+    with fail_on_os_error(), fail_on_error(f"Error in {source}", ValueError):
         key = issuing.load_key(plain_text(source.read_bytes())) if earlier or own.exists() else issuing.make_key()
         pem = issuing.key_pem(key).encode()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, span, utc
-from pyconsul_agent.cli.failures import at_most, failing
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, enrollment_request, format_short_duration, format_utc
+from pyconsul_agent.cli.failures import check_max_arguments, fail_on_error
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -21,14 +21,14 @@ UNDECIDED_S_MAX = 60.0
 
 def run_machines(context: Context, arguments: Sequence[str]) -> int:
     """List every enrolled machine."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     as_json = context.wants_json()
-    with failing("Error", APIError):
-        machines = [_described(each) for each in ask(context, "GET", "machines")["Machines"]]
+    with fail_on_error("Error", APIError):
+        machines = [_described(each) for each in enrollment_request(context, "GET", "machines")["Machines"]]
     if as_json:
-        context.say_json(machines)
+        context.print_json(machines)
     else:
-        context.say(_table(machines))
+        context.print_line(_table(machines))
     return 0
 
 
@@ -40,10 +40,10 @@ def _described(machine: Mapping[str, Any]) -> dict[str, Any]:
         "Role": machine["Role"],
         "Status": None if machine["Role"] == HTTPS else status,
         "Release": machine.get("Release"),
-        "LastContact": utc(machine["LastContact"]) if machine.get("LastContact") else None,
+        "LastContact": format_utc(machine["LastContact"]) if machine.get("LastContact") else None,
         "JoinToken": machine.get("JoinToken"),
         "Ephemeral": bool(machine.get("RetireAfter")),
-        "RetireAfter": span(machine["RetireAfter"]) if machine.get("RetireAfter") else None,
+        "RetireAfter": format_short_duration(machine["RetireAfter"]) if machine.get("RetireAfter") else None,
     }
 
 
@@ -60,15 +60,15 @@ def _table(machines: Sequence[Mapping[str, Any]]) -> str:
 def run_retire(context: Context, arguments: Sequence[str]) -> int:
     """Retire each named machine, continuing with the rest if one cannot be retired."""
     if not arguments:
-        return context.misused("Specify at least one machine name")
+        return context.usage_error("Specify at least one machine name")
     code = 0
     for name in dict.fromkeys(arguments):
         try:
             retired = _retire(context, name)
         except APIError as error:
-            code = context.complain(f"Error: cannot retire {name}: {error}")
+            code = context.print_error(f"Error: cannot retire {name}: {error}")
         else:
-            context.say(f"Retired {retired['Name']}" if retired["Role"] else f"{name} is already retired")
+            context.print_line(f"Retired {retired['Name']}" if retired["Role"] else f"{name} is already retired")
     return code
 
 
@@ -77,7 +77,7 @@ def _retire(context: Context, name: str) -> Any:
     deadline, has_said = time.monotonic() + UNDECIDED_S_MAX, False
     while True:
         try:
-            return ask(context, "POST", "retirement", {"Subject": name})
+            return enrollment_request(context, "POST", "retirement", {"Subject": name})
         except APIError as error:
             if not has_code(error, ErrorCode.LIVENESS_UNKNOWN) or time.monotonic() > deadline:
                 raise

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from pyconsul_agent import patterns
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.cluster import utc
-from pyconsul_agent.cli.failures import Failure, at_most, opening
+from pyconsul_agent.cli.commands.cluster import format_utc
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.env.pem import plain_text
@@ -29,7 +29,7 @@ DATACENTER, DOMAIN = patterns.pattern(r"[a-z0-9_-]+"), patterns.pattern(r"[A-Za-
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Write any missing files, starting with `init.secret` because the others are derived from it."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     datacenter, domain = context.text("datacenter").lower(), context.text("domain").strip(".")
     ttl_s, now = int(seconds(parse_duration(context.text("ttl")))), int(time.time())
     if not context.text("out"):
@@ -39,19 +39,21 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if not (DATACENTER.fullmatch(datacenter) and DOMAIN.fullmatch(domain)):
         raise Failure("-datacenter may contain only letters, digits, - and _; -domain may also contain dots")
     folder = Path(context.text("out"))
-    with opening("Error preparing the cluster: "):
+    with fail_on_os_error("Error preparing the cluster: "):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
             made = prepare(datacenter, domain, now, ttl_s, secrets.token_bytes)
             _create(folder / SECRET_FILE, gojson.encode(made, pretty=True))
         prepared = _completed(folder, datacenter, domain)
-    ends = utc(prepared.ends)
+    ends = format_utc(prepared.ends)
     if not is_new:
-        context.say(f"{folder} is already prepared. Its files {'expire' if now < prepared.ends else 'expired'} {ends}")
+        context.print_line(
+            f"{folder} is already prepared. Its files {'expire' if now < prepared.ends else 'expired'} {ends}"
+        )
         return 0
     names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
     more = "".join(each for each in names if each not in (" -datacenter dc1", " -domain consul"))
-    context.say(f"""\
+    context.print_line(f"""\
 Prepared a cluster. Until {ends}, start each agent with -retry-join for every server, and:
   the first server:  -init -init-file {folder / SECRET_FILE}{more}
   other servers:     -join-token-file {folder / TOKEN_FILES[0]}{more}

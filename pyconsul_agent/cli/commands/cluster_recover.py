@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.recover import agreed, as_owner_of, warnings_log
-from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.commands.recover import ask_confirmation, become_directory_owner, warnings_log
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS
 from pyconsul_agent.cli.tables import columnize
@@ -30,7 +30,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Show the plan, ask for confirmation, and carry it out. Return 0 once a write has committed."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     data_dir, env = _data_dir(context), context.make_env()
     assert isinstance(env, Env)
 
@@ -40,7 +40,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         finally:
             await env.blocking.close()
 
-    with failing("Error", ConsulError, OSError), as_owner_of(data_dir):
+    with fail_on_error("Error", ConsulError, OSError), become_directory_owner(data_dir):
         asyncio.run(recover())
     return 0
 
@@ -75,9 +75,9 @@ async def _recover(context: Context, env: Env, data_dir: str) -> None:
     _show_servers(context, plan)
     _show_plan(context, plan)
     if context.on("dry-run"):
-        context.say("This was a dry run. Nothing was changed.")
+        context.print_line("This was a dry run. Nothing was changed.")
         return
-    if not context.on("yes") and not agreed(context):
+    if not context.on("yes") and not ask_confirmation(context):
         raise Failure("Nothing was changed")
     if plan.state is ClusterState.RECOVERABLE:
         # The operator may have taken minutes to answer, and a server with more data may have returned since.
@@ -86,13 +86,13 @@ async def _recover(context: Context, env: Env, data_dir: str) -> None:
             raise Failure("The servers have changed since the plan was made, so nothing was changed. Run this again")
         if plan.server.is_stopped:
             stopped_server.request_recovery(env, data_dir, {plan.server.id: plan.server.address})
-            context.say(f"Start the agent on {plan.server.name} now. This command waits for it.")
+            context.print_line(f"Start the agent on {plan.server.name} now. This command waits for it.")
         else:
             await operation.begin(plan)
-            context.say(f"Restarting {plan.server.name} as the only voter.")
+            context.print_line(f"Restarting {plan.server.name} as the only voter.")
         context.out.flush()
     await operation.confirm(plan)
-    context.say(f"{plan.server.name} is the leader, and has committed a write. Waiting for the other machines.")
+    context.print_line(f"{plan.server.name} is the leader, and has committed a write. Waiting for the other machines.")
     context.out.flush()
     _show_absent(context, await operation.wait_for_machines(plan, seconds(parse_duration(context.text("wait")))))
 
@@ -104,14 +104,14 @@ def _show_servers(context: Context, plan: Plan) -> None:
         for report in plan.reports
     ]
     rows += [["-", address, "not reached", "-", "-"] for address in plan.missing]
-    context.say(columnize(rows) + "\n")
+    context.print_line(columnize(rows) + "\n")
     for address, reason in plan.missing.items():
-        context.say(f"{address} was not reached: {reason}")
+        context.print_line(f"{address} was not reached: {reason}")
     for report in plan.reports:
         if report.backup_problem:
-            context.say(f"A backup on {report.name} was not compared: {report.backup_problem}")
+            context.print_line(f"A backup on {report.name} was not compared: {report.backup_problem}")
         if report.is_stopped:
-            context.say(f"The backups on {report.name} were not compared, because its agent is not running.")
+            context.print_line(f"The backups on {report.name} were not compared, because its agent is not running.")
 
 
 def _state(report: ServerReport) -> str:
@@ -140,16 +140,16 @@ def _show_plan(context: Context, plan: Plan) -> None:
             "that are stopped. If there is still no leader, `troubleshoot` shows why"
         )
     if plan.state is ClusterState.UNCONFIRMED:
-        context.say(f"Plan: {name} was restored or recovered. Declare the earlier servers lost.")
-        context.say("Lost: all writes that only the earlier servers have.")
+        context.print_line(f"Plan: {name} was restored or recovered. Declare the earlier servers lost.")
+        context.print_line("Lost: all writes that only the earlier servers have.")
     else:
-        context.say(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
-        context.say(f"Kept: all writes up to {_extent(plan.source)}.")
-        context.say(_loss(plan))
-    context.say(f"The other servers set their data aside and join {name}, and so do the clients.")
-    context.say("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
+        context.print_line(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
+        context.print_line(f"Kept: all writes up to {_extent(plan.source)}.")
+        context.print_line(_loss(plan))
+    context.print_line(f"The other servers set their data aside and join {name}, and so do the clients.")
+    context.print_line("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
     if plan.missing:
-        context.say(
+        context.print_line(
             "Servers that were not reached may have later writes. Continue only if they are permanently lost, and "
             "not just stopped or cut off."
         )
@@ -164,17 +164,19 @@ def _loss(plan: Plan) -> str:
 
 def _show_absent(context: Context, absent: Sequence[MachineProgress] | None) -> None:
     if absent is None:
-        context.say("The leader did not list the machines. Run `cluster machines` to see which have returned.")
+        context.print_line("The leader did not list the machines. Run `cluster machines` to see which have returned.")
         return
     if clients := [machine.name for machine in absent if machine.role == CLIENT]:
-        context.say(f"Clients that have not returned yet: {', '.join(clients)}. `troubleshoot` shows what to do.")
+        context.print_line(
+            f"Clients that have not returned yet: {', '.join(clients)}. `troubleshoot` shows what to do."
+        )
     if servers := [machine.name for machine in absent if machine.role != CLIENT]:
-        context.say(
+        context.print_line(
             f"Servers that have not returned: {', '.join(servers)}. Run `cluster retire` for those whose disks are "
             "gone and `cluster remove` for the others, then add new servers."
         )
     if not absent:
-        context.say("All machines have returned.")
+        context.print_line("All machines have returned.")
 
 
 RECOVER = Command(

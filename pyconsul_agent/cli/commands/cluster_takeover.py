@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask
-from pyconsul_agent.cli.failures import at_most, failing
+from pyconsul_agent.cli.commands.cluster import DATA_DIR, enrollment_request
+from pyconsul_agent.cli.failures import check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.structs.base import seconds
@@ -21,28 +21,28 @@ SPREAD_S = 2.0
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Declare the earlier servers lost, wait for the clients, and list the machines that have not returned."""
-    at_most(arguments, 0)
-    with failing("Error", APIError):
-        ask(context, "POST", "takeover")
-        context.say("The previous servers are now considered lost. Waiting for the surviving machines to join.")
+    check_max_arguments(arguments, 0)
+    with fail_on_error("Error", APIError):
+        enrollment_request(context, "POST", "takeover")
+        context.print_line("The previous servers are now considered lost. Waiting for the surviving machines to join.")
         context.out.flush()
         time.sleep(SPREAD_S)
-        progress = ask(context, "GET", "machines")
+        progress = enrollment_request(context, "GET", "machines")
         deadline = time.monotonic() + seconds(parse_duration(context.text("wait")))
         while _absent(progress, "client") and time.monotonic() < deadline:
             time.sleep(POLL_S)
-            progress = ask(context, "GET", "machines")
+            progress = enrollment_request(context, "GET", "machines")
     if clients := _absent(progress, "client"):
-        context.say(f"Clients that have not returned yet: {', '.join(clients)}")
-        context.say(
+        context.print_line(f"Clients that have not returned yet: {', '.join(clients)}")
+        context.print_line(
             "Start them, or read their logs. A client that followed a CA rotation, restore or recovery after the "
             "backup cannot return: stop it, run `cluster retire` for it, and enroll it again with an empty data "
             "directory. Alternatively, start over with `-init -restore` and a later backup."
         )
     else:
-        context.say("No client is known to be missing. Run `troubleshoot` to confirm.")
+        context.print_line("No client is known to be missing. Run `troubleshoot` to confirm.")
     if servers := _absent(progress, "server"):
-        context.say(
+        context.print_line(
             f"Servers that have not returned: {', '.join(servers)}. "
             "Run `cluster retire` for those whose disks are gone, and `cluster remove` for the others."
         )

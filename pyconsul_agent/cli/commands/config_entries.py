@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import Failure, failing, opening
+from pyconsul_agent.cli.failures import Failure, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
@@ -56,19 +56,22 @@ class BadEntry(Exception):
 def run_write(context: Context, arguments: Sequence[str]) -> int:
     """Write a config entry read from a file or standard input."""
     if len(arguments) != 1:
-        return context.complain("Must provide exactly one positional argument to specify the config entry to write")
-    with opening("Failed to load data: Failed to read file: "), failing("Failed to load data", DecodeError):
+        return context.print_error("Must provide exactly one positional argument to specify the config entry to write")
+    with (
+        fail_on_os_error("Failed to load data: Failed to read file: "),
+        fail_on_error("Failed to load data", DecodeError),
+    ):
         text = _text(context, arguments[0])
     doubts: list[str] = []
-    with failing("Failed to decode config entry input", BadEntry):
-        entry = entry_of(text, doubts)
+    with fail_on_error("Failed to decode config entry input", BadEntry):
+        entry = parse_entry(text, doubts)
     for doubt in doubts:
-        context.complain(doubt)
+        context.print_error(doubt)
     named = f"{entry['Kind']}/{entry.get('Name', '')}"
     write = call(ConfigEntries.put, {}, cas=context.number("modify-index") if context.on("cas") else None)
     if not admin_client(context).perform(f"Error writing config entry {named}", write.with_body(entry)):
-        return context.complain(f"Config entry not updated: {named}")
-    context.say(f"Config entry written: {named}")
+        return context.print_error(f"Config entry not updated: {named}")
+    context.print_line(f"Config entry written: {named}")
     return 0
 
 
@@ -79,7 +82,7 @@ def _text(context: Context, name: str) -> str:
         return text_of(file.read(ENTRY_BYTES_MAX))
 
 
-def entry_of(text: str, doubts: list[str]) -> dict[str, Any]:
+def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
     """Parse an HCL or JSON entry into the form that the HTTP API expects. Raises BadEntry with Consul's messages."""
     language = language_of(text, "hcl")
     try:
@@ -121,7 +124,7 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
     context.wants_json()  # both formats are JSON
     kind, name = _required(context, "kind"), _required(context, "name")
     entry = admin_client(context).read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
-    context.say(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
+    context.print_line(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
     return 0
 
 
@@ -131,10 +134,10 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
     failed = f'Error listing config entries for kind "{kind}"'
     entries = read_listing(context, failed, call(ConfigEntries.all, kind), admin_client(context)) or []
     if context.wants_json():
-        context.say_json(entries)
+        context.print_json(entries)
         return 0
     for entry in entries:
-        context.say(entry["Name"])
+        context.print_line(entry["Name"])
     return 0
 
 
@@ -142,7 +145,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry. A missing entry is not an error."""
     kind, name = _required(context, "kind"), _required(context, "name")
     admin_client(context).perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
-    context.say(f"Config entry deleted: {kind}/{name}")
+    context.print_line(f"Config entry deleted: {kind}/{name}")
     return 0
 
 

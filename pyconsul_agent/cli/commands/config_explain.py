@@ -32,7 +32,7 @@ def descriptions() -> dict[str, tuple[str, str]]:
     return {name: (topic, text) for topic, texts in topics.items() for name, text in texts.items()}
 
 
-def entry_of(name: str) -> str:
+def find_description(name: str) -> str:
     """Return the `descriptions` entry for a key: an exact match, or else a pattern.
 
     Raises KeyError if there is none.
@@ -46,12 +46,14 @@ def entry_of(name: str) -> str:
 def _explained(key: Key) -> str:
     default = f"default {key.default}" if key.default else "not set by default"
     change = "changes apply on reload" if key.reloads else "changes require a restart"
-    text = textwrap.fill(descriptions()[entry_of(key.name)][1], WIDTH, initial_indent="  ", subsequent_indent="  ")
+    text = textwrap.fill(
+        descriptions()[find_description(key.name)][1], WIDTH, initial_indent="  ", subsequent_indent="  "
+    )
     return f"{key.name} ({key.type}; {default}; {change})\n{text}"
 
 
 def _as_document(key: Key) -> dict[str, object]:
-    description = descriptions()[entry_of(key.name)][1]
+    description = descriptions()[find_description(key.name)][1]
     return {
         "Key": key.name,
         "Type": key.type,
@@ -74,25 +76,25 @@ def _of_consul(name: str) -> str:
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Describe one key, or all keys of a block."""
     if len(arguments) != 1:
-        return context.complain("Must specify one key, such as retry_join, or one block, such as dns_config")
+        return context.print_error("Must specify one key, such as retry_join, or one block, such as dns_config")
     asked = arguments[0].lower()
     name, as_json = OTHER_NAMES.get(asked, asked), context.wants_json()
     if found := [key for key in all_keys() if f"{key.name}.".startswith(f"{name}.")]:
         if as_json:
-            context.say_json([_as_document(key) for key in found])
+            context.print_json([_as_document(key) for key in found])
             return 0
         note = [f"{asked} is an alias for {name}."] if name != asked else []
-        context.say("\n\n".join([*note, *map(_explained, found)]))
+        context.print_line("\n\n".join([*note, *map(_explained, found)]))
         return 0
     if fate := _of_consul(name):
         if as_json:
-            context.say_json([{"Key": name, "Description": fate}])
+            context.print_json([{"Key": name, "Description": fate}])
         else:
-            context.say(fate)
+            context.print_line(fate)
         return 0
     similar = nearest(name)
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
-    return context.complain(f"There is no configuration key {quote(arguments[0])}.{hint}")
+    return context.print_error(f"There is no configuration key {quote(arguments[0])}.{hint}")
 
 
 EXPLAIN = Command(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.api.mesh import CA
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing, opening
+from pyconsul_agent.cli.failures import fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.env.pem import read_file, read_pem
@@ -20,7 +20,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print the CA configuration as JSON."""
     context.wants_json()  # both formats are JSON
     config = context.api().read("Error querying CA configuration", call(CA.configuration))
-    context.say(json.dumps(config, indent="\t"))
+    context.print_line(json.dumps(config, indent="\t"))
     return 0
 
 
@@ -28,26 +28,29 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
     """Replace the CA configuration with the contents of a file."""
     name = context.text("config-file")
     if not name:
-        return context.complain("The -config-file flag is required")
-    with opening("Error reading config file: "), failing("Error parsing config file", DecodeError, ValueError):
+        return context.print_error("The -config-file flag is required")
+    with (
+        fail_on_os_error("Error reading config file: "),
+        fail_on_error("Error parsing config file", DecodeError, ValueError),
+    ):
         config = parse(text_of(read_file(name)).encode())
     if not isinstance(config, dict):
-        return context.complain("Error parsing config file: expected a JSON object")
+        return context.print_error("Error parsing config file: expected a JSON object")
     for flag, key in (("private-key-file", "PrivateKey"), ("root-cert-file", "RootCert")):
         if not (path := context.text(flag)):
             continue
-        with failing(f"Error reading -{flag}", ValueError):
+        with fail_on_error(f"Error reading -{flag}", ValueError):
             text = read_pem(path, read_file)
         if not text.strip():
-            return context.complain(f"Error reading -{flag}: {path} is empty")
+            return context.print_error(f"Error reading -{flag}: {path} is empty")
         spelled = _spelling("Config", config)
         if not isinstance(block := config.get(spelled) or {}, dict):
-            return context.complain("Error parsing config file: Config must be a JSON object")
+            return context.print_error("Error parsing config file: Config must be a JSON object")
         config[spelled] = {**block, _spelling(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
     context.api().perform("Error setting CA configuration", call(CA.configure, {}).with_body(config))
-    context.say("Configuration updated!")
+    context.print_line("Configuration updated!")
     return 0
 
 

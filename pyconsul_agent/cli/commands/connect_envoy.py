@@ -13,10 +13,10 @@ from typing import Any
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import envoy_gateway as gateways
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, Command, Context
-from pyconsul_agent.cli.envoy_grpc import agent_of, resolved, trusting
+from pyconsul_agent.cli.envoy_grpc import agent_grpc_target, resolve_address, validation_context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.sidecars import sidecar_of
+from pyconsul_agent.cli.sidecars import find_sidecar_id
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
@@ -40,9 +40,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         service = _proxy(api, _proxy_id(context, api))
         text = json.dumps(_bootstrap(context, api, service), indent=2)
     except (ConfigError, ValueError) as error:
-        return context.complain(str(error))
+        return context.print_error(str(error))
     if context.on("bootstrap"):
-        context.say(text)
+        context.print_line(text)
         return 0
     if service["Kind"] == "mesh-gateway" and not any(word.startswith("--drain-time-s") for word in arguments):
         arguments = ["--drain-time-s", str(MESH_GATEWAY_DRAIN_S), *arguments]
@@ -51,7 +51,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _proxy_id(context: Context, api: API) -> str:
     """Return the proxy's ID, first registering the gateway if `-register` is set."""
-    kind, proxy_id, parent = gateways.kind_of(context), context.text("proxy-id"), context.text("sidecar-for")
+    kind, proxy_id, parent = gateways.gateway_kind(context), context.text("proxy-id"), context.text("sidecar-for")
     if not proxy_id and not parent:
         proxy_id, parent = (context.environ.get(name, "") for name in ("CONNECT_PROXY_ID", "CONNECT_SIDECAR_FOR"))
     if context.on("register"):
@@ -59,7 +59,9 @@ def _proxy_id(context: Context, api: API) -> str:
         gateways.register(context, api, kind, proxy_id)
     if not (proxy_id or parent or kind):
         raise ValueError("No proxy ID specified. One of -proxy-id, -sidecar-for, or -gateway is required")
-    return proxy_id or (sidecar_of(api, parent) if parent else gateways.only_one(api, kind, context.text("service")))
+    return proxy_id or (
+        find_sidecar_id(api, parent) if parent else gateways.find_only_gateway(api, kind, context.text("service"))
+    )
 
 
 def _proxy(api: API, proxy_id: str) -> dict[str, Any]:
@@ -70,15 +72,15 @@ def _proxy(api: API, proxy_id: str) -> dict[str, Any]:
         raise ValueError(f"failed fetch proxy config from local agent: {error}") from None
     if not (kind := service.get("Kind")):
         raise ValueError(f'Service "{proxy_id}" is not a proxy; -sidecar-for takes the ID of the service itself')
-    if kind not in ("connect-proxy", *gateways.SERVED):
+    if kind not in ("connect-proxy", *gateways.SUPPORTED_KINDS):
         raise ValueError(Unsupported.GATEWAY_KIND.refusal(kind))
     return service
 
 
 def _bootstrap(context: Context, api: API, service: dict[str, Any]) -> dict[str, Any]:
-    admin = resolved("admin-bind", context.text("admin-bind"))
+    admin = resolve_address("admin-bind", context.text("admin-bind"))
     proxy = service.get("Proxy") or {}
-    agent, tls = agent_of(context, api)
+    agent, tls = agent_grpc_target(context, api)
     given = Bootstrap(
         proxy_id=service["ID"],
         service=proxy.get("DestinationServiceName") or service["Service"],
@@ -143,7 +145,7 @@ def _metrics_tls(context: Context) -> dict[str, Any] | None:
         )
     return {
         "tls_certificates": [{"certificate_chain": {"filename": certificate}, "private_key": {"filename": key}}],
-        "validation_context": {"trusted_ca": {"filename": ca_file}} if ca_file else trusting("", ca_path),
+        "validation_context": {"trusted_ca": {"filename": ca_file}} if ca_file else validation_context("", ca_path),
     }
 
 
@@ -152,7 +154,9 @@ def _execute(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
     name = context.text("envoy-binary") or "envoy"
     binary = shutil.which(name, path=context.environ.get("PATH"))
     if binary is None:
-        return context.complain(f'Couldn\'t find envoy binary: no executable "{name}"; install it or set -envoy-binary')
+        return context.print_error(
+            f'Couldn\'t find envoy binary: no executable "{name}"; install it or set -envoy-binary'
+        )
     if not any(word.startswith(HOT_RESTART) for word in arguments):
         arguments = ["--disable-hot-restart", *arguments]
     try:
@@ -164,7 +168,7 @@ def _execute(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
             context.err.flush()
             os.execv(binary, [binary, "--config-path", f"/dev/fd/{file.fileno()}", *arguments])  # noqa: S606
     except OSError as error:
-        return context.complain(f"Error running {binary}: {error}")
+        return context.print_error(f"Error running {binary}: {error}")
 
 
 ENVOY = Command(

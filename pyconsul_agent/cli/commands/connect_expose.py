@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries, Intentions
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 
@@ -18,39 +18,39 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Expose the service in the gateway's config entry, then create the intention. Completed steps are skipped."""
     gateway, service = (context.text(flag).removeprefix("default/") for flag in (KIND, "service"))
     if arguments:
-        return context.complain("Should have no non-flag arguments.")
+        return context.print_error("Should have no non-flag arguments.")
     if not service:
-        return context.complain("A service name must be given via the -service flag.")
+        return context.print_error("A service name must be given via the -service flag.")
     if not gateway:
-        return context.complain("An ingress gateway service must be given via the -ingress-gateway flag.")
+        return context.print_error("An ingress gateway service must be given via the -ingress-gateway flag.")
     if "/" in gateway + service:
-        return context.complain("Invalid name: namespaces other than default are a feature of Consul Enterprise")
+        return context.print_error("Invalid name: namespaces other than default are a feature of Consul Enterprise")
     if not context.number("port"):
-        return context.complain("A port must be provided via the -port flag.")
+        return context.print_error("A port must be provided via the -port flag.")
     if not 0 < context.number("port") <= 65535:
-        return context.complain("-port must be a number from 1 to 65535")
+        return context.print_error("-port must be a number from 1 to 65535")
     api = context.api()
     return _expose(context, api, gateway, service) or _allow(context, api, gateway, service)
 
 
 def _expose(context: Context, api: API, gateway: str, service: str) -> int:
-    port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.several("host")
-    with failing("Error fetching existing ingress gateway configuration", APIError):
+    port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.flag_values("host")
+    with fail_on_error("Error fetching existing ingress gateway configuration", APIError):
         entry = api.json(call(ConfigEntries.get, KIND, gateway), absent=404) or {"Kind": KIND, "Name": gateway}
     listener = _member(entry, "Listeners", "Port", port)
     if listener.setdefault("Protocol", protocol) != protocol:
-        return context.complain(
+        return context.print_error(
             f'Listener on port {port} already configured with conflicting protocol "{listener["Protocol"]}"'
         )
     if any((each["Name"], each.get("Hosts") or []) == (service, hosts) for each in listener.get("Services") or ()):
-        context.say(f'Service "{service}" already exposed through listener with port {port}')
+        context.print_line(f'Service "{service}" already exposed through listener with port {port}')
         return 0
     _member(listener, "Services", "Name", service)["Hosts"] = hosts or None
     if not api.read(
         "Error writing ingress config entry", call(ConfigEntries.put, entry, cas=entry.get("ModifyIndex", 0))
     ):
-        return context.complain("Error writing ingress config entry: it was modified concurrently, try again")
-    context.say(f'Successfully updated config entry for ingress service "{gateway}"')
+        return context.print_error("Error writing ingress config entry: it was modified concurrently, try again")
+    context.print_line(f'Successfully updated config entry for ingress service "{gateway}"')
     return 0
 
 
@@ -64,13 +64,15 @@ def _member(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
 
 def _allow(context: Context, api: API, gateway: str, service: str) -> int:
     pair = f'"{gateway}" -> "{service}"'
-    with failing("Error setting up the intention", APIError):
+    with fail_on_error("Error setting up the intention", APIError):
         if (known := api.json(call(Intentions.get, gateway, service), absent=404)) is not None:
             denies = known.get("Action") == "deny"
-            context.say(f"Intention already exists for {pair}" + (", and denies the connection" if denies else ""))
+            context.print_line(
+                f"Intention already exists for {pair}" + (", and denies the connection" if denies else "")
+            )
             return 0
         api.body(call(Intentions.put, gateway, service, "allow"))
-    context.say(f"Successfully set up intention for {pair}")
+    context.print_line(f"Successfully set up intention for {pair}")
     return 0
 
 

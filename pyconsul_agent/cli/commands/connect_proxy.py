@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
-from pyconsul_agent.cli.sidecars import sidecar_of
+from pyconsul_agent.cli.sidecars import find_sidecar_id
 from pyconsul_agent.errors import ConfigError, ConsulError
 
 if TYPE_CHECKING:
@@ -35,13 +35,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             write(f"{text}\n")
 
     if arguments:
-        return context.complain("==> Should have no non-flag arguments.")
+        return context.print_error("==> Should have no non-flag arguments.")
     if (level := parse_level(context.text("log-level"))) is None:
         valid = "Valid log levels are: [TRACE DEBUG INFO WARN ERR]"
-        return context.complain(f"==> Invalid log level: {context.text('log-level')}. {valid}")
+        return context.print_error(f"==> Invalid log level: {context.text('log-level')}. {valid}")
     api = context.api()
     banner("==> Consul Connect proxy starting...")
-    with failing("==> Error preparing configuration", ConfigError):
+    with fail_on_error("==> Error preparing configuration", ConfigError):
         options = _options(context, api, banner)
     banner("\n==> Log data will now stream in as it occurs:\n")
     logs = LogStream(
@@ -50,7 +50,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     log = logs.logger("proxy")
     if context.text("pprof-addr"):
         log.warn("-pprof-addr has no effect: it is specific to Go's profiler")
-    with failing("==> Failed running proxy", ConsulError):
+    with fail_on_error("==> Failed running proxy", ConsulError):
         process.run(api.connection, options, log)
     banner("==> Consul Connect proxy shutdown")
     return 0
@@ -75,16 +75,16 @@ def _options(context: Context, api: API, banner: Callable[[str], None]) -> Optio
         line("Configuration mode", "Agent API")
         if not proxy_id:
             line("Sidecar for ID", sidecar_for)
-            proxy_id = sidecar_of(api, sidecar_for)
+            proxy_id = find_sidecar_id(api, sidecar_for)
         line("Proxy ID", proxy_id)
         return Options(proxy_id=proxy_id, datacenter=context.text("datacenter"))
     listen, local = context.text("listen"), context.text("service-addr")
     if context.on("register") and not (service and listen):
         raise ConfigError("-register may only be specified with -service and -listen")
-    config = from_flags(service, listen, local, context.several("upstream"), context.text("datacenter"))
+    config = from_flags(service, listen, local, context.flag_values("upstream"), context.text("datacenter"))
     line("Configuration mode", "Flags")
     line("Service", service)
-    for upstream in context.several("upstream"):
+    for upstream in context.flag_values("upstream"):
         line("Upstream", upstream.replace(":", " => ", 1))
     line("Public listener", f"{listen} => {local}" if listen else "Disabled")
     own_id = "-".join(filter(None, (service, "proxy", context.text("register-id"))))

@@ -9,7 +9,7 @@ from typing import Any
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, Command, Context
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.redirection import Firewall, Redirection
@@ -26,7 +26,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     wanted = _wanted(context)
     has_replaced = Firewall(context.text("netns"), context.environ.get("PATH", "")).apply(wanted)
     note = ", replacing the previous rules" if has_replaced else ""
-    context.say(f"    Successfully applied traffic redirection rules{note}")
+    context.print_line(f"    Successfully applied traffic redirection rules{note}")
     return 0
 
 
@@ -45,10 +45,10 @@ def _wanted(context: Context) -> Redirection:
     if context.text("node-name") and not proxy_id:
         raise Failure("-node-name needs -proxy-id")
     users = [_user("-proxy-uid", context.text("proxy-uid"))]
-    users += [_user("-exclude-uid", each) for each in context.several("exclude-uid")]
-    open_ports = [_ports("-exclude-inbound-port", each) for each in context.several("exclude-inbound-port")]
-    direct_ports = [_ports("-exclude-outbound-port", each) for each in context.several("exclude-outbound-port")]
-    networks = [_network(each) for each in context.several("exclude-outbound-cidr")]
+    users += [_user("-exclude-uid", each) for each in context.flag_values("exclude-uid")]
+    open_ports = [_ports("-exclude-inbound-port", each) for each in context.flag_values("exclude-inbound-port")]
+    direct_ports = [_ports("-exclude-outbound-port", each) for each in context.flag_values("exclude-outbound-port")]
+    networks = [_network(each) for each in context.flag_values("exclude-outbound-cidr")]
     dns_ip, dns_port = _dns_server(context)
     if proxy_id:
         inbound, outbound, exposed = _ports_of_proxy(context, proxy_id)
@@ -110,12 +110,12 @@ def _dns_server(context: Context) -> tuple[str, int]:
 def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str]]:
     """Return a registered proxy's inbound port, its outbound port, and the ports that it serves without TLS."""
     api, node = context.api(), context.text("node-name")
-    with failing(f"Error reading the proxy {proxy_id}", APIError):
+    with fail_on_error(f"Error reading the proxy {proxy_id}", APIError):
         service = _registration(api, proxy_id, node)
         proxy = service.get("Proxy") or {}
         exposed = list(_exposed_ports(api, proxy, with_checks=not node))
     if proxy.get("Mode") != TRANSPARENT:
-        context.complain(f'Warning: the mode of {proxy_id} is not "transparent", so outbound connections will fail')
+        context.print_error(f'Warning: the mode of {proxy_id} is not "transparent", so outbound connections will fail')
     bind_port = folded_keys(proxy.get("Config")).get("bindport")
     outbound = (proxy.get("TransparentProxy") or {}).get("OutboundListenerPort") or OUTBOUND_PORT
     return bind_port or service.get("Port", 0), outbound, exposed

@@ -16,7 +16,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
@@ -44,9 +44,9 @@ class _Stopped(Exception):
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Capture the agent's state and archive it."""
     if arguments:
-        return context.complain("==> debug: Too many arguments provided, expected 0")
+        return context.print_error("==> debug: Too many arguments provided, expected 0")
     api = context.api()
-    with failing("==> Capture validation failed", _CannotCapture):
+    with fail_on_error("==> Capture validation failed", _CannotCapture):
         capture = _Capture(context, api)
     return capture.run()
 
@@ -105,13 +105,13 @@ class _Capture:
         return version
 
     def _warn(self, text: str) -> None:
-        self._context.complain(f"==> {text}")
+        self._context.print_error(f"==> {text}")
 
     def run(self) -> int:
         """Run the capture and return the exit code."""
         context, archive = self._context, self._context.on("archive")
         output = f"{self._folder}.tar.gz" if archive else str(self._folder)
-        context.say("==> Starting debugger and capturing static information...")
+        context.print_line("==> Starting debugger and capturing static information...")
         for name, value in (
             ("Agent Version", self._version),
             ("Interval", format_duration(self._interval)),
@@ -119,7 +119,7 @@ class _Capture:
             ("Output", output),
             ("Capture", ", ".join(self._targets)),
         ):
-            context.say(f"    {name:>14}: '{value}'")
+            context.print_line(f"    {name:>14}: '{value}'")
         context.out.flush()
         self._static()
         try:
@@ -143,7 +143,7 @@ class _Capture:
             except OSError as error:
                 self._warn(f"Archive creation failed: {error}")
                 return 1
-        context.say(f"    Saved debug archive: {output}")
+        context.print_line(f"    Saved debug archive: {output}")
         return 0
 
     def _static(self) -> None:
@@ -175,7 +175,7 @@ class _Capture:
         end = time.monotonic() + (self._duration + GRACE_NS) / 1e9
         count = 0
         while (left := end - time.monotonic()) > 0:
-            self._context.say(f"==> Beginning capture interval {_now()} ({count})")
+            self._context.print_line(f"==> Beginning capture interval {_now()} ({count})")
             self._context.out.flush()
             self._interval_of(min(left, self._interval / 1e9), moving)
             count += 1

@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.events import Events
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 
-def filters_of(context: Context) -> dict[str, str]:
+def recipient_filters(context: Context) -> dict[str, str]:
     """Return the flags that select an event's recipients, as query parameters. Raises Failure."""
     query = {flag: context.text(flag) for flag in ("node", "service", "tag") if context.text(flag)}
     for flag, pattern in query.items():
-        with failing(f"Failed to compile {flag} filter regexp", BadRegexp):
+        with fail_on_error(f"Failed to compile {flag} filter regexp", BadRegexp):
             compile_regexp(pattern)
     if "tag" in query and "service" not in query:
         raise Failure("Cannot provide tag filter without service filter.")
@@ -28,15 +28,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Fire the event and print its ID."""
     name = context.text("name")
     if not name:
-        return context.misused("Event name must be specified")
-    query = filters_of(context)
+        return context.usage_error("Event name must be specified")
+    query = recipient_filters(context)
     if len(arguments) > 1:
-        return context.misused("Too many command line arguments.")
+        return context.usage_error("Too many command line arguments.")
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
     payload = arguments[0].encode("utf-8", "surrogateescape") if arguments else b""
     fired = api.read("Error firing event", call(Events.fire, name, payload).with_query(query))
-    context.say(f"Event ID: {fired.get('ID', '')}")
+    context.print_line(f"Event ID: {fired.get('ID', '')}")
     return 0
 
 

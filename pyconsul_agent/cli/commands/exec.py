@@ -25,9 +25,9 @@ from pyconsul_agent.api.kv_calls import delete_tree, read_key, read_names, write
 from pyconsul_agent.api.sessions import Sessions
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
-from pyconsul_agent.cli.commands.event import filters_of
+from pyconsul_agent.cli.commands.event import recipient_filters
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -44,15 +44,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     command, script, words = " ".join(arguments), b"", list(arguments)
     if command == "-":
         if not context.on("shell"):
-            return context.complain("Cannot configure -shell=false when reading from stdin")
+            return context.print_error("Cannot configure -shell=false when reading from stdin")
         command, words, script = "", [], context.stdin.read(SCRIPT_BYTES_MAX)
     elif not context.on("shell"):
         command = ""
     else:
         words = []
     if not command and not script and not words:
-        return context.misused("Must specify a command to execute")
-    filters_of(context)
+        return context.usage_error("Must specify a command to execute")
+    recipient_filters(context)
     api = context.api()
     config = api.read("Error querying Consul agent", call(LocalAgent.info))["Config"]
     spec = {
@@ -92,7 +92,7 @@ class _Job:
 
     def _tell(self, text: str) -> None:
         if self._context.on("verbose"):
-            self._context.say(text)
+            self._context.print_line(text)
 
     @property
     def _folder(self) -> str:
@@ -109,7 +109,7 @@ class _Job:
         try:
             self._session = self._new_session()
         except APIError as error:
-            return self._context.complain(f"Failed to create session: {error}")
+            return self._context.print_error(f"Failed to create session: {error}")
         threading.Thread(target=self._renew, daemon=True).start()
         self._tell(f"Created remote execution session: {self._session}")
         try:
@@ -136,14 +136,14 @@ class _Job:
             if self._api.body(write).strip() != b"true":
                 raise APIError(f"failed to acquire key {self._folder}job")
         except APIError as error:
-            return context.complain(f"Failed to create job file: {error}")
+            return context.print_error(f"Failed to create job file: {error}")
         self._tell("Uploaded remote execution spec")
         # Nodes read the job from any server, so let it replicate before they receive the event.
         time.sleep(parse_duration(context.text("wait-repl")) / 1e9)
         try:
             fired = self._fire()
         except APIError as error:
-            return context.complain(f"Failed to fire event: {error}")
+            return context.print_error(f"Failed to fire event: {error}")
         self._tell(f"Fired remote execution event: {fired}")
         threading.Thread(target=self._follow, daemon=True).start()
         return self._report()
@@ -168,12 +168,12 @@ class _Job:
                 self._api.body(call(Sessions.renew, self._session))
             except APIError as error:
                 if not self._over.is_set():
-                    self._context.complain(f"Session renew failed: {error}")
+                    self._context.print_error(f"Session renew failed: {error}")
                 return
 
     def _fire(self) -> str:
         payload = json.dumps({"Prefix": self._prefix, "Session": self._session}, separators=(",", ":")).encode()
-        firing = call(Events.fire, EVENT, payload).with_query(filters_of(self._context))
+        firing = call(Events.fire, EVENT, payload).with_query(recipient_filters(self._context))
         return str(self._api.json(firing)["ID"])
 
     # --- what the nodes say ----------------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class _Job:
             while not self._over.is_set():
                 waiting = {"wait": self._context.text("wait"), "index": str(index or "")}
                 answer = self._api.reply(call(read_names, self._folder, "", {}).with_query(waiting))
-                keys = [] if answer.status == 404 else decoded(expect_ok(answer).body)
+                keys = [] if answer.status == 404 else decode_body(expect_ok(answer).body)
                 index = answer.index
                 for key in keys:
                     if key not in seen:
@@ -193,7 +193,7 @@ class _Job:
                         self._read(key)
         except APIError as error:
             if not self._over.is_set():
-                self._context.complain(f"Failed to read results: {error}")
+                self._context.print_error(f"Failed to read results: {error}")
                 self._messages.put(_Message("failed"))
 
     def _read(self, key: str) -> None:
@@ -203,28 +203,28 @@ class _Job:
             return
         node, out, _ = name.rpartition("/out/")
         if not out and not name.endswith("/exit"):
-            self._context.complain(f"Unknown key '{name}', ignoring.")
+            self._context.print_error(f"Unknown key '{name}', ignoring.")
             return
         answer = self._api.reply(call(read_key, key, {}))
         try:
             expect_ok(answer)
         except APIError as error:
-            self._context.complain(f"Failed to read key '{key}': {error}")
+            self._context.print_error(f"Failed to read key '{key}': {error}")
             return
-        value = base64.b64decode(decoded(answer.body)[0].get("Value") or "")
+        value = base64.b64decode(decode_body(answer.body)[0].get("Value") or "")
         if out:
             text = value.decode("utf-8", "surrogateescape")
             self._messages.put(_Message("out" if value else "heart", node, text))
         else:
             digits = value.decode("ascii", "replace")
             if not re.fullmatch(r"-?\d{1,10}", digits):
-                self._context.complain(f"Failed to parse exit code '{digits}'")
+                self._context.print_error(f"Failed to parse exit code '{digits}'")
                 return
             self._messages.put(_Message("exit", name.removesuffix("/exit"), code=int(digits)))
 
     def _report(self) -> int:
         """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
-        say, began = self._context.say, time.monotonic()
+        say, began = self._context.print_line, time.monotonic()
         acknowledged = finished = bad = 0
         while True:
             try:

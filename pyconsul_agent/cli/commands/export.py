@@ -8,13 +8,20 @@ from pathlib import Path
 from urllib.parse import quote
 
 from pyconsul_agent.cli.command import CONNECTION, SERVER_FLAGS, Command, Context
-from pyconsul_agent.cli.commands.apply import NO_TOKEN, OUTSIDE, reading_cluster, refuse, report, within_memory
+from pyconsul_agent.cli.commands.apply import (
+    NO_TOKEN,
+    OUTSIDE,
+    reading_cluster,
+    report,
+    report_errors,
+    run_with_memory_guard,
+)
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
-from pyconsul_agent.cli.rights import allowed, may_read_all
+from pyconsul_agent.cli.rights import check_permissions, may_read_all
 from pyconsul_agent.cli.settings import access, cluster, entries, history
 from pyconsul_agent.cli.settings.contents import Contents
 from pyconsul_agent.cli.settings.directory import (
@@ -29,9 +36,9 @@ from pyconsul_agent.cli.settings.directory import (
     remove_file,
     write_file,
 )
-from pyconsul_agent.cli.settings.keys import Programs, read_with_expiries, value_of
-from pyconsul_agent.cli.settings.paths import unwritable
-from pyconsul_agent.cli.settings.scope import EVERYTHING, MANIFEST, Scope, manifest_file, normalized
+from pyconsul_agent.cli.settings.keys import ProgramStateFilter, read_with_expiries, value_of
+from pyconsul_agent.cli.settings.paths import unwritable_paths
+from pyconsul_agent.cli.settings.scope import EVERYTHING, MANIFEST, Scope, manifest_file, normalize_scope
 from pyconsul_agent.cli.settings.steps import json_file
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.errors import reason_of
@@ -53,7 +60,7 @@ class Export:
 
     def add(self, section: str, kind: str, files: dict[str, bytes]) -> None:
         """Add the files of a section, except those whose names cannot be written."""
-        problems = unwritable(files)
+        problems = unwritable_paths(files)
         self.files |= {f"{section}/{name}": data for name, data in files.items() if name not in problems}
         for name, problem in sorted(problems.items()):
             self.skip(f"{kind} {name}", f"it cannot be used as a file name, because {problem}")
@@ -67,22 +74,22 @@ class Export:
 def run_export(context: Context, arguments: Sequence[str]) -> int:
     """Update a directory to match the cluster's settings."""
     if not arguments or not arguments[0]:
-        return context.complain("Error! Missing DIR argument")
-    at_most(arguments, 1, "Error! ")
-    return within_memory(lambda: _export(context, Path(arguments[0])))
+        return context.print_error("Error! Missing DIR argument")
+    check_max_arguments(arguments, 1, "Error! ")
+    return run_with_memory_guard(lambda: _export(context, Path(arguments[0])))
 
 
 def _export(context: Context, root: Path) -> int:
-    with opening("Error! Cannot "):
+    with fail_on_os_error("Error! Cannot "):
         directory = read_directory(root) if root.exists() else Directory(root)
     # Files that are not settings must not be replaced or removed, so every existing file has to be valid.
     errors = list(directory.errors)
-    contents = Contents.of(directory, errors)
+    contents = Contents.from_directory(directory, errors)
     if errors:
-        return refuse(context, errors)
+        return report_errors(context, errors)
     manifest = _manifest(context, directory.manifest)
     api, export, scope = context.api(), Export(), manifest or EVERYTHING
-    for file in contents.outside(scope):
+    for file in contents.files_out_of_scope(scope):
         export.notes.append(f"Warning: {file.shown}: {OUTSIDE}")
     export.notes += contents.exclusion_notes(scope)
     export.spared |= contents.paths_outside(scope)
@@ -92,7 +99,7 @@ def _export(context: Context, root: Path) -> int:
         if hidden and not context.on("partial"):
             narrow = f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
             advice = f"Use another token, {narrow}, or pass -partial to export what this token can read"
-            return refuse(context, [*gaps, advice if api.connection.token else NO_TOKEN])
+            return report_errors(context, [*gaps, advice if api.connection.token else NO_TOKEN])
         _add_keys(api, directory, manifest, export)
         if scope.kinds:
             _add_entries(api, contents.entries, scope, export)
@@ -112,24 +119,24 @@ def _export(context: Context, root: Path) -> int:
 
 def _manifest(context: Context, existing: Scope | None) -> Scope | None:
     """Return the directory's scope with the additions from the flags, or None if neither states one. Raises Failure."""
-    given = Scope(*(tuple(context.several(flag)) for flag in ("prefix", "exclude", "kind", "policy", "role")))
+    given = Scope(*(tuple(context.flag_values(flag)) for flag in ("prefix", "exclude", "kind", "policy", "role")))
     if given == Scope():
         return existing
     if "" in given.prefixes:  # most likely an unset shell variable
         raise Failure("Error! -prefix must not be empty. To own all keys, pass -prefix=/")
-    with failing("Error! Invalid scope", ValueError):
-        given = normalized(given)
+    with fail_on_error("Error! Invalid scope", ValueError):
+        given = normalize_scope(given)
     if existing is None and given == Scope(exclusions=given.exclusions):
         existing = EVERYTHING
-    return given.joined(existing or Scope())
+    return given.union(existing or Scope())
 
 
 def _hidden(api: API, scope: Scope) -> list[str]:
     """Return the parts of the scope that the token cannot read in full."""
     sees = {f"keys under {root}" if root else "keys": may_read_all(api, "key", root) for root in scope.roots}
     sees |= {
-        "config entries": all(cluster.sees_all_entries(api, kind) for kind in KINDS if scope.owns_kind(kind)),
-        "policies and roles": not (scope.policies or scope.roles) or allowed(api, [("acl", "", "read")])[0],
+        "config entries": all(cluster.may_read_all_entries(api, kind) for kind in KINDS if scope.owns_kind(kind)),
+        "policies and roles": not (scope.policies or scope.roles) or check_permissions(api, [("acl", "", "read")])[0],
     }
     return [what for what, sees_all in sees.items() if not sees_all]
 
@@ -137,11 +144,11 @@ def _hidden(api: API, scope: Scope) -> list[str]:
 def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
     scope, values = manifest or EVERYTHING, {}
     stored, expiring = read_with_expiries(api, scope.roots, scope)
-    programs = Programs(api, stored, directory, manifest)
+    programs = ProgramStateFilter(api, stored, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
-    export.spared.update(f"{KV}/{key}" for key in owned_files if programs.leaves_out(key))
+    export.spared.update(f"{KV}/{key}" for key in owned_files if programs.is_excluded(key))
     for key, pair in stored.items():
-        if programs.leaves_out(key):
+        if programs.is_excluded(key):
             export.skipped += 1
         elif reason := cluster.runtime_use(pair, expiring):
             export.skip(f"key {key}", reason)
@@ -154,7 +161,7 @@ def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Ex
     export.add(KV, "key", values)
 
 
-def _add_entries(api: API, existing: entries.Written, scope: Scope, export: Export) -> None:
+def _add_entries(api: API, existing: entries.ParsedEntries, scope: Scope, export: Export) -> None:
     """Add the config entries. A file that already describes its entry is kept, with its name and its comments."""
     files = {}
     for stored in cluster.read_entries(api):
@@ -171,7 +178,7 @@ def _add_entries(api: API, existing: entries.Written, scope: Scope, export: Expo
                 export.spared.add(f"{CONFIG}/{file.name}")
         else:
             name = f"{stored['Kind']}/{quote(stored['Name'], safe='', errors='replace')}.json"
-            files[name] = json_file(entries.exported(stored))
+            files[name] = json_file(entries.to_exported_form(stored))
     export.add(CONFIG, "config entry", files)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import NOT_AN_AGENT, failing
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
 
@@ -68,14 +68,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     told = address_file.read(context.environ)
     address = context.text("http-addr") or context.environ.get("CONSUL_HTTP_ADDR", "") or told or DEFAULT_ADDRESS
     if address == address_file.NO_HTTP:
-        context.say("this agent has no HTTP API")
+        context.print_line("this agent has no HTTP API")
         return 0
     if "," in address:
         from pyconsul_agent.cli.http_api import require_one_address  # too slow to import for every probe
 
         require_one_address(address, is_flag=bool(context.text("http-addr")))
-    with failing(address, OSError, ValueError):
-        context.say(first_line(address, TIMEOUT_S))
+    with fail_on_error(address, OSError, ValueError):
+        context.print_line(first_line(address, TIMEOUT_S))
     return 0
 
 

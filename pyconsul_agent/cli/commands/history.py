@@ -25,7 +25,7 @@ from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.errors import ChangesGone, LockConflict, RequestFailed
 from pyconsul_agent.cli.actors import ActorNames
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
-from pyconsul_agent.cli.diffs import difference, preview, printable
+from pyconsul_agent.cli.diffs import diff_lines, preview, printable
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -56,19 +56,19 @@ def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *name
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         if len(arguments) < len(names):
-            return context.complain(f"Error! Missing {names[len(arguments)]} argument")
+            return context.print_error(f"Error! Missing {names[len(arguments)]} argument")
         if len(arguments) > len(names):
-            return context.complain(f"Error! Too many arguments (expected {len(names)}, got {len(arguments)})")
+            return context.print_error(f"Error! Too many arguments (expected {len(names)}, got {len(arguments)})")
         if context.values.get("format", "json") not in ("pretty", "json"):
-            return context.complain("Error! -format must be pretty or json")
+            return context.print_error("Error! -format must be pretty or json")
         api = context.api()
         try:
             return work(context, arguments, BlockingClient(BlockingCaller(api)))
         except (ChangesGone, LockConflict, ValueError) as error:
-            return context.complain(f"Error! {error}")
+            return context.print_error(f"Error! {error}")
         except ConsulError as error:
             is_doubtful = isinstance(error, RequestFailed) and error.outcome_unknown and "dry-run" not in context.given
-            return context.complain(f"Error! {api.explain(error)}" + OUTCOME_UNKNOWN * is_doubtful)
+            return context.print_error(f"Error! {api.explain(error)}" + OUTCOME_UNKNOWN * is_doubtful)
 
     return run
 
@@ -99,7 +99,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
     if as_json:
         context.out.writelines(f"{_json(change)}\n" for change in found)
     elif found:
-        context.say(columnize(rows))
+        context.print_line(columnize(rows))
     elif not context.on("follow"):
         context.err.write(f"No changes since {_when(found.since_time)}, or none that the token can read\n")
     context.err.writelines(_gaps(found, options))
@@ -109,7 +109,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
         try:
             for change in consul.watch_changes(found.index, **(options | {"history": found.history})):
                 line = "  ".join(map(str.ljust, _fields(change, actors), widths)).rstrip()
-                context.say(_json(change) if as_json else line)
+                context.print_line(_json(change) if as_json else line)
                 context.out.flush()
         except KeyboardInterrupt:
             return 0
@@ -119,7 +119,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
 def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOptions) -> Changes:
     """Fetch the selected changes. Without -kind, they include snapshot restores and `kv forget` operations."""
     limit = context.number("limit")
-    if not context.several("kind"):
+    if not context.flag_values("kind"):
         kinds: Sequence[Kind] = (*cast("Sequence[Kind]", options["kind"] or ("kv",)), "restore", "forget")
         try:
             return consul.changes(limit=limit, newest=True, **(options | {"kind": kinds}))
@@ -136,7 +136,7 @@ def _selectors(context: Context) -> ChangeOptions:
     if context.on("follow") and "until" in times:
         raise ValueError("-follow and -until are mutually exclusive")
     usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG
-    kinds = context.several("kind") or (() if texts["prefix"] else usual)
+    kinds = context.flag_values("kind") or (() if texts["prefix"] else usual)
     options = {**texts, **times, "kind": kinds, "node_checks": bool(texts["service"]), "stale": context.on("stale")}
     return cast("ChangeOptions", options)
 
@@ -185,7 +185,7 @@ def _fields(change: Change, actors: ActorNames | None) -> tuple[str, ...]:
     head = (str(change.index), _when(change.time), change.kind, change.node or "-", name)
     details = [*map(_field, change.fields), *([_short(change.output)] if change.output.strip() else [])]
     what = _what(change) + (f": {'; '.join(details)}" if details else "")
-    actor = () if actors is None else (actors.of_change(change),)
+    actor = () if actors is None else (actors.name_for_change(change),)
     return tuple(map(printable, (*head, *actor, what)))
 
 
@@ -228,7 +228,7 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
     key = arguments[0].removeprefix("/")
     versions = consul.kv.history(key, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
-        return context.complain(f"Error! No key exists at {key}, and the journal has no version of it")
+        return context.print_error(f"Error! No key exists at {key}, and the journal has no version of it")
     if _is_json(context):
         context.out.writelines(f"{_json(version)}\n" for version in versions)
         return 0
@@ -239,12 +239,12 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
         _show_table(context, versions, names)
     for change in _newest_event(context, consul, {"kind": "restore"}):
         if change.index > versions[-1].index:
-            context.say(
+            context.print_line(
                 f"A snapshot was restored at {_when(change.time)}, so the last version may not be the current one"
             )
     for change in _newest_event(context, consul, {"kind": "forget", "key": key}):
-        by = f" by {printable(names.of(change.actor))}" if _is_known(change.actor) else ""
-        context.say(f"Values before index {change.index} were forgotten at {_when(change.time)}{by}")
+        by = f" by {printable(names.name_for(change.actor))}" if _is_known(change.actor) else ""
+        context.print_line(f"Values before index {change.index} were forgotten at {_when(change.time)}{by}")
     return 0
 
 
@@ -256,12 +256,12 @@ def _show_table(context: Context, versions: Sequence[Version], names: ActorNames
     """Print one line per version. The actor column is omitted if no actor is known."""
     rows = [["Index", "Time", "Actor", "Flags", "Value"]]
     rows += (
-        [str(each.index), _when(each.time), printable(names.of(each.actor)), str(each.flags), _value(each)]
+        [str(each.index), _when(each.time), printable(names.name_for(each.actor)), str(each.flags), _value(each)]
         for each in versions
     )
     if not any(_is_known(each.actor) for each in versions):
         rows = [row[:2] + row[3:] for row in rows]
-    context.say(columnize(rows))
+    context.print_line(columnize(rows))
 
 
 def _newest_event(context: Context, consul: BlockingClient, selection: ChangeOptions) -> Sequence[Change]:
@@ -282,9 +282,9 @@ def _show_differences(context: Context, versions: Sequence[Version], names: Acto
     before = b""
     for version in versions:
         note = f"  {_value(version)}" if version.value is None else ""
-        actor = f"  {printable(names.of(version.actor))}" if _is_known(version.actor) else ""
-        context.say(f"=== {version.index}  {_when(version.time)}{actor}  flags {version.flags}{note}")
-        context.out.writelines(f"{line}\n" for line in (() if note else difference(before, version.value or b"")))
+        actor = f"  {printable(names.name_for(version.actor))}" if _is_known(version.actor) else ""
+        context.print_line(f"=== {version.index}  {_when(version.time)}{actor}  flags {version.flags}{note}")
+        context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, version.value or b"")))
         before = version.value or b""
 
 
@@ -302,10 +302,12 @@ def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient
     if context.on("recurse"):
         return _show_plan(context, key, consul.kv.rollback_tree(key, index, dry_run=context.on("dry-run"), cas=cas))
     if context.on("dry-run"):
-        return context.complain("Error! -dry-run requires -recurse; `kv history -diff` shows the versions of one key")
+        return context.print_error(
+            "Error! -dry-run requires -recurse; `kv history -diff` shows the versions of one key"
+        )
     if not consul.kv.rollback(key, index, cas=cas):
-        return context.complain(f"Error! Did not roll back {key}: it was modified concurrently")
-    context.say(f"Success! Rolled back {key} to version {index}")
+        return context.print_error(f"Error! Did not roll back {key}: it was modified concurrently")
+    context.print_line(f"Success! Rolled back {key} to version {index}")
     return 0
 
 
@@ -313,7 +315,7 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
     if not plan:
         names = [f"\n  {printable(key)}" for key in plan.missing[:NAMES_SHOWN]]
         names += [f"\n  and {len(plan.missing) - NAMES_SHOWN} more"] * (len(plan.missing) > NAMES_SHOWN)
-        return context.complain(f"Error! Nothing was written: {plan.reason}{''.join(names)}")
+        return context.print_error(f"Error! Nothing was written: {plan.reason}{''.join(names)}")
     rows: list[tuple[str, ...]] = [
         (step.action, printable(step.key), "" if step.value is None else preview(step.value)) for step in plan.steps
     ]
@@ -322,13 +324,15 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
     for key, reason in plan.rewound:
         context.err.write(f"Warning: this rollback changes {printable(key)}, and {reason}\n")
     if rows:
-        context.say(columnize(rows))
+        context.print_line(columnize(rows))
     spared = len(plan.locked) + len(plan.skipped)
     counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {spared} spared" if spared else "")
     if plan.done:
-        context.say(f"Success! Rolled back {counts}")
+        context.print_line(f"Success! Rolled back {counts}")
     else:
-        context.say(f"Dry run: {counts}. Nothing was written; -modify-index={plan.index} applies exactly this plan.")
+        context.print_line(
+            f"Dry run: {counts}. Nothing was written; -modify-index={plan.index} applies exactly this plan."
+        )
     return 0
 
 
@@ -342,7 +346,7 @@ def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -
         )
         return 2
     what = f"keys under {key or '/'}" if context.on("recurse") else key
-    context.say(
+    context.print_line(
         f"Success! Erased the earlier values of {what} from all journals. The Raft log and snapshots may still "
         "contain them: see the manual"
     )
@@ -364,17 +368,19 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
     kind, name = _entry_name(context)
     versions = consul.config.history(kind, name, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
-        return context.complain(f"Error! The journal has no version of {kind}/{name}")
+        return context.print_error(f"Error! The journal has no version of {kind}/{name}")
     before, names = b"", ActorNames(consul)
     for version in versions:
         if _is_json(context):
-            context.say(_json(version))
+            context.print_line(_json(version))
             continue
         note = "  (deleted)" if version.deleted else "  (not kept)" if version.entry is None else ""
-        context.say(f"=== {version.index}  {_when(version.time)}  {printable(names.of(version.actor))}{note}")
+        context.print_line(
+            f"=== {version.index}  {_when(version.time)}  {printable(names.name_for(version.actor))}{note}"
+        )
         shown = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
         text = f"{json.dumps(shown, indent=2)}\n".encode() if shown else b""
-        context.out.writelines(f"{line}\n" for line in (() if note else difference(before, text)))
+        context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, text)))
         before = text
     return 0
 
@@ -383,8 +389,8 @@ def roll_back_entry(context: Context, arguments: Sequence[str], consul: Blocking
     """Restore an earlier version of a config entry."""
     (kind, name), index = _entry_name(context), _index(arguments[0], "config history")
     if not consul.config.rollback(kind, name, index):
-        return context.complain(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")
-    context.say(f"Success! Rolled back {kind}/{name} to version {index}")
+        return context.print_error(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")
+    context.print_line(f"Success! Rolled back {kind}/{name} to version {index}")
     return 0
 
 

@@ -13,20 +13,20 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the agent's statistics, sorted by group and key."""
     if address := context.rpc_address():
         if context.wants_json():
-            return context.complain("-format=json requires the HTTP API")
+            return context.print_error("-format=json requires the HTTP API")
         from pyconsul_agent.cli import legacy
 
         return legacy.info(context, address)
     stats = context.api().read("Error querying agent", call(LocalAgent.info)).get("Stats")
     if not isinstance(stats, dict):
-        return context.complain("Agent response did not contain 'Stats' key")
+        return context.print_error("Agent response did not contain 'Stats' key")
     if context.wants_json():
-        context.say_json(stats)
+        context.print_json(stats)
         return 0
     for group, values in sorted(stats.items()):
-        context.say(f"{group}:")
+        context.print_line(f"{group}:")
         for key, value in sorted(values.items()):
-            context.say(f"\t{key} = {value}")
+            context.print_line(f"\t{key} = {value}")
     return 0
 
 

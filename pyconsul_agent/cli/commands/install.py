@@ -22,11 +22,11 @@ from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands import agent
 from pyconsul_agent.cli.commands.install_containers import docker_group
-from pyconsul_agent.cli.commands.install_outcome import PAUSE_S, examined, report
+from pyconsul_agent.cli.commands.install_outcome import PAUSE_S, diagnose_service, report
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
-from pyconsul_agent.cli.failures import Failure, failing, opening
+from pyconsul_agent.cli.failures import Failure, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag, Value
-from pyconsul_agent.cli.systemd import NAME, UNIT, call
+from pyconsul_agent.cli.systemd import NAME, UNIT, run_program
 from pyconsul_agent.config.enrolled import TOKEN_FILE_BYTES_MAX
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env.pem import plain_text
@@ -37,7 +37,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 DATA = Path("/var/lib/pyconsul")
 CONFIG = Path("/etc/pyconsul.d")
-DROP_IN = systemd.BOOTED / f"{UNIT}.d" / "first-start.conf"
+DROP_IN = systemd.SYSTEMD_RUN_DIR / f"{UNIT}.d" / "first-start.conf"
 HANDED = Path("/run/pyconsul-install")
 FIRST_FILES = ("init-file", "restore", "backup-key-file")
 FIRST_FLAGS = ("init", "trial", "join-token", "join-token-file", *FIRST_FILES)
@@ -64,7 +64,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Error: -remove cannot be combined with agent flags")
     if not context.on("dry-run") and os.geteuid() != 0:
         raise Failure("Error: install needs root: run it again with sudo, or preview the changes with -dry-run")
-    if not systemd.BOOTED.is_dir():
+    if not systemd.SYSTEMD_RUN_DIR.is_dir():
         raise Failure(
             "Error: this machine does not use systemd: configure its init system to start `pyconsul agent` instead"
         )
@@ -88,12 +88,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             "root access\n"
         )
     if context.on("dry-run"):
-        context.say(
+        context.print_line(
             f"Would create the user {NAME} and the directories {DATA} and {CONFIG} if they are missing, "
             "and start this unit."
         )
         if options.enrolled:
-            context.say(
+            context.print_line(
                 f"The flags and secrets for the first start would be passed in {HANDED}, which is then deleted."
             )
         context.out.write(f"\n# {systemd.UNIT_FILE}\n{unit.text()}")
@@ -108,15 +108,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _options(context: Context, given: Mapping[str, Value]) -> Options:
     """Return the options that the service will have, so that mistakes surface before any change. Raises Failure."""
-    paths = [*([str(CONFIG)] if CONFIG.is_dir() else []), *context.several("paths")]
+    paths = [*([str(CONFIG)] if CONFIG.is_dir() else []), *context.flag_values("paths")]
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
     is_enrolled = (DATA / IDENTITY_FILE).exists()
     as_handed = {name: str(_copy_of(name, given[name])) for name in FIRST_FILES if is_enrolled and name in given}
     if is_enrolled:
         given = _with_piped_token(given)
-    sources = agent.sources_of({"data-dir": str(DATA), **given, **as_handed, "paths": paths}, environ)
-    with failing("Error", ConfigError):
-        options = agent.options_of(sources, context.make_env())
+    sources = agent.sources_from_flags({"data-dir": str(DATA), **given, **as_handed, "paths": paths}, environ)
+    with fail_on_error("Error", ConfigError):
+        options = agent.build_options(sources, context.make_env())
     if Path(options.data_dir) != DATA:
         raise Failure(
             f"Error: the service keeps its data in {DATA}: omit -data-dir, and mount the data disk there instead"
@@ -136,7 +136,7 @@ def _with_piped_token(given: Mapping[str, Value]) -> Mapping[str, Value]:
     path = Path(str(given.get("join-token-file", "")))
     if "join-token" in given or not path.is_fifo():
         return given
-    with opening("Error: -join-token-file: "), path.open("rb") as pipe:
+    with fail_on_os_error("Error: -join-token-file: "), path.open("rb") as pipe:
         token = plain_text(pipe.read(TOKEN_FILE_BYTES_MAX))
     return {name: value for name, value in given.items() if name != "join-token-file"} | {"join-token": token}
 
@@ -179,7 +179,9 @@ def _make_account() -> None:
     try:
         pwd.getpwnam(NAME)
     except KeyError:
-        call("useradd", "--system", "--user-group", "--home-dir", str(DATA), "--shell", "/usr/sbin/nologin", NAME)
+        run_program(
+            "useradd", "--system", "--user-group", "--home-dir", str(DATA), "--shell", "/usr/sbin/nologin", NAME
+        )
     if not CONFIG.exists():
         CONFIG.mkdir()
         _share(CONFIG)
@@ -190,8 +192,8 @@ def require_runnable(program: Sequence[str]) -> None:
 
     A program under /opt/pyconsul is made readable first.
     """
-    with failing("Error", OSError):
-        releases.make_readable(releases.environment_of(program))
+    with fail_on_error("Error", OSError):
+        releases.make_readable(releases.environment_directory(program))
     if not _is_run_by_user(program):
         raise Failure(f"Error: the user {NAME} cannot run {program[0]}: install it with `sudo scripts/install`")
 
@@ -257,7 +259,7 @@ def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Op
         yield
     finally:
         _forget_first_start()
-        call("systemctl", "daemon-reload")
+        run_program("systemctl", "daemon-reload")
 
 
 def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
@@ -275,7 +277,7 @@ def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
     for name in FIRST_FILES:
         if name in given:
             copy = _copy_of(name, given[name])
-            with opening(f"Error: -{name}: "):
+            with fail_on_os_error(f"Error: -{name}: "):
                 copy.write_bytes(Path(str(given[name])).read_bytes())  # it may be a pipe
             _share(copy)
             yield f"-{name}={copy}"
@@ -304,8 +306,8 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
     has_restarted = False
     try:
         _write_unit(context, unit.text())
-        call("systemctl", "daemon-reload")
-        if f"path={unit.program[0]} " not in systemd.shown("ExecStart"):
+        run_program("systemctl", "daemon-reload")
+        if f"path={unit.program[0]} " not in systemd.unit_property("ExecStart"):
             raise Failure(f"Error: a drop-in overrides ExecStart: remove that line with `systemctl edit {NAME}`")
         if not before.is_wanted:
             return None
@@ -324,8 +326,8 @@ def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: s
     try:
         if text != earlier:
             _write_unit(context, text)
-        call("systemctl", "daemon-reload")
-        call("systemctl", "enable", UNIT)
+        run_program("systemctl", "daemon-reload")
+        run_program("systemctl", "enable", UNIT)
         if text == earlier and before.is_running and not _needed_token(options):
             return _awaited(context, options, None)
         systemd.restart()
@@ -333,7 +335,7 @@ def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: s
     except (Failure, KeyboardInterrupt) as error:
         if isinstance(error, Failure) or not systemd.state().is_running:
             if not before.is_wanted:
-                call("systemctl", "stop", UNIT)
+                run_program("systemctl", "stop", UNIT)
             _put_back(context, earlier, restart=before.is_wanted)
         raise
 
@@ -359,20 +361,20 @@ def _awaited(context: Context, options: Options, replaced: str | None) -> Outcom
         now = systemd.state()
         is_restarting = now.invocation == replaced and now.is_wanted
         if not is_restarting and (now.has_ended or invocation not in ("", now.invocation)):
-            cause = systemd.last_complaint(invocation or now.invocation)
+            cause = systemd.last_error_line(invocation or now.invocation)
             raise Failure(f"Error: {cause or f'the agent has exited: see `journalctl -u {NAME}` for the reason'}")
         if now.pid and not is_restarting:
             invocation = now.invocation
-        outcome = examined(context, options) if now.is_running and not is_restarting else None
+        outcome = diagnose_service(context, options) if now.is_running and not is_restarting else None
         waited_s = time.monotonic() - began
         is_over = waited_s >= wait_s(context)
         if outcome and (not outcome.is_broken or is_over):
             return outcome
         if is_over:
-            cause = systemd.last_complaint(invocation) or f"see `journalctl -u {NAME}`"
+            cause = systemd.last_error_line(invocation) or f"see `journalctl -u {NAME}`"
             raise Failure(f"Error: the agent is not ready after {context.text('wait')} (-wait): {cause}")
         if waited_s >= QUIET_S and not has_spoken:
-            cause = "`troubleshoot` still reports a problem" if outcome else systemd.last_complaint(invocation)
+            cause = "`troubleshoot` still reports a problem" if outcome else systemd.last_error_line(invocation)
             context.err.write(f"Waiting up to {context.text('wait')}: {cause or 'the agent is starting'}\n")
             has_spoken = True
         time.sleep(PAUSE_S)
@@ -390,29 +392,31 @@ def _put_back(context: Context, earlier: str, *, restart: bool) -> None:
     _forget_first_start()
     if systemd.UNIT_FILE.read_text(errors="replace") != earlier:
         _write_unit(context, earlier)
-    call("systemctl", "daemon-reload")
+    run_program("systemctl", "daemon-reload")
     if restart:
         systemd.restart()
 
 
 def _delete_unit() -> None:
-    call("systemctl", "disable", "--now", UNIT)
+    run_program("systemctl", "disable", "--now", UNIT)
     systemd.UNIT_FILE.unlink()
     _forget_first_start()
-    call("systemctl", "daemon-reload")
+    run_program("systemctl", "daemon-reload")
 
 
 def _remove(context: Context, *, is_installed: bool) -> int:
     if not is_installed:
-        context.say(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
+        context.print_line(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
     elif context.on("dry-run"):
         kept = f"{DATA}, {CONFIG} and the user {NAME}"
-        context.say(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would be kept.")
+        context.print_line(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would be kept.")
     else:
         _delete_unit()
-        context.say(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} were kept.")
+        context.print_line(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} were kept.")
         if (DATA / IDENTITY_FILE).exists():
-            context.say("The machine stays enrolled until `pyconsul cluster retire NODE` is run on another server.")
+            context.print_line(
+                "The machine stays enrolled until `pyconsul cluster retire NODE` is run on another server."
+            )
     return 0
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pyconsul_agent.agent.token_file import load_tokens
 from pyconsul_agent.cli import systemd
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError
@@ -25,7 +25,7 @@ def docker_group(options: Options, files: Files) -> str:
     if not options.register_containers:
         return ""
     _require_token(options, files)
-    if "DOCKER_HOST=" in systemd.shown("Environment"):
+    if "DOCKER_HOST=" in systemd.unit_property("Environment"):
         return ""
     try:
         status = SOCKET.stat()
@@ -48,7 +48,7 @@ def _require_token(options: Options, files: Files) -> None:
     tokens = options.acl.tokens
     if tokens.config_file_service_registration or tokens.default:
         return
-    with failing("Error", ConfigError):
+    with fail_on_error("Error", ConfigError):
         persisted = load_tokens(files, options.data_dir) if options.acl.enable_token_persistence else {}
     if "registration" in persisted or "default" in persisted:
         return

@@ -9,11 +9,18 @@ from collections.abc import Iterator
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE
-from pyconsul_agent.cli.commands.troubleshoot import ALIVE, ANSWER_S, Outcome, dial_member, examine, tell
+from pyconsul_agent.cli.commands.troubleshoot import (
+    ALIVE,
+    ANSWER_S,
+    Outcome,
+    diagnose_agent,
+    dial_member,
+    print_outcome,
+)
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Value
 from pyconsul_agent.cli.http_api import API, APIError
-from pyconsul_agent.cli.recovery_token import NAME, clients
+from pyconsul_agent.cli.recovery_token import FILE_NAME, candidate_clients
 from pyconsul_agent.config.options import Options, Ports
 from pyconsul_agent.hostport import endpoint, reachable
 
@@ -37,7 +44,7 @@ def _clients(context: Context, options: Options, token_file: str, *, keeps_token
         environ["CONSUL_HTTP_ADDR"] = address
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}
     own = dataclasses.replace(context, environ=environ, values=values)
-    return (dataclasses.replace(api, timeout_s=ANSWER_S) for api in clients(own, [], token_file))
+    return (dataclasses.replace(api, timeout_s=ANSWER_S) for api in candidate_clients(own, [], token_file))
 
 
 def operator_client(context: Context, options: Options) -> API:
@@ -45,32 +52,34 @@ def operator_client(context: Context, options: Options) -> API:
     return next(_clients(context, options, ADMIN_FILE, keeps_token=options.enrolled is None))
 
 
-def examined(context: Context, options: Options) -> Outcome:
+def diagnose_service(context: Context, options: Options) -> Outcome:
     """Run the `troubleshoot` checks against the service once."""
-    return examine(_clients(context, options, NAME), dial_member)
+    return diagnose_agent(_clients(context, options, FILE_NAME), dial_member)
 
 
 def report(context: Context, options: Options, outcome: Outcome, *, has_founded: bool) -> int:
     """Report the service's state, and return the exit code. Raises Failure."""
     if outcome.is_broken or outcome.seen is None:
-        tell(context, outcome)
-        return context.complain("The service is installed and keeps running, but `troubleshoot` reports problems")
+        print_outcome(context, outcome)
+        return context.print_error("The service is installed and keeps running, but `troubleshoot` reports problems")
     if not has_founded:
         alive = sum(state == ALIVE for state in outcome.seen.members.values())
         role = "server" if options.server else "client"
-        context.say(f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive}.")
+        context.print_line(f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive}.")
         if context.given.get("init"):
-            context.say("The cluster already exists. `sudo pyconsul cluster token` prints a token for another machine.")
+            context.print_line(
+                "The cluster already exists. `sudo pyconsul cluster token` prints a token for another machine."
+            )
         return 0
     tokens = {role: _join_token(context, options, role) for role in ("server", "client")}
-    context.say(
+    context.print_line(
         f"Cluster {options.datacenter} is running, with TLS, ACLs and gossip encryption. "
         f"To add machines within {TOKEN_HOURS} hours:"
     )
     command = f"sudo pyconsul install {' '.join(_join_flags(options))} -join-token-file /dev/stdin"
     for role, token in tokens.items():
-        context.say(f"  a {role}:  echo {token} | {command}")  # sudo logs its arguments, but not its input
-    context.say(f"Keep a copy of {options.data_dir}/backup.key: you need it to restore backups.")
+        context.print_line(f"  a {role}:  echo {token} | {command}")  # sudo logs its arguments, but not its input
+    context.print_line(f"Keep a copy of {options.data_dir}/backup.key: you need it to restore backups.")
     return 0
 
 

@@ -10,7 +10,7 @@ from pyconsul_agent.capabilities import OLDEST_RELEASE, Capability, Release, is_
 from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.install_outcome import operator_client
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -39,7 +39,7 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
     lacking = {capability for capability in HARMS if not release_supports(release, capability)}
     if not (options.server and lacking):
         return
-    with failing("Error: nothing was changed", ConfigError):
+    with fail_on_error("Error: nothing was changed", ConfigError):
         in_use = enrollment_features_in_use(context.make_env().files, options.data_dir)
     in_use |= _state_features_in_use(context, options, lacking)
     if harms := [harm for capability, harm in HARMS.items() if capability in lacking & in_use]:

@@ -20,7 +20,7 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import agent, install
 from pyconsul_agent.cli.commands.install_outcome import operator_client, report
 from pyconsul_agent.cli.commands.install_rollback import refuse_losing_features
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import UsageError, parse
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.config.options import Options
@@ -34,7 +34,7 @@ Smaller clusters always lose quorum, so waiting would not help.
 """
 
 
-def switch(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
+def switch_release(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
     """Make `program` the service's release, and return the exit code. Raises Failure and OSError."""
     earlier = systemd.installed_unit()
     if earlier is None:
@@ -51,7 +51,7 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
         _prepare_server(context, options)
 
     # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
-    previous_before = releases.previous()
+    previous_before = releases.previous_program()
     if not context.on("rollback"):
         _store_previous(context, earlier.program)
     try:
@@ -61,25 +61,27 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
         raise Failure(f"{failure}\nThe service stays on {releases.version_of(earlier.program)}.") from None
     finally:
         if systemd.installed_unit() == unit:
-            releases.link_commands(releases.environment_of(program), releases.environment_of(earlier.program))
+            releases.link_commands(
+                releases.environment_directory(program), releases.environment_directory(earlier.program)
+            )
         else:
             _store_previous(context, previous_before)
 
-    context.say(f"Switched from {releases.version_of(earlier.program)} to {releases.version_of(program)}.")
+    context.print_line(f"Switched from {releases.version_of(earlier.program)} to {releases.version_of(program)}.")
     if outcome is None:
-        context.say(f"The service was not running. Start it with `systemctl start {systemd.NAME}`.")
+        context.print_line(f"The service was not running. Start it with `systemctl start {systemd.NAME}`.")
         return 0
     code = report(context, options, outcome, has_founded=False)
     if code and not context.on("rollback"):
-        context.complain(f"To return to the previous release: sudo {systemd.NAME} upgrade -rollback")
+        context.print_error(f"To return to the previous release: sudo {systemd.NAME} upgrade -rollback")
     return code
 
 
 def _validated(context: Context, flags: Sequence[str]) -> Options:
     """Return the service's options as this release reads them. Raises Failure."""
-    with failing("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
+    with fail_on_error("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
         given, _ = parse(agent.FLAGS, flags)
-        options = agent.options_of(agent.sources_of(given, {}), context.make_env())
+        options = agent.build_options(agent.sources_from_flags(given, {}), context.make_env())
         check_options(options, {})
     return options
 

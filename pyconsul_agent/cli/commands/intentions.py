@@ -13,9 +13,9 @@ from typing import Any
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.mesh import Intentions
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.wire.go.gotypes import quote
@@ -37,14 +37,14 @@ CHECK_FAILED = 2
 def run_create(context: Context, arguments: Sequence[str]) -> int:
     """Create the intentions in order, stopping at the first error."""
     if context.on("allow") and context.on("deny"):
-        return context.complain("Only one of -allow or -deny may be specified.")
-    with failing("Error", ValueError):
+        return context.print_error("Only one of -allow or -deny may be specified.")
+    with fail_on_error("Error", ValueError):
         rows = [_from_file(path) for path in arguments] if context.on("file") else [_from_arguments(context, arguments)]
     api = context.api()
     for row in rows:
         if not (context.on("replace") and _replaced(api, row)):
             api.perform(f"Error creating intention {quote(_words(row))}", command_calls.new_intention().with_body(row))
-            context.say(f"Created: {_words(row)}")
+            context.print_line(f"Created: {_words(row)}")
     return 0
 
 
@@ -61,8 +61,8 @@ def _from_arguments(context: Context, arguments: Sequence[str]) -> Row:
         row[f"{side}Name"] = name if slash else text
         if slash:
             row[f"{side}NS"] = namespace
-    if context.pairs("meta"):
-        row["Meta"] = context.pairs("meta")
+    if context.flag_pairs("meta"):
+        row["Meta"] = context.flag_pairs("meta")
     return row
 
 
@@ -88,7 +88,7 @@ def _replaced(api: API, row: Row) -> bool:
     """Replace the intention with the same source and destination. Returns False if there is none. Raises Failure."""
     source, destination = _name(row, "Source"), _name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
-    with failing(f"Error looking up intention for replacement with {names}", APIError):
+    with fail_on_error(f"Error looking up intention for replacement with {names}", APIError):
         known = _found(api, source, destination)
     if known is None:
         return False
@@ -105,22 +105,22 @@ def _replaced(api: API, row: Row) -> bool:
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Show one intention, selected by ID or by source and destination."""
     if len(arguments) not in (1, 2):
-        return context.complain("command requires exactly 1 or 2 arguments")
+        return context.print_error("command requires exactly 1 or 2 arguments")
     api = context.api()
-    with failing("Error reading the intention", APIError):
+    with fail_on_error("Error reading the intention", APIError):
         row = _found(api, *arguments)
     if row is None and len(arguments) == 2:
-        return context.complain(
+        return context.print_error(
             f"Intention not found with source {quote(arguments[0])} and destination {quote(arguments[1])}"
         )
     if row is None:
-        return context.complain(f"Intention not found with ID {quote(arguments[0])}")
+        return context.print_error(f"Intention not found with ID {quote(arguments[0])}")
     if context.wants_json():
-        context.say_json(row)
+        context.print_json(row)
         return 0
-    context.say(columnize(_facts(row)))
+    context.print_line(columnize(_facts(row)))
     if row.get("Permissions"):
-        context.say("Permissions:\n" + json.dumps(row["Permissions"], indent=2, ensure_ascii=False))
+        context.print_line("Permissions:\n" + json.dumps(row["Permissions"], indent=2, ensure_ascii=False))
     return 0
 
 
@@ -150,7 +150,7 @@ def _found(api: API, *names: str) -> Row | None:
     if answer.status != 200:
         text = answer.body.decode("utf-8", "replace")
         raise APIError(f"Unexpected response {answer.status}: {text}", answer.status)
-    return _object(decoded(answer.body))
+    return _object(decode_body(answer.body))
 
 
 def _object(value: Any) -> Row:
@@ -163,53 +163,53 @@ def _object(value: Any) -> Row:
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """List all intentions, highest precedence first."""
     failed = "Failed to retrieve the intentions list"
-    with failing(failed, APIError):
+    with fail_on_error(failed, APIError):
         rows = [_object(row) for row in read_listing(context, failed, call(Intentions.all)) or ()]
     if context.wants_json():
-        context.say_json(rows)
+        context.print_json(rows)
         return 0 if rows else 2
     if not rows:
-        context.complain("There are no intentions.")
+        context.print_error("There are no intentions.")
         return 2
     columns = ("ID", "SourceName", "Action", "DestinationName", "Precedence")
     cells = [[str(row.get(name, "")) for name in columns] for row in rows]
-    context.say(columnize([["ID", "Source", "Action", "Destination", "Precedence"], *cells]))
+    context.print_line(columnize([["ID", "Source", "Action", "Destination", "Precedence"], *cells]))
     return 0
 
 
 def run_match(context: Context, arguments: Sequence[str]) -> int:
     """Show the intentions that apply to a destination or a source."""
     if len(arguments) != 1:
-        return context.complain("Error: command requires exactly one argument: src or dst")
+        return context.print_error("Error: command requires exactly one argument: src or dst")
     if context.on("source") and context.on("destination"):
-        return context.complain("Error: only one of -source or -destination may be specified")
+        return context.print_error("Error: only one of -source or -destination may be specified")
     matching = call(Intentions.matching, arguments[0], by="source" if context.on("source") else "destination")
-    with failing("Error matching the connection", APIError):
+    with fail_on_error("Error matching the connection", APIError):
         matches = _object(context.api().json(matching))
         rows = [_object(row) for row in matches.get(arguments[0]) or ()]
     if context.wants_json():
-        context.say_json(rows)
+        context.print_json(rows)
         return 0
     for row in rows:
-        context.say(_words(row))
+        context.print_line(_words(row))
     return 0
 
 
 def run_check(context: Context, arguments: Sequence[str]) -> int:
     """Report whether a source may connect to a destination. The exit code is 0 for yes, 1 for no and 2 for unknown."""
     if len(arguments) != 2:
-        context.complain("Error: command requires exactly two arguments: src and dst")
+        context.print_error("Error: command requires exactly two arguments: src and dst")
         return CHECK_FAILED
     check = call(Intentions.allows, *arguments).with_query({"source-type": "consul"})
     try:
         allowed = _object(context.api().json(check)).get("Allowed") is True
     except APIError as error:
-        context.complain(f"Error checking the connection: {error}")
+        context.print_error(f"Error checking the connection: {error}")
         return CHECK_FAILED
     if context.wants_json():
-        context.say_json({"Allowed": allowed})
+        context.print_json({"Allowed": allowed})
     else:
-        context.say("Allowed" if allowed else "Denied")
+        context.print_line("Allowed" if allowed else "Denied")
     return 0 if allowed else 1
 
 
@@ -219,11 +219,11 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete an intention by ID, or by source and destination. In the latter case, it need not exist."""
     if len(arguments) not in (1, 2):
-        return context.complain("command requires exactly 1 or 2 arguments")
+        return context.print_error("command requires exactly 1 or 2 arguments")
     by_id = call(command_calls.intention_by_id, "DELETE", arguments[0])
     removal = call(Intentions.delete, *arguments) if len(arguments) == 2 else by_id
     context.api().perform("Error deleting the intention", removal)
-    context.say("Intention deleted.")
+    context.print_line("Intention deleted.")
     return 0
 
 

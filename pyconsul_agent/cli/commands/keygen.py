@@ -13,7 +13,7 @@ KEY_BYTES = 32
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print a random key in base64."""
-    context.say(base64.b64encode(os.urandom(KEY_BYTES)).decode())
+    context.print_line(base64.b64encode(os.urandom(KEY_BYTES)).decode())
     return 0
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent.api.calls import Query
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 
@@ -29,22 +29,24 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Perform the single operation that the flags select."""
     wanted = [name for name in LISTS if context.on(name)] + [name for name in CHANGES if context.text(name)]
     if not wanted:
-        return context.complain(context.usage.removesuffix("\n"))
+        return context.print_error(context.usage.removesuffix("\n"))
     if len(wanted) > 1:
-        return context.complain("Only a single action is allowed")
+        return context.print_error("Only a single action is allowed")
     action = wanted[0]
     if not 0 <= context.number("relay-factor") <= RELAY_FACTOR_MAX:
-        return context.complain(f"Error parsing relay factor: Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]")
+        return context.print_error(
+            f"Error parsing relay factor: Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]"
+        )
     if context.on("local-only") and action not in LISTS:
-        return context.complain("Error validating local-only: local-only can only be set for list requests")
+        return context.print_error("Error validating local-only: local-only can only be set for list requests")
     if address := context.rpc_address():
         return _legacy(context, address, action)
     query = {"relay-factor": context.number("relay-factor") or None, "local-only": context.on("local-only")}
-    with failing("error", APIError):
+    with fail_on_error("error", APIError):
         if action in LISTS:
             return _list(context, action, query)
         change, text = CHANGES[action]
-        context.say(f"==> {text}")
+        context.print_line(f"==> {text}")
         context.api().body(call(change, context.text(action)).with_query(query))
     return 0
 
@@ -53,18 +55,18 @@ def _legacy(context: Context, address: str, action: str) -> int:
     from pyconsul_agent.cli import legacy
 
     if action == "list-primary" or context.on("local-only"):
-        return context.complain("The legacy RPC interface does not support -list-primary or -local-only")
+        return context.print_error("The legacy RPC interface does not support -list-primary or -local-only")
     return legacy.keyring(context, address, action, LISTS["list"][1] if action == "list" else CHANGES[action][1])
 
 
 def _list(context: Context, action: str, query: Query) -> int:
     field, text = LISTS[action]
     if context.wants_json():
-        context.say_json(context.api().json(call(Operator.keyrings).with_query(query)))
+        context.print_json(context.api().json(call(Operator.keyrings).with_query(query)))
         return 0
-    context.say(f"==> {text}")
+    context.print_line(f"==> {text}")
     for answer in context.api().json(call(Operator.keyrings).with_query(query)):
-        context.say(_pool(answer, answer.get(field) or {}))
+        context.print_line(_pool(answer, answer.get(field) or {}))
     return 0
 
 

@@ -23,11 +23,11 @@ from pyconsul_agent.api.kv_calls import (
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
-from pyconsul_agent.cli.rights import allowed, reads_prefix
-from pyconsul_agent.cli.tables import tab_stops
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
+from pyconsul_agent.cli.rights import check_permissions, may_read_prefix
+from pyconsul_agent.cli.tables import align_to_tab_stops
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 
@@ -41,11 +41,11 @@ Pair = Mapping[str, Any]
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
     """Print a key's value, all pairs under a prefix, or the key names under a prefix."""
-    at_most(arguments, 1)
+    check_max_arguments(arguments, 1)
     key = arguments[0].removeprefix("/") if arguments else ""
     many = context.on("recurse") or context.on("keys")
     if not key and not many:
-        return context.complain("Error! Missing KEY argument")
+        return context.print_error("Error! Missing KEY argument")
     if context.on("expiry"):
         return _show_expiries(context, key)
     if context.on("keys"):
@@ -59,20 +59,20 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     except APIError as error:
         from pyconsul_agent.cli.key_errors import key_error
 
-        return context.complain(f"Error querying Consul agent: {key_error(api, error.status, str(error))}")
+        return context.print_error(f"Error querying Consul agent: {key_error(api, error.status, str(error))}")
     if as_json and (many or rows):
-        context.say_json(rows if many else rows[0])
+        context.print_json(rows if many else rows[0])
     elif context.on("keys"):
         for name in rows:
-            context.say(name)
+            context.print_line(name)
     elif context.on("recurse"):
         _print_tree(context, rows)
     elif not rows:
-        return context.complain(f"Error! No key exists at: {key}")
+        return context.print_error(f"Error! No key exists at: {key}")
     elif context.on("detailed"):
         context.out.write(_details(context, rows[0]))
     else:
-        context.say(_value(context, rows[0]))
+        context.print_line(_value(context, rows[0]))
     if many:
         _warn_of_hidden_keys(context, api, key, reply)
     return 0
@@ -84,12 +84,12 @@ def _show_expiries(context: Context, key: str) -> int:
     try:
         rows = context.api().json(read)
     except APIError as error:
-        return context.complain(f"Error querying Consul agent: {NO_EXPIRY if error.status == 404 else error}")
+        return context.print_error(f"Error querying Consul agent: {NO_EXPIRY if error.status == 404 else error}")
     if context.wants_json():
-        context.say_json(rows)
+        context.print_json(rows)
         return 0
     for row in rows:
-        context.say(f"{printable(row['Key'])} expires in {row['Remaining']} (written with {row['ExpireAfter']})")
+        context.print_line(f"{printable(row['Key'])} expires in {row['Remaining']} (written with {row['ExpireAfter']})")
     if not rows:
         context.err.write(f"No expiring keys are visible to this token at: {key or '/'}\n")
     return 0
@@ -97,16 +97,16 @@ def _show_expiries(context: Context, key: str) -> int:
 
 def _rows(reply: Reply) -> Sequence[Any]:
     """Return the pairs or key names in a response. Raises APIError."""
-    return [] if reply.status == 404 else decoded(expect_ok(reply).body) or []
+    return [] if reply.status == 404 else decode_body(expect_ok(reply).body) or []
 
 
 def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, *, always_ask: bool = False) -> None:
     """Warn if ACLs may have hidden keys. compat: Consul prints such a tree as if it were complete."""
     if reply.is_filtered:
-        context.complain("Warning: the result is incomplete: ACLs hide some keys from the token")
+        context.print_error("Warning: the result is incomplete: ACLs hide some keys from the token")
     # With a default policy of allow and no token, ACLs are usually disabled, and the query would just fail.
     elif (always_ask or reply.is_filtered is None or api.connection.token) and (doubt := _doubt(api, prefix)):
-        context.complain(f"Warning: the result may be incomplete: {doubt}")
+        context.print_error(f"Warning: the result may be incomplete: {doubt}")
 
 
 def _doubt(api: API, prefix: str) -> str:
@@ -118,9 +118,9 @@ def _doubt(api: API, prefix: str) -> str:
         # Consul and pyconsul 0.3.0 cannot report whether a more specific rule denies some keys, so they are only asked
         # about the prefix. The second name represents the keys under it: it matches the prefix rule, not an exact-key
         # rule.
-        reads_all = reads_prefix(api, "key", prefix)
+        reads_all = may_read_prefix(api, "key", prefix)
         if reads_all is None:
-            reads_all = all(allowed(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
+            reads_all = all(check_permissions(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
     except APIError as error:
         return f"the token's permissions could not be determined: {error}"
     if reads_all:
@@ -134,10 +134,10 @@ def _doubt(api: API, prefix: str) -> str:
 def _print_tree(context: Context, pairs: Sequence[Pair]) -> None:
     for index, pair in enumerate(pairs):
         if not context.on("detailed"):
-            context.say(f"{pair['Key']}:{_value(context, pair)}")
+            context.print_line(f"{pair['Key']}:{_value(context, pair)}")
             continue
         if index:
-            context.say()
+            context.print_line()
         context.out.write(_details(context, pair))
 
 
@@ -158,7 +158,7 @@ def _details(context: Context, pair: Pair) -> str:
         ("Session", str(pair.get("Session") or "-")),
         ("Value", _value(context, pair)),
     ]
-    return f"{tab_stops(rows)}\n"
+    return f"{align_to_tab_stops(rows)}\n"
 
 
 # --- put -----------------------------------------------------------------------------------------------------------
@@ -168,16 +168,16 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     """Write one key, with or without a condition."""
     session = context.text("session")
     if not arguments:
-        return context.complain("Error! Missing KEY argument")
+        return context.print_error("Error! Missing KEY argument")
     if len(arguments) > 2:
-        return context.complain(f"Error! Too many arguments (expected 1 or 2, got {len(arguments)})")
+        return context.print_error(f"Error! Too many arguments (expected 1 or 2, got {len(arguments)})")
     if (context.on("acquire") or context.on("release")) and not session:
-        return context.complain("Error! Missing -session (required with -acquire and -release)")
+        return context.print_error("Error! Missing -session (required with -acquire and -release)")
     key = arguments[0]
-    data = data_of(context, arguments[1]) if len(arguments) == 2 else b""
+    data = read_data_argument(context, arguments[1]) if len(arguments) == 2 else b""
     if context.on("base64"):
         # compat: Consul prints this error, but then writes an empty value and exits with 0.
-        with failing("Error! Cannot base 64 decode data", ValueError):
+        with fail_on_error("Error! Cannot base 64 decode data", ValueError):
             data = from_base64(data.decode("utf-8", "surrogateescape"))
     condition: dict[str, str | int] = {}
     index = context.number("modify-index")
@@ -194,11 +194,11 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     else:
         texts = (f"Success! Data written to: {key}", "")
     if key.startswith("/"):
-        return context.complain(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
+        return context.print_error(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
     write = call(write_key, key, data, context.number("flags"), {}, **condition)
     if not _perform_write(context, write) and texts[1]:
-        return context.complain(texts[1])
-    context.say(texts[0])
+        return context.print_error(texts[1])
+    context.print_line(texts[0])
     return 0
 
 
@@ -214,10 +214,10 @@ def _perform_write(context: Context, write: Call[bool]) -> bool:
         raise Failure(f"Error! Failed writing data: {reason}") from None
 
 
-def data_of(context: Context, text: str) -> bytes:
+def read_data_argument(context: Context, text: str) -> bytes:
     """Return the DATA argument's value: a literal, the contents of `@file`, or stdin for `-`."""
     if text.startswith("@"):
-        with opening("Error! Failed to read file: "), open(text[1:], "rb") as file:
+        with fail_on_os_error("Error! Failed to read file: "), open(text[1:], "rb") as file:
             return file.read()
     if text == "-":
         return context.stdin.read(STDIN_BYTES_MAX)
@@ -229,22 +229,24 @@ def data_of(context: Context, text: str) -> bytes:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete a key, or all keys under a prefix."""
-    at_most(arguments, 1, "Error! ")
+    check_max_arguments(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
     index = context.number("modify-index")
     if not key and not context.on("recurse"):
-        return context.complain("Error! Missing KEY argument")
+        return context.print_error("Error! Missing KEY argument")
     if index and not context.on("cas"):
-        return context.complain("Cannot specify -modify-index without -cas!")
+        return context.print_error("Cannot specify -modify-index without -cas!")
     if context.on("cas") and not index:
-        return context.complain("Cannot delete a key that does not exist. Provide a -modify-index greater than than 0.")
+        return context.print_error(
+            "Cannot delete a key that does not exist. Provide a -modify-index greater than than 0."
+        )
     if context.on("cas") and context.on("recurse"):
-        return context.complain("Cannot specify both -cas and -recurse!")
+        return context.print_error("Cannot specify both -cas and -recurse!")
     what = "prefix" if context.on("recurse") else "key"
     removal = call(delete_tree, key, {}) if context.on("recurse") else call(delete_key, key, index or None, {})
     if not context.api().perform(f"Error! Did not delete {what} {key}", removal) and context.on("cas"):
-        return context.complain(f"Error! Did not delete key {key}: CAS failed")
-    context.say(f"Success! Deleted {'keys with prefix' if context.on('recurse') else 'key'}: {key}")
+        return context.print_error(f"Error! Did not delete key {key}: CAS failed")
+    context.print_line(f"Success! Deleted {'keys with prefix' if context.on('recurse') else 'key'}: {key}")
     return 0
 
 
@@ -253,17 +255,17 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
     """Print all keys under a prefix as JSON."""
-    at_most(arguments, 1, "Error! ")
+    check_max_arguments(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
     context.wants_json()  # both formats are JSON
     if "backup" in context.given:
         _print_export(context, _keys_in_backup(context, key))
         return 0
     if "backup-key-file" in context.given:
-        return context.complain("Error! -backup-key-file needs -backup")
+        return context.print_error("Error! -backup-key-file needs -backup")
     api = context.api()
     with (
-        failing("Error querying Consul agent", APIError),
+        fail_on_error("Error querying Consul agent", APIError),
         Progress(context.err, "Exporting", shown=not context.out.isatty()) as progress,
     ):
         reply = api.counted_reply(call(read_tree, key, {}), progress.add)
@@ -295,7 +297,7 @@ def _print_export(context: Context, pairs: Sequence[Pair]) -> None:
     text = json.dumps(exported, indent="\t", ensure_ascii=False)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
-    context.say(text)
+    context.print_line(text)
 
 
 GET = Command(

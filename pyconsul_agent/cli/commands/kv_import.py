@@ -11,12 +11,12 @@ from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.kv_calls import is_url_safe_key, read_any_key, write_any_key
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
-from pyconsul_agent.cli.commands.kv import Pair, data_of
-from pyconsul_agent.cli.diffs import difference, printable
-from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.commands.kv import Pair, read_data_argument
+from pyconsul_agent.cli.diffs import diff_lines, printable
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
-from pyconsul_agent.cli.rights import allowed
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
+from pyconsul_agent.cli.rights import check_permissions
 from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError
@@ -46,18 +46,18 @@ class Entry(GoStruct):
 def run_import(context: Context, arguments: Sequence[str]) -> int:
     """Write the output of `kv export` or of a recursive API read. Nothing is written if any entry is malformed."""
     if not arguments:
-        return context.complain("Error! Missing DATA argument")
-    at_most(arguments, 1, "Error! ")
-    if not (data := data_of(context, arguments[0])):
-        return context.complain("Error! Empty DATA argument")
-    with failing("Cannot unmarshal data", ValueError, DecodeError):
+        return context.print_error("Error! Missing DATA argument")
+    check_max_arguments(arguments, 1, "Error! ")
+    if not (data := read_data_argument(context, arguments[0])):
+        return context.print_error("Error! Empty DATA argument")
+    with fail_on_error("Cannot unmarshal data", ValueError, DecodeError):
         entries = _entries(data)
     api = context.api()
     prefix = context.text("prefix").rstrip("/")
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
     for key, entry in keyed:  # compat: Consul writes the keys that precede a malformed key
         if problem := _malformed(key, entry):
-            return context.complain(problem)
+            return context.print_error(problem)
     _warn_of_program_state(context, dict(keyed))
     if context.on("dry-run"):
         return _compare(context, api, dict(keyed)) or _foresee(context, api, keyed)
@@ -71,7 +71,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
             except APIError as error:
                 rest = f"\n{_incomplete(written, len(keyed), error)}" if written else ""
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None
-            context.say(f"Imported: {key}")
+            context.print_line(f"Imported: {key}")
             progress.add(1)
     return 0
 
@@ -100,18 +100,18 @@ def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
     """Print what an import would change, as a diff."""
     added = changed = 0
     for key, entry in entries.items():
-        with failing(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
+        with fail_on_error(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
             value, present = from_base64(entry.value), _present(api, key)
         old, flags = (base64.b64decode(present["Value"] or ""), present["Flags"]) if present else (b"", 0)
         if present and (old, flags) == (value, entry.flags):
             continue
         added, changed = added + (not present), changed + bool(present)
-        context.say(f"--- {printable(key) if present else '/dev/null'}\n+++ {printable(key)}")
+        context.print_line(f"--- {printable(key) if present else '/dev/null'}\n+++ {printable(key)}")
         if flags != entry.flags:
-            context.say(f"Flags: {flags} -> {entry.flags}")
-        context.out.writelines(f"{line}\n" for line in difference(old, value))
+            context.print_line(f"Flags: {flags} -> {entry.flags}")
+        context.out.writelines(f"{line}\n" for line in diff_lines(old, value))
     unchanged = len(entries) - added - changed
-    context.say(f"Dry run: {added} to add, {changed} to change, {unchanged} unchanged. Nothing was written.")
+    context.print_line(f"Dry run: {added} to add, {changed} to change, {unchanged} unchanged. Nothing was written.")
     return 0
 
 
@@ -119,10 +119,10 @@ def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> 
     """Report the keys at which an import would fail."""
     values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
     requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not is_url_safe_key(key)]
-    with failing("Error! Cannot tell whether the import would succeed", APIError):
-        stops = [*too_large(api, values, requests), *_forbidden(api, list(dict(keyed)))]
+    with fail_on_error("Error! Cannot tell whether the import would succeed", APIError):
+        stops = [*oversized_keys(api, values, requests), *_forbidden(api, list(dict(keyed)))]
     for key, reason in stops:
-        context.complain(f"Error! The import would stop at key {printable(key)}: {reason}")
+        context.print_error(f"Error! The import would stop at key {printable(key)}: {reason}")
     return 1 if stops else 0
 
 
@@ -134,7 +134,7 @@ def _present(api: API, key: str) -> Pair | None:
     answer = api.reply(read)
     if answer.status == 409 and find_code(answer.body.decode(errors="replace"), ErrorCode.KEY_MISSING):
         return None
-    results = decoded(expect_ok(answer).body)["Results"]
+    results = decode_body(expect_ok(answer).body)["Results"]
     if not results:
         raise APIError("Permission denied")
     pair: Pair = results[0]["KV"]
@@ -180,10 +180,10 @@ def _malformed(key: str, entry: Entry) -> str | None:
     return None if key else "Error! An entry has no key"
 
 
-def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
+def oversized_keys(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
     """Yield the keys that exceed a size limit, with the reason. Raises APIError."""
     answer = api.reply(call(LocalAgent.info))
-    shown = (decoded(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
+    shown = (decode_body(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
     most = shown.get("KVMaxValueSize") or VALUE_BYTES_USUAL
     doubt = "" if shown else " by default (reading the agent's setting needs agent:read)"
     for key, size in values:
@@ -204,7 +204,7 @@ def _is_strict(version: str) -> bool:
 
 def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield the keys that the token may not write, with the reason. Raises APIError."""
-    for key, is_allowed in zip(keys, allowed(api, [("key", key, "write") for key in keys]), strict=True):
+    for key, is_allowed in zip(keys, check_permissions(api, [("key", key, "write") for key in keys]), strict=True):
         if not is_allowed:
             yield key, "the token lacks key:write"
 

@@ -9,8 +9,8 @@ from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Con
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import decoded, expect_ok
-from pyconsul_agent.cli.listings import needing
+from pyconsul_agent.cli.http_api import decode_body, expect_ok
+from pyconsul_agent.cli.listings import fail_on_api_error
 
 SOURCES = {
     "command": "set by `kv keep`",
@@ -24,20 +24,20 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
     as_json, body = context.wants_json(), _body(context, arguments)
     api = context.api()
     needed = "operator:read" if body is None else "operator:write"
-    with needing(api, needed, "Error! Cannot read or change which values are kept"):
+    with fail_on_api_error(api, needed, "Error! Cannot read or change which values are kept"):
         reply = api.reply(command_calls.kept_values(body))
         if reply.status == 404:
             raise Failure("Error! This agent runs Consul or an older pyconsul")
-        kept = decoded(reply.body if reply.status == 409 else expect_ok(reply).body)
+        kept = decode_body(reply.body if reply.status == 409 else expect_ok(reply).body)
     if kept["WouldErase"]:
-        return context.complain(
+        return context.print_error(
             f"Error! Nothing was changed. Values are currently kept for {_keys(kept['Prefixes'])}, and the new list "
             "would erase some of them. List all prefixes that you want to keep, or confirm with -erase."
         )
     if as_json:
-        context.say_json(kept)
+        context.print_json(kept)
     else:
-        context.say(
+        context.print_line(
             f"Earlier values are kept for {_keys(kept['Prefixes'])} ({SOURCES.get(kept['Source'], 'unknown')})."
         )
     if kept["Pending"]:

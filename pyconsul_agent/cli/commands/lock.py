@@ -17,7 +17,7 @@ from pyconsul_agent.api.sessions import SESSION
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.lock_holders import run_holders
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, call
 from pyconsul_agent.cli.process_group import TICK_S, ProcessGroup
@@ -52,19 +52,19 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     limit = context.number("n")
     timeout_s = parse_duration(context.text("timeout")) / 1e9
     if limit <= 0:
-        return context.complain("Lock holder limit must be positive")
+        return context.print_error("Lock holder limit must be positive")
     if len(arguments) < 2:
-        return context.complain("Key prefix and child command must be specified")
+        return context.print_error("Key prefix and child command must be specified")
     if timeout_s < 0:
-        return context.complain("Timeout must be positive")
+        return context.print_error("Timeout must be positive")
     if context.number("monitor-retry") < 0:
-        return context.complain("Number for 'monitor-retry' must be >= 0")
+        return context.print_error("Number for 'monitor-retry' must be >= 0")
     prefix, words = arguments[0].removeprefix("/"), arguments[1:]
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
     name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
     terms = LockSettings(name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_S, context.number("monitor-retry"))
-    with failing("Lock setup failed", ValueError):
+    with fail_on_error("Lock setup failed", ValueError):
         one_run = _Run(context, api, prefix, limit, terms)
     return one_run.run(words)
 
@@ -91,7 +91,7 @@ class _Run:
 
     def _tell(self, text: str) -> None:
         if self._context.on("verbose"):
-            self._context.say(text)
+            self._context.print_line(text)
             self._context.out.flush()
 
     def _stop(self, number: int, frame: object) -> None:
@@ -108,14 +108,14 @@ class _Run:
             self._acquire()
         except (_Interrupted, LockTimeout):
             run_blocking(self._hold.give_up())
-            return self._context.complain("Shutdown triggered or timeout during lock acquisition")
+            return self._context.print_error("Shutdown triggered or timeout during lock acquisition")
         except ConsulError as error:
-            return self._context.complain(f"Lock acquisition failed: {self._explained(error)}")
+            return self._context.print_error(f"Lock acquisition failed: {self._explained(error)}")
         keeper = BackgroundThread("lock", self._caller, self._hold.keep)
         code = 0
         try:
             if self._is_stopped:
-                self._context.complain("Shutdown triggered during lock acquisition")
+                self._context.print_error("Shutdown triggered during lock acquisition")
                 code = self._cut_short()
             else:
                 code = self._with_child(words)
@@ -137,11 +137,11 @@ class _Run:
         try:
             run_blocking(self._hold.release())
         except ConsulError as error:
-            return self._context.complain(f"Lock release failed: {self._explained(error)}")
+            return self._context.print_error(f"Lock release failed: {self._explained(error)}")
         try:
             is_gone = run_blocking(self._hold.clean_up())
         except ConsulError as error:
-            return self._context.complain(f"Lock cleanup failed: {self._explained(error)}")
+            return self._context.print_error(f"Lock cleanup failed: {self._explained(error)}")
         self._tell("Cleanup succeeded" if is_gone else "Cleanup aborted, lock in use")
         return 0
 
@@ -160,7 +160,7 @@ class _Run:
         self._tell("Starting handler")
         if context.on("pass-stdin"):
             self._tell("Stdin passed to handler process")
-        arguments = children.arguments_of(words, shell=context.on("shell"), environ=context.environ)
+        arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
         environ = {**context.environ, HELD_VARIABLE: "true"}
         stdin = context.stdin.fileno() if context.on("pass-stdin") else subprocess.DEVNULL
         if self._hold.lost:  # writing to a pipe with no reader may have blocked this process
@@ -168,7 +168,7 @@ class _Run:
         try:
             child = ProcessGroup(arguments, environ, stdin=stdin, out=context.out, err=context.err)
         except OSError as error:
-            context.complain(f"Error starting handler: {children.could_not_start(arguments[0], error)}")
+            context.print_error(f"Error starting handler: {children.could_not_start(arguments[0], error)}")
             self._tell("Child terminated, releasing lock")
             return CHILD_FAILED if context.on("child-exit-code") else 0
         code = self._supervise(child)  # if this raises, the guard kills the program when we exit
@@ -200,13 +200,13 @@ class _Run:
         return CHILD_FAILED if self._is_interrupted and self._context.on("child-exit-code") else 0
 
     def _say_lost(self) -> int:
-        self._context.complain(f"Lock lost: {self._hold.lost}")
+        self._context.print_error(f"Lock lost: {self._hold.lost}")
         return LOCK_LOST
 
     def _ended_badly(self, child: ProcessGroup) -> bool:
-        problem = children.outcome(child.poll() or 0)
+        problem = children.describe_exit(child.poll() or 0)
         if problem:
-            self._context.complain(f"Error running handler: {problem}")
+            self._context.print_error(f"Error running handler: {problem}")
         return bool(problem)
 
     def _end(self, child: ProcessGroup, why: str) -> None:

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.http_api import API, call
-from pyconsul_agent.cli.listings import needing
+from pyconsul_agent.cli.listings import fail_on_api_error
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -24,23 +24,27 @@ Holder = dict[str, str]
 def run_holders(context: Context, arguments: Sequence[str]) -> int:
     """Show the holders under a prefix. With -break, destroy their sessions."""
     if len(arguments) != 1:
-        return context.complain("-show and -break take the lock's prefix or key, and cannot be combined with a command")
+        return context.print_error(
+            "-show and -break take the lock's prefix or key, and cannot be combined with a command"
+        )
     api, prefix, as_json = context.api(), arguments[0].strip("/"), context.wants_json()
-    with needing(api, "key:read on the prefix", "Error reading the lock"):
+    with fail_on_api_error(api, "key:read on the prefix", "Error reading the lock"):
         holders = _holders(api, prefix)
     if context.on("break"):
         for holder in holders:
-            with needing(api, "session:write on the holder's node", f"Error destroying session {holder['Session']}"):
+            with fail_on_api_error(
+                api, "session:write on the holder's node", f"Error destroying session {holder['Session']}"
+            ):
                 api.body(call(Sessions.destroy, holder["Session"]))
     if as_json:
-        context.say_json(holders)
+        context.print_json(holders)
     elif not holders:
-        context.say(f"No session holds a lock at {quote(prefix)}")
+        context.print_line(f"No session holds a lock at {quote(prefix)}")
     else:
         columns = ("Key", "Node", "Session", "Name")
-        context.say(columnize([columns, *([printable(holder[name]) for name in columns] for holder in holders)]))
+        context.print_line(columnize([columns, *([printable(holder[name]) for name in columns] for holder in holders)]))
         if context.on("break"):
-            context.say(
+            context.print_line(
                 "Destroyed the sessions above, which also releases their other locks. "
                 "The next holder may have to wait for the lock delay, by default 15 seconds."
             )

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.cli.listings import read_listing
-from pyconsul_agent.cli.orders import NODE, give_order, target_node
+from pyconsul_agent.cli.node_operations import NODE, submit_node_operation, target_node
 from pyconsul_agent.wire.go.gotypes import quote
 
 NODE_CHECK = "_node_maintenance"
@@ -25,11 +25,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Enable, disable or show maintenance mode."""
     enable, disable, service = context.on("enable"), context.on("disable"), context.text("service")
     if enable and disable:
-        return context.complain("Only one of -enable or -disable may be provided")
+        return context.print_error("Only one of -enable or -disable may be provided")
     if not enable and context.text("reason"):
-        return context.complain("Reason may only be provided with -enable")
+        return context.print_error("Reason may only be provided with -enable")
     if not enable and not disable and service:
-        return context.complain("Service requires either -enable or -disable")
+        return context.print_error("Service requires either -enable or -disable")
     node = target_node(context)
     if not enable and not disable:
         return _show(context, node)
@@ -37,11 +37,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     failed = f"Error {'enabling' if enable else 'disabling'} {what} maintenance"
     named = f" for {quote(service)}" if service else ""
     if node and "service" in context.given and not service:
-        return context.complain("-service is empty")
+        return context.print_error("-service is empty")
     try:
         if node:
             query = {"node": node, "service": service, "enable": str(enable).lower(), "reason": context.text("reason")}
-            give_order(context, failed, command_calls.node_operation("maintenance", query))
+            submit_node_operation(context, failed, command_calls.node_operation("maintenance", query))
             named += f" on {node}"
         else:
             switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
@@ -50,7 +50,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if candidates := _instance_ids(context, node, service):
             raise Failure(f"{failure}\n-service takes an ID. The instances of that service are: {candidates}") from None
         raise
-    context.say(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
+    context.print_line(f"{what.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{named}")
     return 0
 
 
@@ -72,7 +72,9 @@ def _show(context: Context, node: str) -> int:
     if node:
         checks = {each["CheckID"]: each for each in read_listing(context, failed, call(Health.node_checks, node)) or ()}
         if not checks and not (context.api().read(failed, call(Catalog.node, node)) or {}).get("Node"):
-            return context.complain(f"There is no node {quote(node)} in the catalog, or ACLs hide it from this token")
+            return context.print_error(
+                f"There is no node {quote(node)} in the catalog, or ACLs hide it from this token"
+            )
     else:
         node = context.api().read("Error querying Consul agent", call(LocalAgent.info))["Config"]["NodeName"]
         checks = context.api().read(failed, call(LocalAgent.checks)) or {}
@@ -82,12 +84,12 @@ def _show(context: Context, node: str) -> int:
         if check_id == NODE_CHECK or check_id.startswith(SERVICE_CHECK_PREFIX)
     ]
     if context.wants_json():
-        context.say_json(rows)
+        context.print_json(rows)
         return 0
     for row in rows:
         service_id = printable(row["ServiceID"])
         subject = f"Service:\n  ID:     {service_id}" if service_id else f"Node:\n  Name:   {printable(node)}"
-        context.say(f"{subject}\n  Reason: {printable(row['Reason'])}\n")
+        context.print_line(f"{subject}\n  Reason: {printable(row['Reason'])}\n")
     return 0
 
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, PARTITION, Command, Context
-from pyconsul_agent.cli.failures import NOT_AN_AGENT, failing
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colored, paint
+from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_color
 from pyconsul_agent.hostport import endpoint
 
 NOTHING_TO_SHOW = 2
@@ -26,9 +26,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     wanted = _status_test(context.text("status"))
     if address := context.rpc_address():
         if context.text("filter"):
-            return context.complain("-filter requires the HTTP API: the legacy RPC interface does not support filters")
+            return context.print_error(
+                "-filter requires the HTTP API: the legacy RPC interface does not support filters"
+            )
         if context.wants_json():
-            return context.complain("-format=json requires the HTTP API")
+            return context.print_error("-format=json requires the HTTP API")
         from pyconsul_agent.cli import legacy
 
         return legacy.members(context, address, wanted)
@@ -37,22 +39,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     more = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
     members = read_listing(context, "Error retrieving members", listing.with_query(more))
     if isinstance(members, dict):  # Nomad has the same route
-        return context.complain(f"Error retrieving members: {NOT_AN_AGENT}")
+        return context.print_error(f"Error retrieving members: {NOT_AN_AGENT}")
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]
     shown.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
     if context.wants_json():
-        context.say_json([{**member, "Status": _status(member)} for member in shown])
+        context.print_json([{**member, "Status": _status(member)} for member in shown])
         return 0 if shown else NOTHING_TO_SHOW
     if not shown:
         return NOTHING_TO_SHOW
     table = columnize(_detailed(shown) if context.on("detailed") else _standard(shown))
-    context.say(_painted(table) if colored(context.out, context.environ) else table)
+    context.print_line(_painted(table) if supports_color(context.out, context.environ) else table)
     return 0
 
 
 def _painted(table: str) -> str:
     """Return the table with each member's status colored."""
-    return STATUS_COLUMN.sub(lambda found: found[1] + paint(found[2], COLORS[found[2]]), table)
+    return STATUS_COLUMN.sub(lambda found: found[1] + colorize(found[2], COLORS[found[2]]), table)
 
 
 def _status_test(pattern: str) -> Callable[[str], bool]:
@@ -61,7 +63,7 @@ def _status_test(pattern: str) -> Callable[[str], bool]:
         return lambda status: True
     from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
-    with failing("Failed to compile status regexp", BadRegexp):
+    with fail_on_error("Failed to compile status regexp", BadRegexp):
         return compile_regexp(pattern).matches
 
 

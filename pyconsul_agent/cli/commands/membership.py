@@ -14,9 +14,9 @@ from pyconsul_agent.wire.cloud_join import refusal_of_join
 def run_join(context: Context, addresses: Sequence[str]) -> int:
     """Join each address, and succeed if at least one responds."""
     if not addresses:
-        return context.misused("At least one address to join must be specified.")
+        return context.usage_error("At least one address to join must be specified.")
     if refusal := next(filter(None, map(refusal_of_join, addresses)), None):
-        return context.complain(refusal)
+        return context.print_error(refusal)
     if address := context.rpc_address():
         from pyconsul_agent.cli import legacy
 
@@ -28,17 +28,17 @@ def run_join(context: Context, addresses: Sequence[str]) -> int:
             api.body(call(LocalAgent.join, address, wan=context.on("wan")))
             joined += 1
         except APIError as error:
-            context.complain(f"Error joining address '{address}': {error}")
+            context.print_error(f"Error joining address '{address}': {error}")
     if not joined:
-        return context.complain("Failed to join any nodes.")
-    context.say(f"Successfully joined cluster by contacting {joined} nodes.")
+        return context.print_error("Failed to join any nodes.")
+    context.print_line(f"Successfully joined cluster by contacting {joined} nodes.")
     return 0
 
 
 def run_leave(context: Context, arguments: Sequence[str]) -> int:
     """Make the agent leave and stop."""
     if arguments:
-        context.complain(f"Error found unexpected args: [{' '.join(arguments)}]")
+        context.print_error(f"Error found unexpected args: [{' '.join(arguments)}]")
         context.out.write(context.usage)
         return 1
     if address := context.rpc_address():
@@ -46,19 +46,19 @@ def run_leave(context: Context, arguments: Sequence[str]) -> int:
 
         return legacy.leave(context, address)
     context.api().perform("Error leaving", call(LocalAgent.leave))
-    context.say("Graceful leave complete")
+    context.print_line("Graceful leave complete")
     return 0
 
 
 def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
     """Mark a failed member as having left the cluster."""
     if len(nodes) != 1:
-        return context.misused("A single node name must be specified to force leave.")
+        return context.usage_error("A single node name must be specified to force leave.")
     if address := context.rpc_address():
         from pyconsul_agent.cli import legacy
 
         if context.on("wan"):
-            return context.complain("-wan requires the HTTP API")
+            return context.print_error("-wan requires the HTTP API")
         return legacy.force_leave(context, address, nodes[0])
     removal = call(LocalAgent.force_leave, nodes[0], prune=context.on("prune"))
     context.api().perform("Error force leaving", removal.with_query({"wan": context.on("wan")}))
@@ -72,7 +72,7 @@ def run_reload(context: Context, arguments: Sequence[str]) -> int:
 
         return legacy.reload(context, address)
     context.api().perform("Error reloading", call(LocalAgent.reload))
-    context.say("Configuration reload triggered")
+    context.print_line("Configuration reload triggered")
     return 0
 
 

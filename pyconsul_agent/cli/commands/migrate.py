@@ -11,7 +11,7 @@ from functools import partial
 
 from pyconsul_agent.api.operator import Snapshots
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
-from pyconsul_agent.cli.commands.validate import judged
+from pyconsul_agent.cli.commands.validate import validate_options
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import ConfigError, DecodeError
@@ -23,7 +23,7 @@ from pyconsul_agent.wire.snapshot import ArchiveReader
 
 PIECE_BYTES = 64 * 1024
 NAMES_SHOWN = 8
-OF_FLAGS = {"data_dir": "/opt/consul"}
+ASSUMED_FLAGS = {"data_dir": "/opt/consul"}
 """Assumed values for required keys that are often passed as agent flags, which this check cannot see."""
 UNKNOWN = "A snapshot does not show the following, so check them yourself:"
 STOPS = 2
@@ -33,19 +33,19 @@ STOPS = 2
 def run_check(context: Context, paths: Sequence[str]) -> int:
     """Read the cluster state and the configuration files, and print any incompatibilities."""
     if missing := [path for path in paths if not os.path.exists(path)]:
-        return context.complain(f"Error reading configuration: {missing[0]} does not exist")
+        return context.print_error(f"Error reading configuration: {missing[0]} does not exist")
     try:
         store = _read(context)
     except APIError as error:
-        return context.complain(f"Error fetching a snapshot (this requires a management token): {error}")
+        return context.print_error(f"Error fetching a snapshot (this requires a management token): {error}")
     except (DecodeError, OSError) as error:
-        return context.complain(f"Error reading snapshot: {error}")
+        return context.print_error(f"Error reading snapshot: {error}")
     found, refusals, notes = unsupported_features(store), [], []
     if not paths:
         notes.append("No configuration files were specified, so none were checked.")
     else:
         try:
-            options, notes = judged(context, paths, context.text("config-format"), **OF_FLAGS)
+            options, notes = validate_options(context, paths, context.text("config-format"), **ASSUMED_FLAGS)
             found = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")
@@ -55,12 +55,14 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
             'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
         )
     if context.wants_json():
-        context.say_json({"WouldStop": stops, "Unknown": list(unknowns(store)), "Notes": notes})
+        context.print_json({"WouldStop": stops, "Unknown": list(unknowns(store)), "Notes": notes})
         return STOPS if stops else 0
     for title, lines in (("Would stop working:", stops), (UNKNOWN, unknowns(store)), ("Notes:", notes)):
         if lines:
-            context.say("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
-    context.say(f"Things that would stop working: {len(stops)}" if stops else "Nothing found that would stop working.")
+            context.print_line("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
+    context.print_line(
+        f"Things that would stop working: {len(stops)}" if stops else "Nothing found that would stop working."
+    )
     return STOPS if stops else 0
 
 

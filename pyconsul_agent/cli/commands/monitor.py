@@ -22,11 +22,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             context.out.write(line.decode("utf-8", "replace"))
             context.out.flush()
     except APIError as error:
-        return context.complain(f"Error starting monitor: {error}")
+        return context.print_error(f"Error starting monitor: {error}")
     except KeyboardInterrupt:
         return 0
-    context.say()
-    return context.complain(
+    context.print_line()
+    return context.print_error(
         "Remote side ended the monitor! This usually means that the\nremote side has exited or crashed."
     )
 

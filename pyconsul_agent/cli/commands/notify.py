@@ -9,45 +9,49 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, at_most
+from pyconsul_agent.cli.failures import Failure, check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
-from pyconsul_agent.cli.listings import needing
+from pyconsul_agent.cli.listings import fail_on_api_error
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.error_codes import ErrorCode, has_code
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print each receiver's result. The exit code is 1 unless all of them accept the message."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     as_json = context.wants_json()
     api = admin_client(context)
-    with needing(api, "operator:write", "Error testing notifications"):
+    with fail_on_api_error(api, "operator:write", "Error testing notifications"):
         tested = _ask(api, command_calls.notification_test())
     results = tested["Results"] or ()
     if as_json:
-        context.say_json(tested)
+        context.print_json(tested)
     elif not results:
-        context.complain(
+        context.print_error(
             f"The leader {tested['Sender']} has no receivers. Set `notifications` on every server, and reload them."
         )
     else:
         for result in results:
             outcome = f"failed: {result['Error']}" if result["Error"] else "delivered"
-            context.say(printable(f"{result['Receiver']}: {outcome}"))
+            context.print_line(printable(f"{result['Receiver']}: {outcome}"))
     return int(not results or any(result["Error"] for result in results))
 
 
 def dismiss(context: Context, arguments: Sequence[str]) -> int:
     """Tell the servers that a missing service, or the lost servers, will not return."""
-    at_most(arguments, 1)
+    check_max_arguments(arguments, 1)
     service = arguments[0] if arguments else ""
     if bool(service) == context.on("servers"):
         raise Failure("Specify either the name of a service or -servers")
     api = admin_client(context)
-    with needing(api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"):
+    with fail_on_api_error(
+        api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"
+    ):
         _ask(api, command_calls.dismiss_problem({"service": service} if service else {"servers": "true"}))
-    context.say(printable(f"The service {service} is no longer expected" if service else "One server is now expected"))
+    context.print_line(
+        printable(f"The service {service} is no longer expected" if service else "One server is now expected")
+    )
     return 0
 
 

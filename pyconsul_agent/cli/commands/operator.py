@@ -16,7 +16,7 @@ def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
     failed = "Error getting peers: Failed to retrieve raft configuration"
     servers = context.api().read(failed, call(Operator.servers))["Servers"]
     if context.wants_json():
-        context.say_json(servers)
+        context.print_json(servers)
         return 0
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
     for server in servers:
@@ -24,7 +24,7 @@ def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
         voter = "true" if server["Voter"] else "false"
         protocol = server.get("ProtocolVersion") or "<=1"
         rows.append([server["Node"], server["ID"], server["Address"], state, voter, protocol])
-    context.say(columnize(rows))
+    context.print_line(columnize(rows))
     return 0
 
 
@@ -32,23 +32,23 @@ def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:
     """Remove one server by address or id."""
     address, identity = context.text("address"), context.text("id")
     if not address and not identity:
-        return context.complain("Error removing peer: an address or id is required for the peer to remove")
+        return context.print_error("Error removing peer: an address or id is required for the peer to remove")
     if address and identity:
-        return context.complain("Error removing peer: cannot give both an address and id")
+        return context.print_error("Error removing peer: cannot give both an address and id")
     name, value = ("address", address) if address else ("id", identity)
     context.api().perform("Error removing peer", call(Operator.remove_server, id=identity, address=address))
-    context.say(f'Removed peer with {name} "{value}"')
+    context.print_line(f'Removed peer with {name} "{value}"')
     return 0
 
 
 def run_transfer_leader(context: Context, arguments: Sequence[str]) -> int:
     """Transfer leadership to the server specified by `-id`, or by default to the server with the longest log."""
     if arguments:
-        return context.complain("Too many arguments (expected 0): specify the server with -id")
+        return context.print_error("Too many arguments (expected 0): specify the server with -id")
     reply = context.api().read("Error transferring leadership", call(Operator.transfer_leadership, context.text("id")))
     if not reply["Success"]:
-        return context.complain("Error transferring leadership: the leader did not report success")
-    context.say("Success")
+        return context.print_error("Error transferring leadership: the leader did not report success")
+    context.print_line("Success")
     return 0
 
 

@@ -12,7 +12,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, PARTITION, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.exports import add_exports, names_in
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
@@ -39,13 +39,13 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
     name, exported = _name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     external = names_in(context.text("server-external-addresses"), "server-external-addresses")
-    body = {"PeerName": name, "Meta": context.pairs("meta"), "ServerExternalAddresses": external}
+    body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external}
     reply = api.read(f"Error generating peering token for {name}", command_calls.peering_write("token", body))
     if as_json:
-        context.say_json(reply)
+        context.print_json(reply)
     else:
-        context.say(reply["PeeringToken"])
-    with failing("The token cannot be read", ValueError):
+        context.print_line(reply["PeeringToken"])
+    with fail_on_error("The token cannot be read", ValueError):
         token = decode_token(reply["PeeringToken"])
     addresses = ", ".join(token.manual_server_addresses or token.server_addresses or ())
     context.err.write(f"{REACH_NOTICE} {addresses}.\n")
@@ -57,19 +57,19 @@ def run_establish(context: Context, arguments: Sequence[str]) -> int:
     """Peer with the cluster that generated a token, and print the services that it exports."""
     name, exported = _name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
-    body = {"PeerName": name, "PeeringToken": _token(context), "Meta": context.pairs("meta")}
+    body = {"PeerName": name, "PeeringToken": _token(context), "Meta": context.flag_pairs("meta")}
     try:
         reply = api.json(command_calls.peering_write("establish", body))
     except APIError as error:
         reason = WRONG_CLUSTER if has_code(error, ErrorCode.PEERING_WITH_ITSELF) else error
         raise Failure(f"Error establishing peering for {name}: {reason}") from None
     if as_json:
-        context.say_json(reply)
+        context.print_json(reply)
     else:
-        context.say(f"Successfully established peering connection with {name}")
+        context.print_line(f"Successfully established peering connection with {name}")
     _export(api, exported, name)
     if not as_json:
-        context.say(_report(name, _read(api, name)))
+        context.print_line(_report(name, _read(api, name)))
     return 0
 
 
@@ -80,9 +80,9 @@ def _token(context: Context) -> str:
     if path.startswith(TOKEN_START) and len(path) > FILE_NAME_CHARACTERS_MAX:  # an error would repeat the secret
         raise Failure("-peering-token-file takes a file name. To pass the token itself, use -peering-token")
     if path:
-        with opening("Error reading the peering token: "), Path(path).open("rb") as file:
+        with fail_on_os_error("Error reading the peering token: "), Path(path).open("rb") as file:
             data = file.read(2 * TOKEN_CHARACTERS_MAX + 2)
-        with failing(f"Error reading the peering token in {path}", DecodeError):
+        with fail_on_error(f"Error reading the peering token in {path}", DecodeError):
             token = text_of(data)
     if not token.strip():
         raise Failure(f"The file {path} is empty" if path else "Missing the required -peering-token flag")
@@ -117,16 +117,16 @@ def _export(api: API, services: Sequence[str], peer: str) -> None:
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print every peering with its state."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     as_json = context.wants_json()
     peerings = admin_client(context).read("Error listing peerings", command_calls.peerings()) or []
     if as_json:
-        context.say_json(peerings)
+        context.print_json(peerings)
     elif not peerings:
-        context.say("There are no peering connections.")
+        context.print_line("There are no peering connections.")
     else:
         header = ("Name", "State", "Imported Svcs", "Exported Svcs", "Meta", "For", "Cause")
-        context.say(columnize([header, *map(_list_row, peerings)]))
+        context.print_line(columnize([header, *map(_list_row, peerings)]))
     return 0
 
 
@@ -159,14 +159,14 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
     name, as_json = _name(context, arguments), context.wants_json()
     peering = _read(admin_client(context), name)
     if as_json:
-        context.say_json(peering)
+        context.print_json(peering)
     else:
-        context.say("\n".join(map(printable, _details(peering))))
+        context.print_line("\n".join(map(printable, _details(peering))))
     return 0
 
 
 def _read(api: API, name: str) -> Row:
-    with failing("Error reading peering", APIError):
+    with fail_on_error("Error reading peering", APIError):
         peering: Row | None = api.json(command_calls.peering("GET", name), absent=404)
     if peering is None:
         raise Failure(f"No peering with name {name} found.")
@@ -206,12 +206,12 @@ def _details(peering: Row) -> Iterator[str]:
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete a peering. As in Consul, a missing peering is not an error, but a note is printed."""
     name, api = _name(context, arguments), admin_client(context)
-    with failing(f"Error deleting peering for {name}", APIError):
+    with fail_on_error(f"Error deleting peering for {name}", APIError):
         if api.json(command_calls.peering("GET", name), absent=404) is None:
-            context.complain(f"There is no peering with the name {quote(name)}, so nothing was deleted.")
+            context.print_error(f"There is no peering with the name {quote(name)}, so nothing was deleted.")
             return 0
         api.body(command_calls.peering("DELETE", name))
-    context.say(f"Successfully submitted peering connection, {name}, for deletion")
+    context.print_line(f"Successfully submitted peering connection, {name}, for deletion")
     return 0
 
 
@@ -224,34 +224,36 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Missing the required -consumer-peers or -consumer-partitions flag")
     api = admin_client(context)
     add_exports(api, [name], peers)
-    context.say(f"Successfully exported service {quote(name)} to cluster peers {quote(context.text('consumer-peers'))}")
+    context.print_line(
+        f"Successfully exported service {quote(name)} to cluster peers {quote(context.text('consumer-peers'))}"
+    )
     try:
         known = {peering["Name"] for peering in api.json(command_calls.peerings()) or ()}
     except APIError:  # exporting does not require peering:read, so this read may be denied
         return 0
     for peer in peers:
         if peer.lower() not in known:
-            context.complain(f"Warning: there is no peering with the name {quote(peer)} yet.")
+            context.print_error(f"Warning: there is no peering with the name {quote(peer)} yet.")
     return 0
 
 
 def run_exports(context: Context, arguments: Sequence[str]) -> int:
     """Print the exported services with their peers."""
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     as_json = context.wants_json()
     rows = admin_client(context).read("Error reading exported services", command_calls.exported_services()) or []
     if as_json:
-        context.say_json(rows)
+        context.print_json(rows)
     elif not rows:
-        context.say("No exported services found")
+        context.print_line("No exported services found")
     else:
         table = [(printable(row["Service"]), printable(", ".join(row["Consumers"]["Peers"]))) for row in rows]
-        context.say(columnize([("Service", "Consumer Peers"), *table]))
+        context.print_line(columnize([("Service", "Consumer Peers"), *table]))
     return 0
 
 
 def _name(context: Context, arguments: Sequence[str]) -> str:
-    at_most(arguments, 0)
+    check_max_arguments(arguments, 0)
     if not context.text("name"):
         raise Failure("Missing the required -name flag")
     return context.text("name")

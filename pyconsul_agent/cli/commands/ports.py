@@ -20,23 +20,23 @@ CLOSED = "closed, unreachable, or the connection timed out"
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print one line per port. A closed port is a finding, not an error."""
     if arguments:
-        return context.complain("Too many arguments (expected 0)")
+        return context.print_error("Too many arguments (expected 0)")
     host = _host_of(context.text("host") or context.environ.get("CONSUL_HTTP_ADDR", ""))
     if not host:
-        return context.complain("A host is required: pass -host, or set a TCP address in CONSUL_HTTP_ADDR")
+        return context.print_error("A host is required: pass -host, or set a TCP address in CONSUL_HTTP_ADDR")
     ports = []
     for text in context.text("ports").replace(" ", "").split(","):
         if not (text.isdecimal() and len(text) <= len(str(PORT_MAX)) and 0 < int(text) <= PORT_MAX):
-            return context.complain(f"Invalid port {text!r} in -ports: must be a number from 1 to {PORT_MAX}")
+            return context.print_error(f"Invalid port {text!r} in -ports: must be a number from 1 to {PORT_MAX}")
         ports.append(int(text))
     as_json = context.wants_json()
     with ThreadPoolExecutor(DIALS_MAX) as threads:
         results = zip(ports, threads.map(partial(dial_member, host), ports), strict=True)
         if as_json:
-            context.say_json([{"Host": host, "Port": port, "Open": not problem} for port, problem in results])
+            context.print_json([{"Host": host, "Port": port, "Open": not problem} for port, problem in results])
             return 0
         for port, problem in results:
-            context.say(f"TCP: Port {port} on {host} is {CLOSED if problem else 'open'}.")
+            context.print_line(f"TCP: Port {port} on {host} is {CLOSED if problem else 'open'}.")
     return 0
 
 

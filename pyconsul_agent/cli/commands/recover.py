@@ -18,7 +18,7 @@ from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 
 @contextlib.contextmanager
-def as_owner_of(path: str) -> Iterator[None]:
+def become_directory_owner(path: str) -> Iterator[None]:
     """If running as root, switch to the directory's owner, so that the agent can use the new files. Raises OSError."""
     found = os.stat(path)
     if os.geteuid() != 0 or found.st_uid == 0:
@@ -40,45 +40,45 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     Return 0 if all were written.
     """
     if not arguments:
-        return context.complain("Missing DATA_DIR argument: the data directory of each surviving server")
+        return context.print_error("Missing DATA_DIR argument: the data directory of each surviving server")
     env = context.make_env()
     assert isinstance(env, Env)
-    others = context.pairs("peer")
+    others = context.flag_pairs("peer")
     try:
         survivors = [_examined(context, env, path) for path in arguments]
     except (ConsulError, OSError) as error:
         reason = reason_of(error) if isinstance(error, OSError) else error
-        return context.complain(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
+        return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
     best = max(survivors, key=lambda one: one.progress)
     _show(context, survivors, best, compared_all=not others)
     if wrong := _objection(survivors, best, others):
-        return context.complain(wrong)
+        return context.print_error(wrong)
     lost = [
         f"{address} ({name})"
         for name, address in best.voters.items()
         if name not in others and all(name != one.node_id for one in survivors)
     ]
-    context.say(f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost.")
+    context.print_line(f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost.")
     if best.is_enrolled:
-        context.say("If they come back, start them one at a time: together they could form a second cluster.")
+        context.print_line("If they come back, start them one at a time: together they could form a second cluster.")
     else:
-        context.say("They must never start again with their old data.")
-    context.say("After this command, start the surviving servers in any order. Once all of them are running,")
-    context.say(
+        context.print_line("They must never start again with their old data.")
+    context.print_line("After this command, start the surviving servers in any order. Once all of them are running,")
+    context.print_line(
         "the one with the most data becomes the leader. To continue without a server, run this again and omit it."
     )
-    if not context.on("yes") and not agreed(context):
-        return context.complain("Nothing was changed")
+    if not context.on("yes") and not ask_confirmation(context):
+        return context.print_error("Nothing was changed")
     servers = {**{one.node_id: one.address for one in survivors}, **others}
     for one in survivors:
         try:
-            with as_owner_of(one.data_dir):
+            with become_directory_owner(one.data_dir):
                 request_recovery(env, one.data_dir, servers)
         except OSError as error:
-            return context.complain(f"Error writing to {one.data_dir}: {error.strerror}")
-    context.say(f"Recovery prepared for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
+            return context.print_error(f"Error writing to {one.data_dir}: {error.strerror}")
+    context.print_line(f"Recovery prepared for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
     if best.is_enrolled:
-        context.say(
+        context.print_line(
             "When the servers have a leader, run `cluster takeover`. Then run `cluster retire` for each lost server, "
             "or `cluster remove` if its disk may still exist."
         )
@@ -103,7 +103,7 @@ def _examined(context: Context, env: Env, path: str) -> Survivor:
         finally:
             await env.blocking.close()
 
-    with as_owner_of(path):
+    with become_directory_owner(path):
         return asyncio.run(look())
 
 
@@ -113,10 +113,10 @@ def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, co
     for one in survivors:
         word = "behind" if one.progress < best.progress else first
         rows.append([one.data_dir, one.node_id, one.address or "-", str(one.last_term), str(one.last_index), word])
-    context.say(columnize(rows))
+    context.print_line(columnize(rows))
     for survivor in survivors:
         if not survivor.is_complete and survivor.reached:
-            context.say(
+            context.print_line(
                 f"The log in {survivor.data_dir} is damaged. It is readable up to index {survivor.last_index}, "
                 f"and had reached index {survivor.reached}."
             )
@@ -153,7 +153,7 @@ def _is_address(text: str) -> bool:
     return bool(host) and port.isdecimal() and 0 < int(port) < 1 << 16
 
 
-def agreed(context: Context) -> bool:
+def ask_confirmation(context: Context) -> bool:
     """Ask the operator for confirmation."""
     context.out.write('Type "yes" to continue: ')
     context.out.flush()

@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.query.near import distance_s
@@ -21,25 +21,25 @@ Found = Mapping[str, Any] | None
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the estimated round-trip time."""
     if len(arguments) not in (1, 2):
-        return context.misused("One or two node names must be specified")
+        return context.usage_error("One or two node names must be specified")
     api, names, wan = context.api(), list(arguments), context.on("wan")
-    with failing("Unable to look up agent info", APIError):
+    with fail_on_error("Unable to look up agent info", APIError):
         if len(names) == 1:
             names.append(_own_name(api, wan))
     if wan and any(name.count(".") != 1 for name in names):
-        return context.complain("Node names must be specified as <node name>.<datacenter> with -wan")
-    with failing("Error getting coordinates", APIError):
+        return context.print_error("Node names must be specified as <node name>.<datacenter> with -wan")
+    with fail_on_error("Error getting coordinates", APIError):
         found = _in_wan(api, names) if wan else _in_lan(api, names)
     for name, coordinate in zip(names, found, strict=True):
         if coordinate is None:
-            return context.complain(f"Could not find a coordinate for node {quote(name)}")
+            return context.print_error(f"Could not find a coordinate for node {quote(name)}")
     first, second = (_coordinate(each) for each in found if each is not None)
     milliseconds = distance_s(first, second) * 1000.0
     where = "WAN" if wan else "LAN"
     if context.wants_json():
-        context.say_json({"Nodes": names, "Milliseconds": milliseconds, "Coordinates": where})
+        context.print_json({"Nodes": names, "Milliseconds": milliseconds, "Coordinates": where})
         return 0
-    context.say(f"Estimated {names[0]} <-> {names[1]} rtt: {milliseconds:.3f} ms (using {where} coordinates)")
+    context.print_line(f"Estimated {names[0]} <-> {names[1]} rtt: {milliseconds:.3f} ms (using {where} coordinates)")
     return 0
 
 

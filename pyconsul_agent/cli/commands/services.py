@@ -9,10 +9,10 @@ from typing import Any
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent, register_call
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.orders import NODE, give_order, target_node
+from pyconsul_agent.cli.node_operations import NODE, submit_node_operation, target_node
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
@@ -27,20 +27,20 @@ Body = dict[str, Any]
 def run_register(context: Context, files: Sequence[str]) -> int:
     """Register the services in order, stopping at the first error."""
     if not files and not context.text("name"):
-        return context.complain("Service registration requires at least one argument or flags.")
+        return context.print_error("Service registration requires at least one argument or flags.")
     if files and context.text("name"):
-        return context.complain("Service registration requires arguments or -id, not both.")
+        return context.print_error("Service registration requires arguments or -id, not both.")
     try:
         services = list(_from_files(context, files)) if files else [_from_flags(context)]
     except ValueError as error:
-        return context.complain(f"Invalid Tagged Address: {error}")
+        return context.print_error(f"Invalid Tagged Address: {error}")
     except ConfigError as error:
-        return context.complain(f"Error: {error}")
+        return context.print_error(f"Error: {error}")
     api = context.api()
     for service in services:
         name = str(service.get("Name", ""))
         api.perform(f"Error registering service {quote(name)}", register_call({}).with_body(service))
-        context.say(f"Registered service: {name}")
+        context.print_line(f"Registered service: {name}")
     return 0
 
 
@@ -50,12 +50,12 @@ def _from_flags(context: Context) -> Body:
         "Kind": context.text("kind"),
         "ID": context.text("id"),
         "Name": context.text("name"),
-        "Tags": context.several("tag"),
+        "Tags": context.flag_values("tag"),
         "Port": context.number("port"),
         "Address": context.text("address"),
         "SocketPath": context.text("socket"),
-        "Meta": context.pairs("meta"),
-        "TaggedAddresses": {key: _address(text) for key, text in context.pairs("tagged-address").items()},
+        "Meta": context.flag_pairs("meta"),
+        "TaggedAddresses": {key: _address(text) for key, text in context.flag_pairs("tagged-address").items()},
     }
     return {key: value for key, value in body.items() if value}
 
@@ -79,14 +79,14 @@ def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
 
     options = load(Sources(paths=tuple(files), environ=context.environ), context.make_env().files)
     for warning in options.warnings:
-        context.complain(warning)
+        context.print_error(warning)
     if not options.services and not options.warnings:  # compat: not an error; Consul prints nothing
-        context.complain(f"No service is defined in {', '.join(files)}")
+        context.print_error(f"No service is defined in {', '.join(files)}")
     for definition in options.services:
-        yield body_of(definition)
+        yield to_request_body(definition)
 
 
-def body_of(definition: ServiceDefinition) -> Body:
+def to_request_body(definition: ServiceDefinition) -> Body:
     """Convert a definition to an HTTP API request body, with the fields it sets under their Go names."""
     return {name: _body(item) for name, item in _given(definition).items()}
 
@@ -112,10 +112,10 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
     """Deregister the service given by -id, or those in the files by their ID or name."""
     identity = context.text("id")
     if not files and not identity:
-        return context.complain("Service deregistration requires at least one argument or -id.")
+        return context.print_error("Service deregistration requires at least one argument or -id.")
     if files and identity:
-        return context.complain("Service deregistration requires arguments or -id, not both.")
-    with failing("Error", ConfigError):
+        return context.print_error("Service deregistration requires arguments or -id, not both.")
+    with fail_on_error("Error", ConfigError):
         services = list(_from_files(context, files)) if files else [{"ID": identity}]
     api, node = context.api(), target_node(context)
     for service in services:
@@ -123,20 +123,22 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.
         failed = f"Error deregistering service {quote(each)}"
         if node:
-            give_order(context, failed, command_calls.node_operation("deregister", {"node": node, "service": each}))
+            submit_node_operation(
+                context, failed, command_calls.node_operation("deregister", {"node": node, "service": each})
+            )
         elif not _deregister_here(api, failed, each):
-            context.complain(
+            context.print_error(
                 f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. For a service on "
                 "another machine, add -node."
             )
             continue
-        context.say(f"Deregistered service: {each}")
+        context.print_line(f"Deregistered service: {each}")
     return 0
 
 
 def _deregister_here(api: API, failed: str, service_id: str) -> bool:
     """Deregister a service, and return whether it was registered. Consul 1.10 and earlier ignore an unknown ID."""
-    with failing(failed, APIError):
+    with fail_on_error(failed, APIError):
         is_unknown = bool(service_id) and api.reply(call(LocalAgent.service, service_id)).status == HTTPStatus.NOT_FOUND
     api.perform(failed, call(LocalAgent.deregister, service_id))
     return not is_unknown

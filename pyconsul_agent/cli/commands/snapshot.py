@@ -17,16 +17,16 @@ from pyconsul_agent.cli.archives import (
     create_private_file,
     open_archive,
     open_state,
-    pieces_of,
     read_archive,
-    sync_directory_of,
+    read_chunks,
+    sync_parent_directory,
 )
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.tables import tab_stops
-from pyconsul_agent.cli.terminal import Counted, Progress
+from pyconsul_agent.cli.tables import align_to_tab_stops
+from pyconsul_agent.cli.terminal import Progress, ProgressReader
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import DecodeError, naming
 from pyconsul_agent.recovery.sealed_ca import SHARED_KEY_NAME, ArchivedCA, new_key_text, read_key
@@ -52,13 +52,13 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
     """Save a snapshot to the given file."""
     path = _file_of(arguments)
     if context.on("ca-in-clear") and context.text("ca-key-file"):
-        return context.complain(CA_FLAGS_CONFLICT)
+        return context.print_error(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
         if unknown := [part for part in parts if part not in NAME_PARTS]:
-            return context.complain(
+            return context.print_error(
                 f"-append-filename cannot contain {unknown[0]!r}: valid values are {', '.join(NAME_PARTS)}"
             )
-        with failing("Error querying Consul agent for -append-filename", APIError):
+        with fail_on_error("Error querying Consul agent for -append-filename", APIError):
             path = _appended(context.api(), path, parts, context.text("datacenter"))
     return save_to(context, path, hints=context.err.isatty())  # scripts see only what Consul prints
 
@@ -73,12 +73,12 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
                 with Progress(context.err, "Saving", int(size) if size.isdecimal() else 0) as progress:
                     _write(unverified, pieces, progress)
             except OSError as error:
-                return context.complain(f"Error writing unverified snapshot file: {_words(error)}")
+                return context.print_error(f"Error writing unverified snapshot file: {_words(error)}")
             except APIError as error:
-                return context.complain(f"Error writing unverified snapshot file: {error}")
+                return context.print_error(f"Error writing unverified snapshot file: {error}")
         return _verified(context, unverified, path, index, hints=hints)
     except APIError as error:
-        return context.complain(f"Error saving snapshot: {error}")
+        return context.print_error(f"Error saving snapshot: {error}")
     finally:
         _remove(unverified)
 
@@ -102,23 +102,25 @@ def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str
 
 def _verified(context: Context, unverified: str, path: str, index: str, *, hints: bool) -> int:
     try:
-        meta_of(unverified)
+        read_archive_meta(unverified)
     except OSError as error:
-        return context.complain(f"Error opening snapshot file for verify: {_words(error)}")
+        return context.print_error(f"Error opening snapshot file for verify: {_words(error)}")
     except DecodeError as error:
-        return context.complain(f"Error verifying snapshot file: {error}")
+        return context.print_error(f"Error verifying snapshot file: {error}")
     if not context.on("ca-in-clear"):
         try:
             _seal(context, unverified, hints=hints)
         except (OSError, ValueError, DecodeError) as error:
             reason = _words(error) if isinstance(error, OSError) else error
-            return context.complain(f"Error encrypting the key of the Connect CA (-ca-in-clear skips that): {reason}")
+            return context.print_error(
+                f"Error encrypting the key of the Connect CA (-ca-in-clear skips that): {reason}"
+            )
     try:
         os.replace(unverified, path)
-        sync_directory_of(path)
+        sync_parent_directory(path)
     except OSError as error:
-        return context.complain(f'Error renaming "{unverified}" to "{path}": {_words(error)}')
-    context.say(f"Saved and verified snapshot to index {index}")
+        return context.print_error(f'Error renaming "{unverified}" to "{path}": {_words(error)}')
+    context.print_line(f"Saved and verified snapshot to index {index}")
     return 0
 
 
@@ -130,41 +132,43 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
             sent = _unsealed(context, file, path, temporary)
         except (OSError, ValueError) as error:
             reason = _words(error) if isinstance(error, OSError) else error
-            return context.complain(f"Error decrypting the Connect CA with {_key_path(context, path)}: {reason}")
+            return context.print_error(f"Error decrypting the Connect CA with {_key_path(context, path)}: {reason}")
         with (
-            failing("Error restoring snapshot", APIError),
+            fail_on_error("Error restoring snapshot", APIError),
             Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
         ):
             restore = call(Snapshots.restore, b"")
             skips_backup = context.values.get("skip-backup") is True  # `snapshot agent` lacks the flag
             restore.query = {**restore.query, "skip-backup": skips_backup, "name-backup": context.out.isatty()}
-            saved = context.api().upload(restore, Counted(sent, progress))(BACKUP_HEADER) or ""
+            saved = context.api().upload(restore, ProgressReader(sent, progress))(BACKUP_HEADER) or ""
     if saved:
         node, _, saved_path = unquote(saved).partition(":")
-        context.say(f"Saved the previous state on {node} as {saved_path}")
+        context.print_line(f"Saved the previous state on {node} as {saved_path}")
         if saved_path.endswith(".backup"):  # only an enrolled cluster saves this format
-            context.say("Join tokens may have been revoked or lost: check `cluster token -list`")
-    context.say("Restored snapshot")
+            context.print_line("Join tokens may have been revoked or lost: check `cluster token -list`")
+    context.print_line("Restored snapshot")
     return 0
 
 
 def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
     """Decrypt a backup and write the snapshot archive that it contains."""
     if len(arguments) != 2 or not context.text("backup-key-file"):
-        return context.misused("Specify -backup-key-file, a backup and the name of a new file")
+        return context.usage_error("Specify -backup-key-file, a backup and the name of a new file")
     path, out = arguments
     if os.path.lexists(out):
-        return context.complain(f"{out} already exists: specify a new file")
+        return context.print_error(f"{out} already exists: specify a new file")
     unverified = f"{out}.unverified"
-    with open_archive(context, path) as file, opening("Error writing snapshot file: "):
+    with open_archive(context, path) as file, fail_on_os_error("Error writing snapshot file: "):
         try:
-            with Progress(context.err, "Writing", 0) as progress, failing("Error reading snapshot", DecodeError):
-                _write(unverified, pieces_of(file), progress)
-                index = meta_of(unverified).index
+            with Progress(context.err, "Writing", 0) as progress, fail_on_error("Error reading snapshot", DecodeError):
+                _write(unverified, read_chunks(file), progress)
+                index = read_archive_meta(unverified).index
             os.replace(unverified, out)
         finally:
             _remove(unverified)
-    context.say(f"Wrote and verified snapshot to index {index}. It contains all of the cluster's secrets, unencrypted")
+    context.print_line(
+        f"Wrote and verified snapshot to index {index}. It contains all of the cluster's secrets, unencrypted"
+    )
     return 0
 
 
@@ -187,9 +191,9 @@ def _with_state(
 
 
 def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
-    context.say(encode(Ordered(Data=Ordered(json.loads(encode_meta(meta))), Type="SnapshotHeader")).decode())
+    context.print_line(encode(Ordered(Data=Ordered(json.loads(encode_meta(meta))), Type="SnapshotHeader")).decode())
     for name, document in documents(state):
-        context.say(encode(Ordered(Data=document, Type=name)).decode())
+        context.print_line(encode(Ordered(Data=document, Type=name)).decode())
     return 0
 
 
@@ -198,8 +202,8 @@ def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> in
     found = census(state, key_depth=depth, key_prefix=context.text("kvfilter"))
     style = context.text("format")
     if style not in ("pretty", "json"):
-        return context.complain(f"Error outputting enhanced snapshot data: Unknown format: {style}")
-    context.say(_pretty(meta, found) if style == "pretty" else _json(meta, found))
+        return context.print_error(f"Error outputting enhanced snapshot data: Unknown format: {style}")
+    context.print_line(_pretty(meta, found) if style == "pretty" else _json(meta, found))
     return 0
 
 
@@ -227,7 +231,7 @@ def _seal(context: Context, path: str, *, hints: bool) -> None:
         os.remove(path)
         with Progress(context.err, "Encrypting", 0) as progress:
             _write(path, found.sealed(read_key(key_path)), progress)
-    meta_of(path)
+    read_archive_meta(path)
 
 
 def _create_key(path: str) -> bool:
@@ -246,7 +250,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
     """Return the file to upload for an archive, positioned at its start. Raises OSError, ValueError."""
     if not file.seekable():
         piped, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        file.writelines(pieces_of(piped))
+        file.writelines(read_chunks(piped))
     try:
         found = ArchivedCA(file)
     except DecodeError:
@@ -270,7 +274,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
 
 def _file_of(arguments: Sequence[str]) -> str:
     """Return the single FILE argument. Raises Failure if it is missing or there are others."""
-    at_most(arguments, 1)
+    check_max_arguments(arguments, 1)
     if not any(arguments):
         raise Failure("Missing FILE argument")
     return arguments[0]
@@ -288,7 +292,7 @@ def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
         fsync(descriptor)
 
 
-def meta_of(path: str) -> SnapshotMeta:
+def read_archive_meta(path: str) -> SnapshotMeta:
     """Read a whole archive and return its metadata. Raises OSError, or DecodeError if it is damaged."""
     with open(path, "rb") as file:
         return read_archive(file, lambda piece: None)
@@ -313,7 +317,10 @@ def _largest_first(counts: dict[str, Count]) -> list[tuple[str, Count]]:
 
 def _pretty(meta: SnapshotMeta, found: Census) -> str:
     facts = (("ID", meta.id), ("Size", meta.size), ("Index", meta.index), ("Term", meta.term), ("Version", 1))
-    parts = [tab_stops([[f" {name}", str(value)] for name, value in facts]), _table("Type", found.types, found.size)]
+    parts = [
+        align_to_tab_stops([[f" {name}", str(value)] for name, value in facts]),
+        _table("Type", found.types, found.size),
+    ]
     if found.keys:
         parts.append(_table("Key Name", found.keys, found.keys_size))
     return "\n\n".join(parts)
@@ -323,7 +330,7 @@ def _table(title: str, counts: dict[str, Count], total: int) -> str:
     rule = [" ----", "----", "----"]
     rows = [[f" {title}", "Count", "Size"], rule]
     rows += [[f" {name}", str(row.count), _bytes(row.size)] for name, row in _largest_first(counts)]
-    return tab_stops([*rows, rule, [" Total", "", _bytes(total)]])
+    return align_to_tab_stops([*rows, rule, [" Total", "", _bytes(total)]])
 
 
 def _bytes(size: int) -> str:

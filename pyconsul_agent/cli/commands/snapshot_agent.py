@@ -22,7 +22,7 @@ from pyconsul_agent.cli.commands.snapshot import (
     CA_FLAGS_CONFLICT,
     CA_IN_CLEAR,
     CA_KEY_FILE,
-    meta_of,
+    read_archive_meta,
     run_restore,
     save_to,
 )
@@ -45,17 +45,17 @@ class _Terminated(Exception):
     """SIGTERM requested an orderly shutdown."""
 
 
-def archives(folder: str) -> list[str]:
+def list_archives(folder: str) -> list[str]:
     """Return the paths of this command's archives in a directory, oldest first. Raises OSError."""
-    return sorted(os.path.join(folder, name) for name in os.listdir(folder) if time_of(name) is not None)
+    return sorted(os.path.join(folder, name) for name in os.listdir(folder) if archive_time(name) is not None)
 
 
-def name_at(now: float) -> str:
+def archive_name(now: float) -> str:
     """Return the archive name for a time. The names sort chronologically."""
     return datetime.datetime.fromtimestamp(now, datetime.UTC).strftime(NAME_FORMAT)
 
 
-def time_of(name: str) -> float | None:
+def archive_time(name: str) -> float | None:
     """Return the time in an archive's name, or None for any other name."""
     try:
         moment = datetime.datetime.strptime(name, NAME_FORMAT).replace(tzinfo=datetime.UTC)
@@ -67,46 +67,47 @@ def time_of(name: str) -> float | None:
 def save(context: Context, folder: str, retain: int, now: float) -> bool:
     """Save one archive and remove the oldest beyond the retention limit. Return True if it was saved."""
     try:
-        newest = max((time_of(name) or 0 for name in os.listdir(folder)), default=0)
+        newest = max((archive_time(name) or 0 for name in os.listdir(folder)), default=0)
     except OSError as error:
-        context.complain(f"Error reading {folder}: {error.strerror}")
+        context.print_error(f"Error reading {folder}: {error.strerror}")
         return False
     if newest > now:  # retention and restore rely on the order of the file names
-        context.complain(
-            f"The clock is behind {name_at(newest)}, so the new archive is named with a timestamp one second after it"
+        context.print_error(
+            f"The clock is behind {archive_name(newest)}, so the new archive is named with a timestamp "
+            "one second after it"
         )
         now = newest + 1
-    path = os.path.join(folder, name_at(now))
+    path = os.path.join(folder, archive_name(now))
     if save_to(context, path) != 0:
         return False
-    for old in archives(folder)[: -max(retain, 1)]:
+    for old in list_archives(folder)[: -max(retain, 1)]:
         try:
             os.remove(old)
         except OSError as error:
-            context.complain(f"Error removing {old}: {error.strerror}")
+            context.print_error(f"Error removing {old}: {error.strerror}")
     return True
 
 
 def restore_if_new(context: Context, folder: str) -> int:
     """Restore the newest intact archive if the cluster is empty. Return 0 unless a needed restore failed."""
-    for path in reversed(archives(folder)):
+    for path in reversed(list_archives(folder)):
         try:
-            index = meta_of(path).index
+            index = read_archive_meta(path).index
         except (DecodeError, OSError) as error:
-            context.complain(f"{path} cannot be read, trying the previous archive: {error}")
+            context.print_error(f"{path} cannot be read, trying the previous archive: {error}")
             continue
         if not _is_new(context, index):
-            context.say("The cluster already has data, so nothing is restored")
+            context.print_line("The cluster already has data, so nothing is restored")
             _warn_if_behind(context, path, index)
             return 0
         if not _sees_everything(context):
-            context.complain(
+            context.print_error(
                 "Skipping the restore: a token without global-management might not see the cluster's existing data"
             )
             return 0
-        context.say(f"The cluster is new: restoring {path}")
+        context.print_line(f"The cluster is new: restoring {path}")
         return run_restore(context, [path])
-    context.say(f"No archive in {folder} to restore")
+    context.print_line(f"No archive in {folder} to restore")
     return 0
 
 
@@ -136,7 +137,7 @@ def _warn_if_behind(context: Context, path: str, saved_index: int) -> None:
     except APIError:  # the save that follows makes the same request, and reports and retries it
         return
     if index < saved_index:
-        context.complain(
+        context.print_error(
             f"Warning: the cluster is at index {index}, but {path} is at index {saved_index}, so the cluster may have "
             "lost data. New archives will replace this one: copy it, or restore it with `snapshot restore`"
         )
@@ -156,22 +157,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     folder, retain = context.text("local-path"), context.number("retain")
     interval_s = seconds(parse_duration(context.text("interval")))
     if arguments:
-        return context.complain("Too many arguments (expected 0)")
+        return context.print_error("Too many arguments (expected 0)")
     if context.on("ca-in-clear") and context.text("ca-key-file") and not context.on("restore"):
-        return context.complain(CA_FLAGS_CONFLICT)
+        return context.print_error(CA_FLAGS_CONFLICT)
     if interval_s < 0:
-        return context.complain("-interval must not be negative")
+        return context.print_error("-interval must not be negative")
     if retain < 1:
-        return context.complain("-retain must be at least 1")
+        return context.print_error("-retain must be at least 1")
     if not os.path.isdir(folder):
-        return context.complain(f"-local-path {folder} is not a directory")
+        return context.print_error(f"-local-path {folder} is not a directory")
     undo = signal.signal(signal.SIGTERM, _terminate)
     try:
         if context.on("restore") and (code := restore_if_new(context, folder)):
             return code
         return _repeat(lambda: save(context, folder, retain, time.time()), interval_s)
     except APIError as error:
-        return context.complain(f"Error querying the cluster: {error}")
+        return context.print_error(f"Error querying the cluster: {error}")
     except _Terminated:
         return 0
     finally:

@@ -10,7 +10,7 @@ from datetime import datetime
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, at_most
+from pyconsul_agent.cli.failures import Failure, check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import denial_advice
@@ -28,7 +28,7 @@ CLEAR_SCREEN = "\x1b[H\x1b[2J"
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the overview. The exit code is 1 if something is critical."""
-    at_most(arguments, 1)
+    check_max_arguments(arguments, 1)
     service, as_json = arguments[0] if arguments else "", context.wants_json()
     api = dataclasses.replace(admin_client(context), timeout_s=RESPONSE_TIMEOUT_S, limited_s=RATE_LIMITED_S)
     if context.on("watch"):
@@ -36,7 +36,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         shown = overview(api, service)
     except APIError as error:
-        return context.complain(_explained(api, error))
+        return context.print_error(_explained(api, error))
     _print(context, shown, as_json=as_json)
     return int(is_critical(shown))
 
@@ -55,7 +55,7 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
             if context.out.isatty() and not as_json:
                 context.out.write(CLEAR_SCREEN)
             if isinstance(current, str):
-                context.complain(current)
+                context.print_error(current)
             else:
                 _print(context, current, as_json=as_json)
             context.out.flush()
@@ -69,9 +69,9 @@ def _explained(api: API, error: APIError) -> str:
 
 def _print(context: Context, shown: Row, *, as_json: bool) -> None:
     if as_json:
-        context.say_json(shown)
+        context.print_json(shown)
     else:
-        context.say("\n".join(_lines(shown)))
+        context.print_line("\n".join(_lines(shown)))
 
 
 def _lines(shown: Row) -> Iterator[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pyconsul_agent.cli.certificates import Refused, make_authority, sign
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import opening
+from pyconsul_agent.cli.failures import fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import naming
 
@@ -28,10 +28,10 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
     certificate, key = f"{domain}-agent-ca.pem", f"{domain}-agent-ca-key.pem"
     for name in (certificate, key):
         if os.path.lexists(name):
-            return context.complain(f"{name} already exists.")
-    constraints = context.several("additional-name-constraint")
+            return context.print_error(f"{name} already exists.")
+    constraints = context.flag_values("additional-name-constraint")
     if constraints and not context.on("name-constraint"):
-        return context.complain("-additional-name-constraint requires -name-constraint")
+        return context.print_error("-additional-name-constraint requires -name-constraint")
     permitted = [*constraints, domain, "localhost"] if context.on("name-constraint") else []
     try:
         pem, key_pem = make_authority(
@@ -42,7 +42,7 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
             permitted=permitted,
         )
     except (Refused, ValueError) as error:
-        return context.complain(str(error))
+        return context.print_error(str(error))
     save_new(context, certificate, pem, 0o644)
     save_new(context, key, key_pem, 0o600)
     return 0
@@ -55,25 +55,25 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
     """Create a certificate signed by the CA in the current directory."""
     for flag, what in (("ca", "the ca"), ("key", "the key")):
         if not context.text(flag):
-            return context.complain(f"Please provide {what}")
+            return context.print_error(f"Please provide {what}")
     kinds = [kind for kind in ("server", "client", "cli") if context.on(kind)]
     if len(kinds) != 1:
-        return context.complain("Please provide either -server, -client, or -cli")
+        return context.print_error("Please provide either -server, -client, or -cli")
     kind, domain = kinds[0], context.text("domain")
     if context.text("node") and kind != "server":
-        return context.complain("-node requires -server")
+        return context.print_error("-node requires -server")
     certificate, key = _free_names(f"{context.text('dc')}-{kind}-{domain}")
     if not certificate:
-        return context.complain("Could not find a filename that doesn't already exist")
+        return context.print_error("Could not find a filename that doesn't already exist")
     ca_name = context.text("ca").replace("#DOMAIN#", domain, 1)
     ca_key_name = context.text("key").replace("#DOMAIN#", domain, 1)
-    with opening("Error reading CA: "):
+    with fail_on_os_error("Error reading CA: "):
         ca = Path(ca_name).read_bytes()
-    with opening("Error reading CA key: "):
+    with fail_on_os_error("Error reading CA key: "):
         ca_key = Path(ca_key_name).read_bytes()
     if kind == "server":
-        context.say(SERVER_WARNING)
-    context.say(f"==> Using {ca_name} and {ca_key_name}")
+        context.print_line(SERVER_WARNING)
+    context.print_line(f"==> Using {ca_name} and {ca_key_name}")
     try:
         pem, key_pem = sign(
             kind,
@@ -83,11 +83,11 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
             datacenter=context.text("dc"),
             domain=domain,
             node=context.text("node"),
-            dns=context.several("additional-dnsname"),
-            addresses=context.several("additional-ipaddress"),
+            dns=context.flag_values("additional-dnsname"),
+            addresses=context.flag_values("additional-ipaddress"),
         )
     except (Refused, ValueError) as error:
-        return context.complain(str(error))
+        return context.print_error(str(error))
     save_new(context, certificate, pem, 0o644)
     save_new(context, key, key_pem, 0o600)
     return 0
@@ -106,9 +106,13 @@ def _free_names(prefix: str) -> tuple[str, str]:
 
 def save_new(context: Context, name: str, data: bytes, mode: int) -> None:
     """Create a file without overwriting an existing one. A key is never readable by others, even briefly."""
-    with opening(), naming(name), os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    with (
+        fail_on_os_error(),
+        naming(name),
+        os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file,
+    ):
         file.write(data)
-    context.say(f"==> Saved {name}")
+    context.print_line(f"==> Saved {name}")
 
 
 CA_CREATE = Command(

@@ -48,7 +48,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     folder = Path(context.text("out")).absolute()
     renew = context.on("renew")
     if folder.exists() and not renew:
-        return context.complain(f"{folder} already exists; use -renew to create new certificates in it")
+        return context.print_error(f"{folder} already exists; use -renew to create new certificates in it")
     try:
         authority = (
             _old_authority(folder) if renew else make_authority(days=AUTHORITY_DAYS, domain=context.text("domain"))
@@ -61,13 +61,15 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
         for kind, pair in made.items():
             _write_kind(context, folder / kind, kind, authority[0], pair)
     except (Refused, ValueError) as error:
-        return context.complain(str(error))
+        return context.print_error(str(error))
     except OSError as error:
-        return context.complain(f"open {error.filename}: {(error.strerror or '').lower()}")
+        return context.print_error(f"open {error.filename}: {(error.strerror or '').lower()}")
     installed = Path(context.text("installed")) if context.text("installed") else None
-    context.say(_renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date()))
+    context.print_line(
+        _renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date())
+    )
     if ends == authority_ends:
-        context.say(
+        context.print_line(
             "Their CA expires on the same date: replace it before then (docs/guides/tls.md#replacing-the-authority)."
         )
     return 0

@@ -1,6 +1,6 @@
 """`troubleshoot`: reports problems with this agent and its cluster, when they started, and how to fix them.
 
-The findings come from the agent. `faults_of` also explains why an agent has not joined its cluster, using checks that
+The findings come from the agent. `find_faults` also explains why an agent has not joined its cluster, using checks that
 only the command can run: it dials the configured join addresses, and reads the catalog with the caller's token.
 """
 
@@ -30,7 +30,7 @@ from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.overview import Row, problem_lines, read_problems
-from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
+from pyconsul_agent.cli.recovery_token import DATA_DIR, candidate_clients
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
@@ -64,7 +64,7 @@ ACL_ADVICE = (
 )
 
 
-class Seen(Record):
+class AgentObservations(Record):
     """The agent's responses, and the results of dialing the members that it is configured to join."""
 
     name: str
@@ -104,7 +104,7 @@ class Seen(Record):
     live_servers: int = 0
 
 
-def faults_of(seen: Seen) -> list[str]:
+def find_faults(seen: AgentObservations) -> list[str]:
     """Return why this agent is not in a working cluster, root cause first, or an empty list if it is."""
     others = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
     faults = []
@@ -148,7 +148,7 @@ def faults_of(seen: Seen) -> list[str]:
     return faults
 
 
-def _alone(seen: Seen) -> list[str]:
+def _alone(seen: AgentObservations) -> list[str]:
     """Return the reasons why the agent has not found any other cluster members."""
     if not seen.dialled and MemberStatus.FAILED in seen.members.values():
         return [
@@ -175,7 +175,7 @@ def _alone(seen: Seen) -> list[str]:
     return faults
 
 
-def _twins(seen: Seen, *, is_alone: bool) -> list[str]:
+def _twins(seen: AgentObservations, *, is_alone: bool) -> list[str]:
     """Report a duplicate node name or ID, which keeps a server out of Raft even though gossip shows other members."""
     faults = []
     if seen.name_taken_by:
@@ -194,7 +194,7 @@ def _one_line(error: str) -> str:
 # --- asking ----------------------------------------------------------------------------------------------------
 
 
-def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
+def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObservations:
     """Query the agent. Raises APIError if it does not respond."""
     told = api.json(call(LocalAgent.info))
     if not isinstance(told, dict) or "Config" not in told:  # Nomad has the same route
@@ -214,7 +214,7 @@ def look(api: API, dial: Callable[[str, int], str | None]) -> Seen:
     join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if alone else []
     own, port = told.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
     join = [address for address in join if split(address, port) != (own.get("Addr"), str(own.get("Port")))]
-    return Seen(
+    return AgentObservations(
         name=name,
         node_id=config["NodeID"],
         is_server=config["Server"],
@@ -284,16 +284,16 @@ def dial_member(address: str, port: int) -> str | None:
     return None
 
 
-def dns_fault(seen: Seen) -> str | None:
+def dns_fault(seen: AgentObservations) -> str | None:
     """Return why the agent's DNS server cannot resolve the agent's own name, or None if it can."""
     host, _, port = seen.dns.rpartition(":")
     if not host:
         return None
-    from pyconsul_agent.cli.dns_question import trouble_with
+    from pyconsul_agent.cli.dns_probe import probe_dns
 
     name = f"{seen.name}.node.{seen.domain}"
     host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - replaced, not bound
-    wrong = trouble_with("::1" if host == "::" else host, int(port), name)
+    wrong = probe_dns("::1" if host == "::" else host, int(port), name)
     refused = seen.has_acls and wrong in ("NXDOMAIN", "SERVFAIL")
     hint = (
         ". Check that its token (acl.tokens.dns, or acl.tokens.default if that is unset) can read nodes and services."
@@ -312,7 +312,7 @@ class Outcome(Record):
     `seen` is None if the agent reported nothing. `faults` are found by the command itself, and count as critical.
     """
 
-    seen: Seen | None
+    seen: AgentObservations | None
     faults: Sequence[str]
     findings: Sequence[Mapping[str, str]] = ()
     problems: Sequence[Row] = ()
@@ -324,24 +324,24 @@ class Outcome(Record):
         return bool(self.faults) or any(each["Severity"] == CRITICAL for each in self.findings)
 
 
-def examine(apis: Iterable[API], dial: Callable[[str, int], str | None]) -> Outcome:
+def diagnose_agent(apis: Iterable[API], dial: Callable[[str, int], str | None]) -> Outcome:
     """Examine the agent, using the first API client whose token the agent accepts."""
     faults: list[str] = []
     for api in apis:
         try:
-            seen = look(api, dial)
+            seen = query_agent(api, dial)
         except APIError as error:
             if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS):  # another token would not help
                 return Outcome(None, [_silent(error)])
             faults = [_silent(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
         else:
-            faults = faults_of(seen)
+            faults = find_faults(seen)
             is_in_cluster = seen.leader and seen.findings is not None and not faults
             return Outcome(seen, faults, _findings_of(seen), read_problems(api) if is_in_cluster else ())
     return Outcome(None, faults)
 
 
-def _findings_of(seen: Seen) -> Sequence[Mapping[str, str]]:
+def _findings_of(seen: AgentObservations) -> Sequence[Mapping[str, str]]:
     if seen.findings is not None:
         return seen.findings
     summary = "The agent does not report findings, so certificates, tokens, clocks and disks were not checked."
@@ -356,27 +356,27 @@ def _finding(kind: str, severity: str, node: str, summary: str, action: str = ""
     return {"Kind": kind, "Severity": severity, "Node": node, "Summary": summary, "Since": since, "Action": action}
 
 
-def tell(context: Context, outcome: Outcome) -> int:
+def print_outcome(context: Context, outcome: Outcome) -> int:
     """Print an outcome as text, and return the exit code."""
     seen = outcome.seen
     if seen is not None and not outcome.faults and seen.leader:
         alive = sum(state == ALIVE for state in seen.members.values())
-        context.say(f"{seen.name} is in a cluster of {alive}, its leader is {seen.leader}")
+        context.print_line(f"{seen.name} is in a cluster of {alive}, its leader is {seen.leader}")
     releases = seen.releases if seen else {}
     for release in sorted(set(releases.values())):
-        context.say(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
+        context.print_line(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
     for each in outcome.findings:
         where = each["Node"] or "the cluster"
-        context.complain(f"{each['Severity']}: {where}: {each['Kind']} since {each['Since']}")
+        context.print_error(f"{each['Severity']}: {where}: {each['Kind']} since {each['Since']}")
         for line in filter(None, (each["Summary"], each["Action"])):
-            context.complain(f"    {line}")
+            context.print_error(f"    {line}")
     for fault in outcome.faults:
-        context.complain(fault)
+        context.print_error(fault)
     for problem in outcome.problems:
         for line in problem_lines(problem):
-            context.complain(line)
+            context.print_error(line)
     if not (outcome.faults or outcome.findings or outcome.problems):
-        context.say("all is well")
+        context.print_line("all is well")
     return int(outcome.is_broken)
 
 
@@ -387,7 +387,7 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
     findings = sorted([*outcome.findings, *own], key=lambda each: each["Severity"] != CRITICAL)
     releases = dict(seen.releases) if seen else {}
     document = {"Node": name, "Leader": seen.leader if seen else "", "Releases": releases, "Findings": findings}
-    context.say(json.dumps({**document, "Problems": outcome.problems}, indent=4))
+    context.print_line(json.dumps({**document, "Problems": outcome.problems}, indent=4))
     return int(outcome.is_broken)
 
 
@@ -407,7 +407,7 @@ def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
     deadline, working_since = time.monotonic() + wait_s, math.inf
     until = deadline
     while True:
-        outcome = examine(apis(), dial_member)
+        outcome = diagnose_agent(apis(), dial_member)
         if not outcome.is_broken:
             working_since = min(working_since, time.monotonic())
             until = min(deadline, working_since + _settling_time_s(outcome))
@@ -419,13 +419,14 @@ def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Examine the agent, and return exit code 1 if something is broken, or 0 otherwise."""
     if arguments:
-        return context.complain("Too many arguments (expected 0)")
+        return context.print_error("Too many arguments (expected 0)")
     if (form := context.text("format")) not in ("pretty", "json"):
-        return context.complain(f"Invalid format {form!r}: must be pretty or json")
+        return context.print_error(f"Invalid format {form!r}: must be pretty or json")
     problems: list[str] = []
     outcome = _awaited(
         lambda: (
-            dataclasses.replace(api, timeout_s=ANSWER_S, limited_s=LIMITED_S) for api in clients(context, problems)
+            dataclasses.replace(api, timeout_s=ANSWER_S, limited_s=LIMITED_S)
+            for api in candidate_clients(context, problems)
         ),
         seconds(parse_duration(context.text("wait"))),
     )
@@ -434,7 +435,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
         summary = f"The agent is in the cluster, {wrong}"
         outcome = replace(outcome, findings=[*outcome.findings, _finding("dns-failing", WARNING, seen.name, summary)])
-    return (_tell_json if form == "json" else tell)(context, outcome)
+    return (_tell_json if form == "json" else print_outcome)(context, outcome)
 
 
 def _silent(error: APIError) -> str:

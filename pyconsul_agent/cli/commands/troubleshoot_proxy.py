@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
-from pyconsul_agent.cli.envoy_admin import EnvoyAdmin, EnvoyConfig, Json, Path
+from pyconsul_agent.cli.envoy_admin import EnvoyAdmin, EnvoyConfig, Json, TrafficPath
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 
@@ -28,7 +28,7 @@ class Result:
     action: str = ""
 
 
-def certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iterator[Result]:
+def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iterator[Result]:
     """Check the certificates listed by Envoy's `/certs` endpoint."""
     contexts = listed.get("certificates") or ()
     if not contexts:
@@ -68,7 +68,7 @@ def _is_replaced(context: Json, serials: set[int]) -> bool:
     return bool(serials) and any(int(each["serial_number"], 16) not in serials for each in inline)
 
 
-def statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
+def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     """Check the connection to the agent, and the counters of rejections and failed connections."""
 
     def total(ending: str) -> int:
@@ -91,7 +91,7 @@ def statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     yield Result(f"Envoy has detected {total('upstream_cx_connect_fail')} connection failure(s)")
 
 
-def upstream(name: str, paths: Sequence[Path], config: EnvoyConfig, statuses: Json) -> Iterator[Result]:
+def check_upstream(name: str, paths: Sequence[TrafficPath], config: EnvoyConfig, statuses: Json) -> Iterator[Result]:
     """Check the listener, routes, clusters and endpoints of an upstream. `statuses` is the response of `/clusters`."""
     of_upstream = f'for upstream "{name}"'
     if not paths:
@@ -150,19 +150,19 @@ def _is_healthy(host: Json) -> bool:
 
 def _admin(context: Context) -> EnvoyAdmin:
     address = context.text("envoy-admin-endpoint") or context.environ.get("ENVOY_ADMIN_ENDPOINT") or DEFAULT_ADMIN
-    return EnvoyAdmin.at(address)
+    return EnvoyAdmin.from_address(address)
 
 
 def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     """Run the proxy checks and print the results. As in Consul, the exit code is 0 even if a check fails."""
     if arguments:
-        return context.complain("Too many arguments (expected 0)")
+        return context.print_error("Too many arguments (expected 0)")
     identifier, address = context.text("upstream-envoy-id"), context.text("upstream-ip")
     if not identifier and not address:
         identifier, address = context.environ.get("UPSTREAM_ENVOY_ID", ""), context.environ.get("UPSTREAM_IP", "")
     if not identifier and not address:
-        context.complain("-upstream-envoy-id OR -upstream-ip is required.")
-        return context.complain(f"Run `{context.program} troubleshoot upstreams` to list the valid values.")
+        context.print_error("-upstream-envoy-id OR -upstream-ip is required.")
+        return context.print_error(f"Run `{context.program} troubleshoot upstreams` to list the valid values.")
     as_json, admin = context.wants_json(), _admin(context)
     config = EnvoyConfig(admin.get("/config_dump"))
     if identifier:
@@ -170,27 +170,27 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     else:
         paths = [path for path in config.transparent_paths() if address in path.addresses]
     results = [
-        *certificates(admin.get("/certs"), config, datetime.now(UTC)),
-        *statistics(admin.get(STATS), config),
-        *upstream(identifier or address, paths, config, admin.get("/clusters?format=json")),
+        *check_certificates(admin.get("/certs"), config, datetime.now(UTC)),
+        *check_statistics(admin.get(STATS), config),
+        *check_upstream(identifier or address, paths, config, admin.get("/clusters?format=json")),
     ]
     if as_json:
-        context.say_json(
+        context.print_json(
             [{"Success": not each.action, "Message": each.message, "Action": each.action} for each in results]
         )
         return 0
-    context.say("==> Validation")
+    context.print_line("==> Validation")
     for each in results:
-        context.say(f" ! {each.message}\n  -> {each.action}" if each.action else f" ✓ {each.message}")
+        context.print_line(f" ! {each.message}\n  -> {each.action}" if each.action else f" ✓ {each.message}")
     if not any(each.action for each in results):
-        context.say("The upstream's sidecar enforces intentions. If calls still fail, run `intention check`.")
+        context.print_line("The upstream's sidecar enforces intentions. If calls still fail, run `intention check`.")
     return 0
 
 
 def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
     """Print the upstream IDs and addresses that can be passed to `troubleshoot proxy`."""
     if arguments:
-        return context.complain("Too many arguments (expected 0)")
+        return context.print_error("Too many arguments (expected 0)")
     as_json = context.wants_json()
     config = EnvoyConfig(_admin(context).get("/config_dump"))
     identifiers, paths = config.upstream_ids(), config.transparent_paths()
@@ -198,19 +198,19 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
         dialed = [
             {"IPs": each.addresses, "Virtual": _is_virtual(each), "ClusterNames": each.clusters} for each in paths
         ]
-        context.say_json({"Upstreams": identifiers, "UpstreamIPs": dialed})
+        context.print_json({"Upstreams": identifiers, "UpstreamIPs": dialed})
         return 0
-    context.say(f"==> Upstreams (explicit upstreams only) ({len(identifiers)})")
+    context.print_line(f"==> Upstreams (explicit upstreams only) ({len(identifiers)})")
     for identifier in identifiers:
-        context.say(identifier)
-    context.say(f"\n==> Upstream IPs (transparent proxy only) ({len(paths)})")
+        context.print_line(identifier)
+    context.print_line(f"\n==> Upstream IPs (transparent proxy only) ({len(paths)})")
     if paths:
         rows = [[", ".join(each.addresses), str(_is_virtual(each)).lower(), ", ".join(each.clusters)] for each in paths]
-        context.say(columnize([["IPs", "Virtual", "Cluster Names"], *rows]))
+        context.print_line(columnize([["IPs", "Virtual", "Cluster Names"], *rows]))
     return 0
 
 
-def _is_virtual(path: Path) -> bool:
+def _is_virtual(path: TrafficPath) -> bool:
     """Return whether the path's addresses are virtual IPs that represent a service.
 
     compat: Consul reports whether the protocol is HTTP instead.

@@ -12,18 +12,18 @@ from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR
-from pyconsul_agent.cli.failures import Failure, at_most, failing
+from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
-from pyconsul_agent.cli.recovery_token import clients
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
+from pyconsul_agent.cli.recovery_token import candidate_clients
 
 CURE = "run this as root on a server, or provide a token with acl:write"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print only the login URL to standard output."""
-    at_most(arguments, 0)
-    with failing("Error", APIError):
+    check_max_arguments(arguments, 0)
+    with fail_on_error("Error", APIError):
         api, told = _accepted(context)
         wanted = (told.get("DebugConfig") or {}).get("UIConfig") or {}
         if not wanted.get("Enabled", True):
@@ -36,13 +36,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         address = api.url(Call("GET", quote(path), bytes, {}))
         answer = api.reply(command_calls.login_code(_person(context)))
         if answer.status == 404:
-            context.say(address)
+            context.print_line(address)
             context.err.write("This URL does not log you in: only enrolled agents create login codes.\n")
             return 0
         if answer.status == 403:
             raise Failure(f"Error: the token is not permitted to create a login code: {CURE}")
-        made = decoded(expect_ok(answer).body)
-    context.say(f"{address}#login={made['Code']}")
+        made = decode_body(expect_ok(answer).body)
+    context.print_line(f"{address}#login={made['Code']}")
     context.err.write(
         f"This URL logs in one browser as an administrator, and is valid for {made['TTL'] // 60} minutes.\n"
     )
@@ -68,9 +68,9 @@ def _accepted(context: Context) -> tuple[API, Any]:
     Raises APIError or Failure.
     """
     problems: list[str] = []
-    for api in clients(context, problems, ADMIN_FILE):
+    for api in candidate_clients(context, problems, ADMIN_FILE):
         if (answer := api.reply(call(LocalAgent.info))).status != 403:
-            return api, decoded(expect_ok(answer).body)
+            return api, decode_body(expect_ok(answer).body)
     raise Failure(f"Error: {'; '.join([answer.body.decode(errors='replace').strip(), *problems, CURE])}")
 
 

@@ -15,7 +15,7 @@ from pyconsul_agent.capabilities import (
 )
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 
 FOREIGN_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
@@ -26,18 +26,18 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Upgrade this machine, or roll it back."""
     if os.geteuid() != 0:
         raise Failure("Error: upgrade needs root: run it again with sudo")
-    with failing("Error", OSError):
+    with fail_on_error("Error", OSError):
         if context.text("switch-to"):  # the caller holds the lock
-            return _switch(context, releases.program_of(Path(context.text("switch-to"))))
+            return _switch(context, releases.release_program(Path(context.text("switch-to"))))
         if context.on("rollback"):
-            if arguments or context.several("with"):
+            if arguments or context.flag_values("with"):
                 raise Failure("Error: -rollback cannot be combined with a source or -with")
-            with releases.locked():
+            with releases.upgrade_lock():
                 return _roll_back(context)
         if len(arguments) != 1:
-            return context.misused("Specify exactly one source, or -rollback")
-        requirements = [_local(arguments[0]), *context.several("with")]
-        with releases.locked():
+            return context.usage_error("Specify exactly one source, or -rollback")
+        requirements = [_local(arguments[0]), *context.flag_values("with")]
+        with releases.upgrade_lock():
             return _upgrade(context, requirements)
 
 
@@ -54,7 +54,7 @@ def _local(source: str) -> str:
 def _active() -> Path | None:
     """Return the virtual environment used by the service, or else by the `pyconsul` command. Raises Failure."""
     unit = systemd.installed_unit()
-    return releases.environment_of(unit.program) if unit else releases.linked()
+    return releases.environment_directory(unit.program) if unit else releases.linked_environment()
 
 
 def _environ(context: Context) -> Mapping[str, str]:
@@ -75,18 +75,22 @@ def _upgrade(context: Context, requirements: Sequence[str]) -> int:
 
 
 def _activate(context: Context, release: Path, active: Path | None) -> int:
-    program = releases.program_of(release)
+    program = releases.release_program(release)
     if active is not None and releases.is_same(release, active):
         releases.link_commands(active, active)
-        context.say(f"Nothing to do: {releases.version_of(releases.program_of(active))} is already installed.")
+        context.print_line(
+            f"Nothing to do: {releases.version_of(releases.release_program(active))} is already installed."
+        )
         return 0
     if systemd.installed_unit() is None:
         releases.link_commands(release, active)
-        if releases.linked() != release:
+        if releases.linked_environment() != release:
             raise Failure(
                 f"Error: {releases.COMMAND} belongs to another installation: remove that installation and try again"
             )
-        context.say(f"Installed {releases.version_of(program)}. Run `sudo pyconsul install` to set it up as a service.")
+        context.print_line(
+            f"Installed {releases.version_of(program)}. Run `sudo pyconsul install` to set it up as a service."
+        )
         return 0
     if is_older_release(releases.release_of(program, _environ(context))):  # it cannot know what it would lose
         return _switch(context, program)
@@ -101,16 +105,16 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
 
 
 def _roll_back(context: Context) -> int:
-    program = releases.previous()
-    if not program or releases.environment_of(program) == _active():
+    program = releases.previous_program()
+    if not program or releases.environment_directory(program) == _active():
         raise Failure("Error: there is no upgrade to roll back. To install an older release, specify it as the source")
     return _switch(context, program)
 
 
 def _switch(context: Context, program: Sequence[str]) -> int:
-    from pyconsul_agent.cli.commands.install_switch import switch
+    from pyconsul_agent.cli.commands.install_switch import switch_release
 
-    return switch(context, program, _environ(context))
+    return switch_release(context, program, _environ(context))
 
 
 UPGRADE = Command(

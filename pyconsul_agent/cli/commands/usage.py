@@ -7,10 +7,10 @@ from typing import Any
 
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
-from pyconsul_agent.cli.tables import tab_stops
+from pyconsul_agent.cli.tables import align_to_tab_stops
 from pyconsul_agent.version import first_with
 
 Usage = Mapping[str, Mapping[str, Any]]
@@ -20,24 +20,24 @@ Usage = Mapping[str, Mapping[str, Any]]
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the usage tables."""
     if arguments:
-        return context.complain("Too many arguments (expected 0)")
+        return context.print_error("Too many arguments (expected 0)")
     if context.on("billable") and context.on("connect"):
-        return context.complain("Cannot specify both -billable and -connect")
+        return context.print_error("Cannot specify both -billable and -connect")
     counting = call(Operator.usage).with_query({"global": context.on("all-datacenters")})
-    with failing("Error fetching usage information", APIError):
+    with fail_on_error("Error fetching usage information", APIError):
         answer = context.api().json(counting, absent=404)
     if answer is None:
-        return context.complain(
+        return context.print_error(
             f"This command requires an agent with present_version {first_with('operator_usage')} or later"
         )
     usage = dict(sorted(answer["Usage"].items()))
     if context.wants_json():
-        context.say_json(usage)
+        context.print_json(usage)
         return 0
     sections = [] if context.on("connect") else [_summary(usage), _billable(usage), _nodes(usage)]
     if not context.on("billable"):
         sections.append(_connect(usage))
-    context.say("\n\n".join(sections))
+    context.print_line("\n\n".join(sections))
     return 0
 
 
@@ -69,7 +69,7 @@ def _table(title: str, head: Sequence[str], rows: Sequence[Sequence[Any]], *, by
         rows = [("Datacenter", *head), *rows, [""] * len(totals), ("Total", *totals[1:])]
     else:
         rows = [head, *(row[1:] for row in rows)]
-    lines = tab_stops([[str(cell) for cell in row] for row in rows]).splitlines()
+    lines = align_to_tab_stops([[str(cell) for cell in row] for row in rows]).splitlines()
     return "\n".join([title, *(line.rstrip() for line in lines)])
 
 

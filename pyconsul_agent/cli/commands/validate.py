@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import ConfigError
 
@@ -19,12 +19,14 @@ VALID_ELSEWHERE = (
 )
 
 
-def warnings_of(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> list[str]:
+def collect_warnings(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> list[str]:
     """Validate a configuration and return its warnings. Raises ConfigError."""
-    return judged(context, paths, config_format, **assumed)[1]
+    return validate_options(context, paths, config_format, **assumed)[1]
 
 
-def judged(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> tuple[Options, list[str]]:
+def validate_options(
+    context: Context, paths: Sequence[str], config_format: str, **assumed: str
+) -> tuple[Options, list[str]]:
     """Return the validated options and their warnings. Files override the `assumed` keys. Raises ConfigError."""
     from pyconsul_agent.config.configure import configure
     from pyconsul_agent.config.sources import Sources
@@ -46,25 +48,25 @@ def run(context: Context, paths: Sequence[str]) -> int:
     from pyconsul_agent.config.validate import NO_START
 
     if not paths:
-        return context.complain("Must specify at least one config file or directory")
+        return context.print_error("Must specify at least one config file or directory")
     assumed = {"data_dir": context.text("data-dir")} if context.text("data-dir") else {}
-    with failing("Config validation failed", ConfigError):
-        warnings = warnings_of(context, paths, context.text("config-format"), **assumed)
+    with fail_on_error("Config validation failed", ConfigError):
+        warnings = collect_warnings(context, paths, context.text("config-format"), **assumed)
     if not context.on("quiet"):
         for warning in warnings:
-            context.complain(warning)
+            context.print_error(warning)
         is_stopped = any(warning.endswith(NO_START) for warning in warnings)
-        context.say(VALID_ELSEWHERE if is_stopped else "Configuration is valid!")
+        context.print_line(VALID_ELSEWHERE if is_stopped else "Configuration is valid!")
     return 0
 
 
 def run_configtest(context: Context, arguments: Sequence[str]) -> int:
     """Validate as Consul 0.5 does, printing nothing if the files are valid."""
-    paths = [path for flag in ("config-file", "config-dir") for path in context.several(flag)]
+    paths = [path for flag in ("config-file", "config-dir") for path in context.flag_values(flag)]
     if not paths:
-        return context.complain("Must specify config using -config-file or -config-dir")
-    with failing("Config validation failed", ConfigError):
-        warnings_of(context, paths, "")
+        return context.print_error("Must specify config using -config-file or -config-dir")
+    with fail_on_error("Config validation failed", ConfigError):
+        collect_warnings(context, paths, "")
     return 0
 
 

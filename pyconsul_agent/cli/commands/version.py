@@ -23,7 +23,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the version. When invoked as `consul`, print only what Consul does, since scripts parse it."""
     asked = context.environ.get(PRESENT_VERSION_VARIABLE) or CONSUL_VERSION
     if asked not in PRESENTABLE:
-        return context.complain(
+        return context.print_error(
             f"{PRESENT_VERSION_VARIABLE} cannot be {asked!r}. Must be one of {', '.join(PRESENTABLE)}"
         )
     presented, with_own = PRESENTABLE[asked].version, context.program == "pyconsul"
@@ -33,13 +33,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         version = {"Version": presented, "Revision": CONSUL_REVISION, "Prerelease": "", "RPC": rpc}
         if with_own:
             version["PyconsulVersion"] = VERSION
-        context.say(json.dumps(version, indent=3))
+        context.print_line(json.dumps(version, indent=3))
         return 0
     if form != "pretty":
-        return context.complain(f"Unknown format: {form}")
+        return context.print_error(f"Unknown format: {form}")
     revision = f"Revision {CONSUL_REVISION}\n" if CONSUL_REVISION else ""
     own = f"pyconsul v{VERSION}\n" if with_own else ""
-    context.say(
+    context.print_line(
         f"Consul v{presented}\n{revision}{own}Protocol {PROTOCOL_VERSION} spoken by default, understands "
         f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX} (agent will automatically use protocol "
         f">{PROTOCOL_VERSION} when speaking to compatible agents)\n"

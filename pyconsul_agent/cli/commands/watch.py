@@ -13,7 +13,7 @@ from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call, Unchecked, quote_name
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.key_errors import key_error
@@ -33,10 +33,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the result once or, with a handler program, keep watching until it fails or a signal arrives."""
     kind = context.text("type")
     if not kind:
-        return context.misused("Watch type must be specified")
+        return context.usage_error("Watch type must be specified")
     definition: dict[str, Any] = {"type": kind, **{name: context.text(name) for name in TEXTS if context.text(name)}}
     if context.text("passingonly"):
-        with failing("Failed to parse passingonly flag", ValueError):
+        with fail_on_error("Failed to parse passingonly flag", ValueError):
             definition["passingonly"] = parse_bool(context.text("passingonly"))
     if context.on("stale"):
         definition["stale"] = True
@@ -45,15 +45,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         plan = parse(definition)
     except BadWatch as error:
-        return context.complain(str(error))
+        return context.print_error(str(error))
     api = context.api()
     if context.text("filter") and (refusal := _filter_refusal(api)):
-        return context.complain(refusal)
+        return context.print_error(refusal)
     try:
         api.body(call(LocalAgent.info))
     except APIError as error:  # later failures are retried, but one at startup must be reported
         if error.status != 403:  # a watch does not require agent:read
-            return context.complain(f"Error querying Consul agent: {error}")
+            return context.print_error(f"Error querying Consul agent: {error}")
 
     def stop(number: int, frame: object) -> None:
         raise _Stopped
@@ -61,7 +61,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
     try:
         if not arguments:
-            context.say(_next(context, api, plan).pretty())
+            context.print_line(_next(context, api, plan).pretty())
             return 0
         return _with_program(context, api, plan, arguments)
     except _Stopped:
@@ -90,7 +90,7 @@ def _with_program(context: Context, api: API, plan: Plan, words: Sequence[str]) 
     while True:
         problem = _handle(context, words, _next(context, api, plan))
         if problem:
-            return context.complain(problem)
+            return context.print_error(problem)
 
 
 def _next(context: Context, api: API, plan: Plan) -> News:
@@ -119,12 +119,12 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
     now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     wait = format_duration(int(failure.retry_s * 1e9))
     text = failure.text
-    context.complain(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
+    context.print_error(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
 
 
 def _handle(context: Context, words: Sequence[str], news: News) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
-    arguments = children.arguments_of(words, shell=context.on("shell"), environ=context.environ)
+    arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
     surroundings = environment(context.environ, news.index)
     try:
         process = children.start(arguments, surroundings, stdin=subprocess.PIPE, out=context.out, err=context.err)
@@ -137,7 +137,7 @@ def _handle(context: Context, words: Sequence[str], news: News) -> str | None:
         process.terminate()  # a program must not outlive the watch that started it
         process.wait()
         raise
-    ended = children.outcome(process.returncode)
+    ended = children.describe_exit(process.returncode)
     return f"Error executing handler: {ended}" if ended else None
 
 

@@ -13,12 +13,22 @@ from pyconsul_agent.acl.review import has_effect, lint_policy
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.rights import allowed
+from pyconsul_agent.cli.rights import check_permissions
 from pyconsul_agent.cli.settings import cluster
 from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import POLICIES, ROLES, Directory, File
 from pyconsul_agent.cli.settings.scope import Scope
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, json_file, listed
+from pyconsul_agent.cli.settings.steps import (
+    CREATE,
+    DELETE,
+    UPDATE,
+    Change,
+    Conflict,
+    Plan,
+    Step,
+    format_names,
+    json_file,
+)
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.record import replace
@@ -32,7 +42,7 @@ ROLE_GRANTS = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPoli
 ROLE_FIELDS = ("Name", "Description", *ROLE_GRANTS)
 BAD_FILE = (DecodeError, ValueError, RPCError)
 
-Written = dict[str, tuple[File, Document]]
+ParsedFiles = dict[str, tuple[File, Document]]
 """Files and their documents, keyed by lowercase name because servers ignore case."""
 
 
@@ -40,8 +50,8 @@ Written = dict[str, tuple[File, Document]]
 class AccessFiles:
     """The policies and roles defined in a settings directory."""
 
-    policies: Written = field(default_factory=dict)
-    roles: Written = field(default_factory=dict)
+    policies: ParsedFiles = field(default_factory=dict)
+    roles: ParsedFiles = field(default_factory=dict)
 
 
 def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
@@ -61,7 +71,7 @@ def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
     return found
 
 
-def _read_each(files: list[File], parse: Callable[[File, str], Document], into: Written, errors: list[str]) -> None:
+def _read_each(files: list[File], parse: Callable[[File, str], Document], into: ParsedFiles, errors: list[str]) -> None:
     for file in files:
         name = file.name.rpartition(".")[0]
         try:
@@ -185,7 +195,7 @@ class _Planner:
         if self._uses(self._own_token, stored):
             self._plan.errors.append(f"Cannot {verb} {change}: the token used by this command uses it")
             return
-        loss = f"that takes permissions from {len(users)} token(s): {listed(users)}"
+        loss = f"that takes permissions from {len(users)} token(s): {format_names(users)}"
         if change.action == DELETE:
             loss += ". Creating it again does not give them back"
         if self._force:
@@ -271,7 +281,7 @@ def plan_access(
     has_files, owns_any = bool(files.policies or files.roles), bool(scope.policies or scope.roles)
     if not (has_files or prune) or (is_stated and not owns_any):
         return
-    if not allowed(api, [("acl", "", "read")])[0]:
+    if not check_permissions(api, [("acl", "", "read")])[0]:
         if owns_any:
             plan.deny("The directory owns policies or roles, but the token lacks acl:read", blocks_dry_run=True)
         return
@@ -287,7 +297,7 @@ def plan_access(
     spellings |= {name: policy["Name"] for name, (_, policy) in files.policies.items()}
     for file, role in files.roles.values():
         planner.write_role(file, role, spellings)
-    if len(plan.steps) > steps_before and not allowed(api, [("acl", "", "write")])[0]:
+    if len(plan.steps) > steps_before and not check_permissions(api, [("acl", "", "write")])[0]:
         plan.deny("Policies or roles differ, but the token lacks acl:write", blocks_dry_run=False)
 
 
@@ -317,6 +327,6 @@ def _perform(api: API, change: Change, body: Document | None, stored: Document |
         if has_code(error, ErrorCode.ALREADY_EXISTS):
             raise Conflict(str(change)) from None
         # Consul 1.10 reports a deleted policy in the same words as an unknown token.
-        if has_code(error, ErrorCode.UNKNOWN_TOKEN) and allowed(api, [("acl", "", "read")])[0]:
+        if has_code(error, ErrorCode.UNKNOWN_TOKEN) and check_permissions(api, [("acl", "", "read")])[0]:
             raise Conflict(str(change)) from None
         raise

@@ -11,7 +11,7 @@ from pyconsul_agent.api.kv_calls import read_key, read_names, read_tree
 from pyconsul_agent.api.mesh import ConfigEntries
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.rights import allowed, may_read_all
+from pyconsul_agent.cli.rights import check_permissions, may_read_all
 from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -82,7 +82,7 @@ def read_entries(api: API) -> list[Document]:
     return found
 
 
-def sees_all_entries(api: API, kind: str) -> bool:
+def may_read_all_entries(api: API, kind: str) -> bool:
     """Return whether the token may read every config entry of a kind."""
     rights = rights_of(kind)
     if rights is Rights.PUBLIC:
@@ -91,7 +91,7 @@ def sees_all_entries(api: API, kind: str) -> bool:
         return may_read_all(api, "intention")
     if rights in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
         return may_read_all(api, "service")
-    return allowed(api, [("mesh", "", "read")])[0]
+    return check_permissions(api, [("mesh", "", "read")])[0]
 
 
 def read_policies(api: API, scope: Scope) -> list[Document] | None:

@@ -9,10 +9,10 @@ from pyconsul_agent.api.changes import ChangeOptions
 from pyconsul_agent.cli.settings import access, entries
 from pyconsul_agent.cli.settings.access import AccessFiles
 from pyconsul_agent.cli.settings.directory import CONFIG, KV, POLICIES, Directory, File
-from pyconsul_agent.cli.settings.entries import Identity, Written
+from pyconsul_agent.cli.settings.entries import Identity, ParsedEntries
 from pyconsul_agent.cli.settings.paths import name_problem
-from pyconsul_agent.cli.settings.scope import ALL, Scope, outermost
-from pyconsul_agent.cli.settings.steps import listed
+from pyconsul_agent.cli.settings.scope import ALL, Scope, outermost_prefixes
+from pyconsul_agent.cli.settings.steps import format_names
 
 
 @dataclass
@@ -20,18 +20,20 @@ class Contents:
     """A directory with its config entries, policies and roles."""
 
     directory: Directory
-    entries: Written
+    entries: ParsedEntries
     access: AccessFiles
 
     @classmethod
-    def of(cls, directory: Directory, errors: list[str]) -> Contents:
+    def from_directory(cls, directory: Directory, errors: list[str]) -> Contents:
         """Parse a directory's files, adding a message to `errors` for each invalid file."""
         return cls(directory, entries.read_files(directory, errors), access.read_files(directory, errors))
 
     def inferred_scope(self) -> Scope:
         """Return the scope for which the files themselves are evidence."""
         return Scope(
-            prefixes=tuple(outermost(name for name in self.directory.key_prefixes if not name_problem(name[:-1]))),
+            prefixes=tuple(
+                outermost_prefixes(name for name in self.directory.key_prefixes if not name_problem(name[:-1]))
+            ),
             kinds=tuple(sorted({kind for kind, _ in self.entries})),
             policies=(ALL,) if self.access.policies else (),
             roles=(ALL,) if self.access.roles else (),
@@ -57,7 +59,7 @@ class Contents:
         """Return the paths of the files whose settings a scope does not own."""
         return {path for path in self.directory.paths() if not self._is_owned(path, scope)}
 
-    def outside(self, scope: Scope) -> list[File]:
+    def files_out_of_scope(self, scope: Scope) -> list[File]:
         """Return the files that a scope neither owns nor excludes."""
         files = self.directory.paths()
         excluded = {f"{KV}/{file.name}" for file in self.directory.files[KV] if scope.excludes(file.name)}
@@ -66,7 +68,7 @@ class Contents:
     def exclusion_notes(self, scope: Scope) -> list[str]:
         """Return a note about the files of excluded keys, if there are any."""
         names = [file.name for file in self.directory.files[KV] if scope.excludes(file.name)]
-        return [f"Ignored the files of excluded keys, which you can delete: {listed(names)}"] if names else []
+        return [f"Ignored the files of excluded keys, which you can delete: {format_names(names)}"] if names else []
 
     def _is_owned(self, path: str, scope: Scope) -> bool:
         section, setting = path.partition("/")[0], self.setting_of(path)

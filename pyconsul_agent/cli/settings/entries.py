@@ -36,7 +36,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_DELETE
 from pyconsul_agent.wire.go import gojson
 
-DERIVED = ("CreateIndex", "ModifyIndex", "Hash", "Status")
+DERIVED_FIELDS = ("CreateIndex", "ModifyIndex", "Hash", "Status")
 LEGACY = ("LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime")
 ATTEMPTS_MAX = 5
 FIRST_KINDS = ("mesh", "proxy-defaults", "service-defaults", "service-resolver", "service-splitter", "service-router")
@@ -44,7 +44,7 @@ FIRST_KINDS = ("mesh", "proxy-defaults", "service-defaults", "service-resolver",
 
 Identity = tuple[str, str]
 """A config entry's kind and lowercase name, which is how servers identify it."""
-Written = dict[Identity, tuple[File, Document]]
+ParsedEntries = dict[Identity, tuple[File, Document]]
 
 
 @dataclass(frozen=True)
@@ -65,9 +65,9 @@ def identity(document: Document) -> Identity:
     return document["Kind"], str(document["Name"]).lower()
 
 
-def exported(document: Document) -> Document:
+def to_exported_form(document: Document) -> Document:
     """Return an entry without the fields that the servers derive, or that only the older intention API can write."""
-    plain = {name: value for name, value in document.items() if name not in DERIVED}
+    plain = {name: value for name, value in document.items() if name not in DERIVED_FIELDS}
     if sources := _sources(document):
         plain["Sources"] = [{name: source[name] for name in source if name not in LEGACY} for source in sources]
     return plain
@@ -79,13 +79,13 @@ def _sources(document: Document) -> list[Document]:
     return sources if isinstance(sources, list) and all(isinstance(source, dict) for source in sources) else []
 
 
-def read_files(directory: Directory, errors: list[str]) -> Written:
+def read_files(directory: Directory, errors: list[str]) -> ParsedEntries:
     """Parse the config entry files, adding a message to `errors` for each invalid file."""
-    found: Written = {}
+    found: ParsedEntries = {}
     for file in directory.files[CONFIG]:
         doubts: list[str] = []
         try:
-            document = config_entries.entry_of(file.text(), doubts)
+            document = config_entries.parse_entry(file.text(), doubts)
         except (DecodeError, config_entries.BadEntry) as error:
             errors.append(file.error(error))
             continue
@@ -108,7 +108,7 @@ def has_hidden_key(stored: Document) -> bool:
 
 def _parsed(document: Document) -> ConfigEntry | None:
     try:
-        return entry_of(exported(document))
+        return entry_of(to_exported_form(document))
     except ValueError:
         return None
 
@@ -117,19 +117,19 @@ def is_same(document: Document, stored: Document) -> bool:
     """Return whether writing a document would leave a stored entry unchanged."""
     if has_hidden_key(stored):  # a certificate matches only one key, so comparing certificates is enough
         stored = {**stored, "PrivateKey": getattr(_parsed(document), "private_key", HIDDEN_KEY)}
-    return document == exported(stored) or _comparable(document) == _comparable(stored)
+    return document == to_exported_form(stored) or _comparable(document) == _comparable(stored)
 
 
 def _comparable(document: Document) -> bytes:
     """Return an entry with its defaults filled in, or unchanged if this version cannot read it."""
     try:
-        entry = config_entry.content(checked(entry_of(exported(document))))
+        entry = config_entry.content(checked(entry_of(to_exported_form(document))))
     except (ValueError, RPCError):
-        return json_file(exported(document))
-    return json_file(exported(json.loads(gojson.encode(entry_json(entry)))))
+        return json_file(to_exported_form(document))
+    return json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
 
 
-def plan_entries(api: API, written: Written, scope: Scope, plan: Plan, *, prune: bool, is_stated: bool) -> None:
+def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, prune: bool, is_stated: bool) -> None:
     """Add the steps for config entries to the plan. `is_stated` is True if a manifest gave the scope.
 
     The entries of other kinds are read too, because they decide whether a write is valid. Raises APIError.
@@ -154,7 +154,7 @@ def plan_entries(api: API, written: Written, scope: Scope, plan: Plan, *, prune:
     _check_rights(api, writes, stored, plan)
     ordered, refused = _in_valid_order(list(stored.values()), writes)
     # An entry that is hidden from the token can make a write valid. Then only the servers can decide.
-    if refused and cluster.sees_all_entries(api, "service-defaults"):
+    if refused and cluster.may_read_all_entries(api, "service-defaults"):
         plan.errors += (write.error(reason) for write, reason in refused)
     ordered += (write for write, _ in refused)
     plan.writes += (Step([write.change], partial(_perform, api, write)) for write in ordered)
@@ -164,7 +164,7 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
     if stored is not None and is_same(document, stored):
         plan.unchanged += 1
         return None
-    document = exported(document)
+    document = to_exported_form(document)
     try:
         entry = checked(entry_of(document))
     except (ValueError, RPCError) as error:
@@ -182,7 +182,7 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
 
 def _deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan) -> list[_Write]:
     for kind in filter(scope.owns_kind, config_entries.KINDS):
-        if not cluster.sees_all_entries(api, kind):
+        if not cluster.may_read_all_entries(api, kind):
             plan.deny(f"Cannot prune {kind}: the token may not read all entries of this kind", blocks_dry_run=True)
     writes = []
     for stored in surplus:
@@ -229,7 +229,7 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
     store = Store()
     for document in stored:
         with suppress(ValueError), store.begin(1) as txn:  # skip entries from a later version
-            config_entry.insert(txn, entry_of(exported(document)))
+            config_entry.insert(txn, entry_of(to_exported_form(document)))
     ordered: list[_Write] = []
     while True:
         refused = []

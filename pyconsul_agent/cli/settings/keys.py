@@ -9,10 +9,10 @@ from functools import partial
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.kv_calls import read_key, replace_any_key
-from pyconsul_agent.cli.commands.kv_import import too_large
+from pyconsul_agent.cli.commands.kv_import import oversized_keys
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
-from pyconsul_agent.cli.rights import allowed, may_read_all
+from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
+from pyconsul_agent.cli.rights import check_permissions, may_read_all
 from pyconsul_agent.cli.settings import cluster
 from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import KV, Directory, File
@@ -29,7 +29,7 @@ BATCH_KEYS_MAX = 64
 BATCH_BYTES_MAX = 128 * 1024
 """The maximum size of a batch's keys and values. Encoded, it stays below the default `limits.txn_max_req_len`."""
 
-Stored = dict[str, Document]
+StoredKeys = dict[str, Document]
 
 
 def value_of(pair: Document) -> bytes:
@@ -37,10 +37,10 @@ def value_of(pair: Document) -> bytes:
     return base64.b64decode(pair.get("Value") or "")
 
 
-class Programs:
+class ProgramStateFilter:
     """Decides which keys to leave out as a program's state, by the evidence in the cluster and in the files."""
 
-    def __init__(self, api: API, stored: Stored, directory: Directory, manifest: Scope | None) -> None:
+    def __init__(self, api: API, stored: StoredKeys, directory: Directory, manifest: Scope | None) -> None:
         self._api, self._stored, self._manifest = api, stored, manifest
         files = {file.name: file.data for file in directory.files[KV]}
         self._finder = ProgramFinder(self._cluster_value, files.get)
@@ -53,12 +53,12 @@ class Programs:
             return value_of(self._stored[key])
         if self._manifest is None or self._manifest.owns_key(key) or name_problem(key):
             return None
-        if not allowed(self._api, [("key", key, "read")])[0]:
+        if not check_permissions(self._api, [("key", key, "read")])[0]:
             return None
         pairs = self._api.json(call(read_key, key, {}), absent=404)
         return value_of(pairs[0]) if pairs else None
 
-    def leaves_out(self, key: str) -> bool:
+    def is_excluded(self, key: str) -> bool:
         """Return whether a key is part of a program's state that no prefix in the manifest names. Raises APIError."""
         state = self._finder.state_of(key)
         if state is None:
@@ -71,7 +71,7 @@ class Programs:
 
     @property
     def notes(self) -> list[str]:
-        """One message for each program state that `leaves_out` has found."""
+        """One message for each program state that `is_excluded` has found."""
         return sorted(self._notes)
 
 
@@ -81,8 +81,8 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     if not (files or prune):
         return
     stored, expiring = _read_stored(api, directory, scope)
-    programs = Programs(api, stored, directory, directory.manifest)
-    files = {key: file for key, file in files.items() if not programs.leaves_out(key)}
+    programs = ProgramStateFilter(api, stored, directory, directory.manifest)
+    files = {key: file for key, file in files.items() if not programs.is_excluded(key)}
     problems = [f"{file.shown}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))]
     plan.errors += problems
     if problems:
@@ -90,7 +90,7 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     writes = [change for file in files.values() if (change := _write(file, stored, expiring, plan))]
     deletions: list[Change] = []
     if prune:
-        surplus = {key: pair for key, pair in stored.items() if key not in files and not programs.leaves_out(key)}
+        surplus = {key: pair for key, pair in stored.items() if key not in files and not programs.is_excluded(key)}
         _require_readable(api, scope, plan)
         deletions += _deletions(scope, Tree(files), surplus, expiring, plan)
         if directory.manifest is None:
@@ -98,9 +98,11 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     plan.notes += programs.notes
     if writes:
         sizes = [(change.name, len(change.new)) for change in writes]
-        plan.errors += (f"{files[key].shown}: {reason}" for key, reason in too_large(api, sizes, ()))
+        plan.errors += (f"{files[key].shown}: {reason}" for key, reason in oversized_keys(api, sizes, ()))
     forbidden = _forbidden(api, scope.roots, [change.name for change in writes + deletions])
-    for key, is_readable in zip(forbidden, allowed(api, [("key", key, "read") for key in forbidden]), strict=True):
+    for key, is_readable in zip(
+        forbidden, check_permissions(api, [("key", key, "read") for key in forbidden]), strict=True
+    ):
         where = files[key].shown if key in files else f"key {printable(key)}"
         lacking = "key:write" if is_readable else "key:write and key:read"
         # A key that the token cannot read may exist, so not even the diff is reliable.
@@ -109,7 +111,7 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     plan.deletions += (Step(batch, partial(_commit, api, batch, stored)) for batch in _batches(deletions))
 
 
-def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[Stored, set[str]]:
+def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[StoredKeys, set[str]]:
     """Return the keys that `cluster.read_keys` finds, and the names of those that expire. Raises APIError."""
     # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
     expiring = cluster.expiring_keys(api, roots)
@@ -129,7 +131,7 @@ def _head(key: str, depth: int) -> str:
     return "/".join(parts[: depth + 1]) + "/" if len(parts) > depth + 1 else key
 
 
-def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[Stored, set[str]]:
+def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[StoredKeys, set[str]]:
     if directory.manifest is not None:
         return read_with_expiries(api, scope.roots, scope)
     # Read whole top-level trees, because the files may be only a part of a program's state.
@@ -142,7 +144,7 @@ def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[Stored, 
     return read_with_expiries(api, [*scope.roots, *(name for name in roots if "/" not in name)], scope)
 
 
-def _unreached(api: API, directory: Directory, scope: Scope, surplus: Stored) -> set[str]:
+def _unreached(api: API, directory: Directory, scope: Scope, surplus: StoredKeys) -> set[str]:
     """Return the keys without a file that are outside an inferred scope, summarized as their outermost directories."""
     names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
     present = {f"{parent}/" for name in names for parent in parents(name)}
@@ -164,13 +166,13 @@ def _require_readable(api: API, scope: Scope, plan: Plan) -> None:
             continue
         problem = f"{prefix or '/'}: the token may not read all keys with this prefix"
         # The agent cannot say whether the token is denied only the excluded keys. A hidden key is never deleted.
-        if scope.has_exclusion_under(prefix) and allowed(api, [("key", f"{prefix}\0", "read")])[0]:
+        if scope.has_exclusion_under(prefix) and check_permissions(api, [("key", f"{prefix}\0", "read")])[0]:
             plan.notes.append(f"Warning: pruning may be incomplete in {problem}")
         else:
             plan.deny(f"Cannot prune {problem}", blocks_dry_run=True)
 
 
-def _write(file: File, stored: Stored, expiring: set[str], plan: Plan) -> Change | None:
+def _write(file: File, stored: StoredKeys, expiring: set[str], plan: Plan) -> Change | None:
     pair = stored.get(file.name)
     if pair is not None and value_of(pair) == file.data and file.name not in expiring:
         plan.unchanged += 1
@@ -185,7 +187,7 @@ def _write(file: File, stored: Stored, expiring: set[str], plan: Plan) -> Change
     return Change(UPDATE, KEY, file.name, value_of(pair), file.data, note)
 
 
-def _deletions(scope: Scope, files: Tree, surplus: Stored, expiring: set[str], plan: Plan) -> Iterator[Change]:
+def _deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: set[str], plan: Plan) -> Iterator[Change]:
     """Yield the deletions of the keys in the scope that have no file, except those that an export leaves out."""
     for key, pair in surplus.items():
         if not scope.owns_key(key):
@@ -199,10 +201,10 @@ def _deletions(scope: Scope, files: Tree, surplus: Stored, expiring: set[str], p
 def _forbidden(api: API, prefixes: Sequence[str], keys: Sequence[str]) -> list[str]:
     """Return the keys that the token may not write."""
     trees = ["", *prefixes] if keys else []
-    rights = allowed(api, [("key", tree, "write-prefix") for tree in trees])
+    rights = check_permissions(api, [("key", tree, "write-prefix") for tree in trees])
     writable = tuple(tree for tree, is_allowed in zip(trees, rights, strict=True) if is_allowed)
     doubtful = [key for key in keys if not key.startswith(writable)]
-    rights = allowed(api, [("key", key, "write") for key in doubtful])
+    rights = check_permissions(api, [("key", key, "write") for key in doubtful])
     return [key for key, is_allowed in zip(doubtful, rights, strict=True) if not is_allowed]
 
 
@@ -220,7 +222,7 @@ def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:
         yield batch
 
 
-def _commit(api: API, batch: Sequence[Change], stored: Stored) -> None:
+def _commit(api: API, batch: Sequence[Change], stored: StoredKeys) -> None:
     """Write a batch if none of its keys has changed since `stored` was read. Keys keep their flags."""
     operations = [_operation(change, stored.get(change.name, {})) for change in batch]
     # A large value is alone in its batch, and might exceed the transaction limit once base64-encoded.
@@ -233,7 +235,7 @@ def _commit(api: API, batch: Sequence[Change], stored: Stored) -> None:
     if reply.status != 409:
         expect_ok(reply)
         return
-    errors = decoded(reply.body)["Errors"]
+    errors = decode_body(reply.body)["Errors"]
     if stale := [batch[error["OpIndex"]] for error in errors if find_code(error["What"], ErrorCode.STALE_INDEX)]:
         raise Conflict(", ".join(map(str, stale)))
     raise APIError(f"{batch[errors[0]['OpIndex']]}: {errors[0]['What']}", reply.status)

@@ -100,7 +100,7 @@ class Tree:
         return None
 
 
-def unwritable(paths: Iterable[str]) -> dict[str, str]:
+def unwritable_paths(paths: Iterable[str]) -> dict[str, str]:
     """Return the paths that cannot be written together with the others, each with the reason."""
     tree, problems = Tree(), {}
     for path in sorted(paths, key=lambda each: (-each.count("/"), each)):

@@ -56,9 +56,9 @@ class Scope:
     @property
     def roots(self) -> list[str]:
         """The prefixes that are neither excluded nor inside another prefix."""
-        return [prefix for prefix in outermost(self.prefixes) if not self.excludes(prefix)]
+        return [prefix for prefix in outermost_prefixes(self.prefixes) if not self.excludes(prefix)]
 
-    def joined(self, other: Scope) -> Scope:
+    def union(self, other: Scope) -> Scope:
         """Return a scope that has the items of both."""
         pairs = zip(astuple(self), astuple(other), strict=True)
         return Scope(*(tuple(sorted({*mine, *theirs})) for mine, theirs in pairs))
@@ -71,7 +71,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(name.lower(), wanted.lower()) for wanted in patterns)
 
 
-def outermost(prefixes: Iterable[str]) -> list[str]:
+def outermost_prefixes(prefixes: Iterable[str]) -> list[str]:
     """Return the prefixes that do not start with another one, sorted."""
     found: list[str] = []
     for prefix in sorted(prefixes):
@@ -80,7 +80,7 @@ def outermost(prefixes: Iterable[str]) -> list[str]:
     return found
 
 
-def normalized(scope: Scope) -> Scope:
+def normalize_scope(scope: Scope) -> Scope:
     """Validate a scope as the user wrote it, and make each prefix a directory. Raises ValueError."""
     for name in (*scope.prefixes, *scope.exclusions):
         if ALL in name:
@@ -111,7 +111,7 @@ def parse_manifest(text: str) -> Scope:
             raise ValueError(f'unknown key "{field}"; the keys are {", ".join(FIELDS)}')
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             raise ValueError(f'"{field}" must be a list of strings')
-    return normalized(Scope(*(tuple(document.get(field, ())) for field in FIELDS)))
+    return normalize_scope(Scope(*(tuple(document.get(field, ())) for field in FIELDS)))
 
 
 def manifest_file(scope: Scope) -> bytes:

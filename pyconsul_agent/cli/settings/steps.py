@@ -64,7 +64,7 @@ class Plan:
 
     def leave_alone(self, what: str, names: Iterable[str]) -> None:
         """Record the settings that `-prune` does not reach in a directory without a manifest."""
-        if shown := listed(sorted(set(names))):
+        if shown := format_names(sorted(set(names))):
             self.notes.append(
                 f"Not pruning these {what}, because no manifest says that the directory owns them: {shown}"
             )
@@ -75,7 +75,7 @@ class Plan:
         return self.writes + self.deletions
 
 
-def listed(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Join the first names of a list for a message."""
     more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
     return ", ".join(names[:NAMES_SHOWN]) + more

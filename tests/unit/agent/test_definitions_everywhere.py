@@ -269,7 +269,7 @@ def registered(files, monkeypatch):
     """What `services register` sends for the file."""
     sent = []
     api = SimpleNamespace(perform=lambda failed, call: sent.append(call.body))
-    monkeypatch.setattr(http_api, "api_of", lambda *_: api)
+    monkeypatch.setattr(http_api, "build_api", lambda *_: api)
     errors = io.StringIO()
     code = main(
         ["services", "register", files.name], out=io.StringIO(), err=errors, environ={},

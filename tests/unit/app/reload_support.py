@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 from pyconsul_agent.app.compose import Agent
-from pyconsul_agent.cli.commands.agent import options_of, sources_of
+from pyconsul_agent.cli.commands.agent import build_options, sources_from_flags
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.sim.env import make_env
@@ -38,7 +38,7 @@ def run(scenario, base=BASE):
             env.files.write_atomic("/etc/c.json", text.encode())
 
         def read():
-            return options_of(sources_of({"paths": ["/etc/c.json"]}, {}), env)
+            return build_options(sources_from_flags({"paths": ["/etc/c.json"]}, {}), env)
 
         async def main():
             env.files.make_dirs("/etc")

@@ -4,7 +4,7 @@ import sys
 from contextlib import contextmanager
 
 from pyconsul_agent.api.command_calls import key_transaction
-from pyconsul_agent.cli.http_api import api_of
+from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.later_support import consul
 
@@ -30,7 +30,7 @@ class Site:
         return self.run("apply", *flags, self.root, token=token)
 
     def put(self, *names):
-        api = api_of({"http-addr": str(self.agent.http), "token": ROOT}, {}, sys.stderr)
+        api = build_api({"http-addr": str(self.agent.http), "token": ROOT}, {}, sys.stderr)
         api.body(key_transaction([{"Verb": "set", "Key": name, "Value": "dg=="} for name in names]))
 
     def set(self, values, **options):

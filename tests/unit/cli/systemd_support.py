@@ -8,13 +8,13 @@ from types import SimpleNamespace
 
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.commands import install, install_outcome
-from pyconsul_agent.cli.commands.troubleshoot import Outcome, Seen
+from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, Outcome
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.structs.enrollment import Authority, Grant, Identity, Trust
 from pyconsul_agent.wire.enrollment import encode_identity
 
 PROGRAM = "/opt/pyconsul/bin/pyconsul"
-SEEN = Seen("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
+SEEN = AgentObservations("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
 
 
 class System:
@@ -58,10 +58,10 @@ def fake_system(tmp_path, monkeypatch):
             monkeypatch.setattr(module, name, path)
     monkeypatch.setattr(releases, "RELEASES", releases.HOME / "releases")
     monkeypatch.setattr(releases, "OTHER_COMMANDS", (tmp_path / "pyconsul",))
-    monkeypatch.setattr(systemd, "BOOTED", tmp_path)
-    monkeypatch.setattr(install, "call", made)
-    monkeypatch.setattr(systemd, "call", made)
-    monkeypatch.setattr(install, "examined", lambda *_: made.outcome)
+    monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(install, "run_program", made)
+    monkeypatch.setattr(systemd, "run_program", made)
+    monkeypatch.setattr(install, "diagnose_service", lambda *_: made.outcome)
     monkeypatch.setattr(install, "_program", lambda: [PROGRAM])
     monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
     monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")

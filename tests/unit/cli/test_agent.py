@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli.commands.agent import AGENT, FLAGS, options_of, sources_of
-from pyconsul_agent.cli.flags import Flag, HelpAsked, UsageError, parse
+from pyconsul_agent.cli.commands.agent import AGENT, FLAGS, build_options, sources_from_flags
+from pyconsul_agent.cli.flags import Flag, HelpRequested, UsageError, parse
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.banner import banner, opening, ui_address
 from pyconsul_agent.env.base import InterfaceAddress
@@ -68,7 +68,7 @@ def run(argv, files=FILES):
 def options(*arguments, ip="127.0.0.1"):
     given, rest = parse(AGENT.all_flags(), arguments)
     assert rest == []
-    return options_of(sources_of(given, {}), env(ip=ip))
+    return build_options(sources_from_flags(given, {}), env(ip=ip))
 
 
 # --- refusals ------------------------------------------------------------------------------------------------------
@@ -260,7 +260,7 @@ def test_go_flag_errors(arguments, error):
 
 def test_help_is_asked_by_any_spelling():
     for word in ("-h", "--help", "-help"):
-        with pytest.raises(HelpAsked):
+        with pytest.raises(HelpRequested):
             parse(FEW, [word])
 
 

@@ -14,8 +14,8 @@ import pytest
 from cryptography import x509
 
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.commands.config_entries import entry_of
-from pyconsul_agent.cli.commands.services import body_of
+from pyconsul_agent.cli.commands.config_entries import parse_entry
+from pyconsul_agent.cli.commands.services import to_request_body
 from pyconsul_agent.cli.main import COMMANDS, TASKS, main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import naming, reason_of
@@ -121,7 +121,7 @@ def test_names_of_definitions_become_those_of_the_api():
         tagged_addresses={"my_lan": ServiceAddress(address="a", port=1)},
         connect=ServiceConnect(native=True, sidecar_service=ServiceDefinition()),
     )
-    assert body_of(definition) == {
+    assert to_request_body(definition) == {
         "Check": {"TLSSkipVerify": True, "DeregisterCriticalServiceAfter": 60_000_000_000}, "EnableTagOverride": True,
         "TaggedAddresses": {"my_lan": {"Address": "a", "Port": 1}}, "Connect": {"Native": True, "SidecarService": {}},
     }  # fmt: skip
@@ -188,17 +188,17 @@ def test_what_is_no_entry(name):
 
 
 def test_blocks_of_hcl_are_objects_where_entries_have_objects():
-    assert entry_of('kind = "service-splitter"\nname = "a"\nsplits = [{ weight = 100 }]', []) == {
+    assert parse_entry('kind = "service-splitter"\nname = "a"\nsplits = [{ weight = 100 }]', []) == {
         "Kind": "service-splitter", "Name": "a", "splits": [{"weight": 100}],
     }  # fmt: skip
-    assert entry_of('Kind = "service-resolver"\nName = "a"\nSubsets { v1 { Filter = "x" } }', [])["Subsets"] == {
+    assert parse_entry('Kind = "service-resolver"\nName = "a"\nSubsets { v1 { Filter = "x" } }', [])["Subsets"] == {
         "v1": {"Filter": "x"}
     }
 
 
 def test_a_name_of_null_is_none():
-    assert entry_of('{"Kind": "mesh", "Name": null}', []) == {"Kind": "mesh", "Name": "mesh"}
-    assert entry_of('{"Kind": "service-defaults", "Name": null}', [])["Name"] == ""
+    assert parse_entry('{"Kind": "mesh", "Name": null}', []) == {"Kind": "mesh", "Name": "mesh"}
+    assert parse_entry('{"Kind": "service-defaults", "Name": null}', [])["Name"] == ""
 
 
 def test_an_entry_may_be_saved_as_windows_does():
@@ -468,7 +468,7 @@ def test_certificates_that_cannot_be_made(tmp_path, monkeypatch):
 
 
 def test_an_end_is_told_in_gos_words():
-    assert [children.outcome(code) for code in (0, 7, -15, -9, -60)] == [
+    assert [children.describe_exit(code) for code in (0, 7, -15, -9, -60)] == [
         "", "exit status 7", "signal: terminated", "signal: killed", "signal: signal 60",
     ]  # fmt: skip
 

@@ -52,7 +52,7 @@ def test_install_writes_once_and_uninstall_takes_back(tmp_path):
     (tmp_path / ".config" / "fish").mkdir(parents=True)
     environ, out, err = {"HOME": str(tmp_path)}, io.StringIO(), io.StringIO()
 
-    assert completion.change(["-autocomplete-install"], environ, PROGRAM, out, err) == 0
+    assert completion.update_shell_setup(["-autocomplete-install"], environ, PROGRAM, out, err) == 0
     bash = (tmp_path / ".bashrc").read_text()
     assert bash.startswith("alias x=y\n")
     assert f"complete -C '{PROGRAM}' consul\n" in bash
@@ -63,14 +63,14 @@ def test_install_writes_once_and_uninstall_takes_back(tmp_path):
         f"Added to {tmp_path}/.bashrc", f"Added to {tmp_path}/.zshrc", "Written", "Written",
     ]  # fmt: skip
 
-    assert completion.change(["--autocomplete-install"], environ, PROGRAM, out, err) == 1
+    assert completion.update_shell_setup(["--autocomplete-install"], environ, PROGRAM, out, err) == 1
     assert "already installed" in err.getvalue()
     assert (tmp_path / ".bashrc").read_text() == bash
 
-    assert completion.change(["-autocomplete-uninstall"], environ, PROGRAM, out, err) == 0
+    assert completion.update_shell_setup(["-autocomplete-uninstall"], environ, PROGRAM, out, err) == 0
     assert (tmp_path / ".bashrc").read_text() == "alias x=y\n"
     assert not fish.exists()
-    assert completion.change(["-autocomplete-uninstall"], environ, PROGRAM, out, err) == 1
+    assert completion.update_shell_setup(["-autocomplete-uninstall"], environ, PROGRAM, out, err) == 1
 
 
 def test_install_needs_a_program_and_a_shell(tmp_path):
@@ -80,5 +80,5 @@ def test_install_needs_a_program_and_a_shell(tmp_path):
         ({"HOME": str(tmp_path)}, PROGRAM, "did not find any shells"),
     ):
         out, err = io.StringIO(), io.StringIO()
-        assert completion.change(["-autocomplete-install"], environ, program, out, err) == 1
+        assert completion.update_shell_setup(["-autocomplete-install"], environ, program, out, err) == 1
         assert text in err.getvalue()

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from pyconsul_agent.api.calls import write_call
-from pyconsul_agent.cli.http_api import api_of
+from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.later_support import consul
 
@@ -52,6 +52,6 @@ def test_the_result_of_a_check_is_not_attributed_to_a_token(agent):
         request = write_call(
             "PUT", "/v1/catalog/register", bool, {}, {"Node": "n", "Address": "10.0.0.1", "Check": check}
         )
-        api_of({"http-addr": str(agent.http), "token": ROOT}, {}, sys.stderr).body(request)
+        build_api({"http-addr": str(agent.http), "token": ROOT}, {}, sys.stderr).body(request)
     *_, registered, failed = run(agent, "history", "-node=n", "-kind=check")[1].splitlines()
     assert "Token" in registered and "Token" not in failed and "(check result)" in failed

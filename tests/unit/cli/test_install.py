@@ -39,7 +39,7 @@ def refusal(*words, **more):
 def test_the_example_is_the_unit_that_install_writes():
     example = (ROOT / "examples/systemd/pyconsul.service").read_text()
     text = systemd.Unit(("/usr/bin/pyconsul",), (f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}")).text()
-    assert example[example.index("[Unit]") :] == text.removeprefix(systemd.MARK)
+    assert example[example.index("[Unit]") :] == text.removeprefix(systemd.GENERATED_MARKER)
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_bad_flags_change_nothing(system, words, cause):
 
 
 def test_a_machine_without_systemd_is_named(system, monkeypatch, tmp_path):
-    monkeypatch.setattr(systemd, "BOOTED", tmp_path / "none")
+    monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path / "none")
     assert "does not use systemd" in refusal("-init")
 
 
@@ -174,7 +174,7 @@ def test_a_strict_umask_hides_nothing_from_the_service(system, monkeypatch):
         (releases.HOME / "bin").mkdir(parents=True)
         (releases.HOME / "bin" / "pyconsul").touch(0o777)
         (releases.HOME / "module.py").touch()
-        monkeypatch.setattr(install, "_program", lambda: releases.program_of(releases.HOME))
+        monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.HOME))
         assert run(*JOIN)[0] == 0
     finally:
         os.umask(earlier_umask)
@@ -212,8 +212,8 @@ def test_a_second_signal_does_not_interrupt_the_undoing_of_a_start(system, monke
         return system(program, verb, *more)
 
     system.after_start = "activating start"
-    monkeypatch.setattr(install, "call", signalled)
-    monkeypatch.setattr(systemd, "call", signalled)
+    monkeypatch.setattr(install, "run_program", signalled)
+    monkeypatch.setattr(systemd, "run_program", signalled)
     with suppress(KeyboardInterrupt):
         run(*JOIN)
     assert (len(system.starts), system.state) == (1, "inactive dead")

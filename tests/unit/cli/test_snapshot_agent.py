@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.cli.commands.snapshot_agent import archives, name_at
+from pyconsul_agent.cli.commands.snapshot_agent import archive_name, list_archives
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
@@ -48,17 +48,17 @@ def run(cluster, folder, *flags):
 
 
 def test_names_sort_by_time():
-    assert name_at(0) == "consul-19700101T000000Z.snap"
-    assert name_at(999_999_999) < name_at(1_000_000_000)
+    assert archive_name(0) == "consul-19700101T000000Z.snap"
+    assert archive_name(999_999_999) < archive_name(1_000_000_000)
 
 
 def test_the_newest_are_kept_and_other_files_are_left_alone(tmp_path):
     for second in range(5):
-        (tmp_path / name_at(second)).write_bytes(b"old")
+        (tmp_path / archive_name(second)).write_bytes(b"old")
     (tmp_path / "mine.snap").write_bytes(b"mine")
     assert run(Cluster(), tmp_path, "-retain=3")[0] == 0
-    left = archives(str(tmp_path))
-    assert [path.rpartition("/")[2] for path in left[:2]] == [name_at(3), name_at(4)]
+    left = list_archives(str(tmp_path))
+    assert [path.rpartition("/")[2] for path in left[:2]] == [archive_name(3), archive_name(4)]
     assert len(left) == 3
     with open(left[2], "rb") as file:
         assert file.read() == ARCHIVE
@@ -67,30 +67,30 @@ def test_the_newest_are_kept_and_other_files_are_left_alone(tmp_path):
 
 def test_a_failure_removes_nothing(tmp_path):
     for second in range(3):
-        (tmp_path / name_at(second)).write_bytes(b"old")
+        (tmp_path / archive_name(second)).write_bytes(b"old")
     code, _, err = run(Cluster(status=500), tmp_path, "-retain=1")
     assert code == 1
     assert "No cluster leader" in err
-    assert len(archives(str(tmp_path))) == 3
+    assert len(list_archives(str(tmp_path))) == 3
 
 
 def test_a_new_cluster_gets_the_newest_whole_archive(tmp_path):
-    (tmp_path / name_at(1)).write_bytes(b"older")
-    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
-    (tmp_path / name_at(3)).write_bytes(ARCHIVE[:200])
+    (tmp_path / archive_name(1)).write_bytes(b"older")
+    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
+    (tmp_path / archive_name(3)).write_bytes(ARCHIVE[:200])
     cluster = Cluster()
     code, out, err = run(cluster, tmp_path, "-restore")
     assert code == 0
     assert cluster.restored == [ARCHIVE]
-    assert f"{name_at(3)} cannot be read" in err
-    assert f"restoring {tmp_path}/{name_at(2)}" in out
+    assert f"{archive_name(3)} cannot be read" in err
+    assert f"restoring {tmp_path}/{archive_name(2)}" in out
 
 
 @pytest.mark.parametrize(
     "cluster", [Cluster(keys=("a",)), Cluster(services=("consul", "web")), Cluster(index=1_000_000)]
 )
 def test_a_cluster_with_a_past_is_never_overwritten(tmp_path, cluster):
-    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
     assert (code, cluster.restored) == (0, [])
     assert "The cluster already has data, so nothing is restored" in out
@@ -98,7 +98,7 @@ def test_a_cluster_with_a_past_is_never_overwritten(tmp_path, cluster):
 
 @pytest.mark.parametrize(("index", "warns"), [(5, True), (1_000_000, False)])
 def test_skipped_restore_warns_if_the_cluster_is_behind_the_archive(tmp_path, index, warns):
-    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, _, err = run(Cluster(services=("consul", "web"), index=index), tmp_path, "-restore")
     assert (code, "may have lost data" in err) == (0, warns)
 
@@ -118,7 +118,7 @@ def test_a_folder_that_is_not_there(tmp_path):
 
 @pytest.mark.parametrize(("policy", "restored"), [("another", []), (MANAGEMENT_POLICY.id, [ARCHIVE])])
 def test_only_a_management_token_can_tell_that_a_cluster_is_empty(tmp_path, policy, restored):
-    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     cluster = Cluster(token={"Policies": [{"ID": policy}]})
     code, _, err = run(cluster, tmp_path, "-restore")
     assert (code, cluster.restored) == (0, restored)
@@ -143,7 +143,7 @@ def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeyp
 
     monkeypatch.setattr(API, "reply", refused)
     monkeypatch.setattr("time.sleep", lambda _: monkeypatch.undo())
-    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     cluster = Cluster()
     assert (run(cluster, tmp_path, "-restore")[0], cluster.restored) == (0, [ARCHIVE])
 
@@ -158,6 +158,6 @@ def test_restore_mentions_join_tokens_only_in_an_enrolled_cluster(tmp_path, back
     def cluster(method, *request):
         return (200, {"X-Pyconsul-Backup": backup}, b"", False) if method == "PUT" else Cluster()(method, *request)
 
-    (tmp_path / name_at(2)).write_bytes(ARCHIVE)
+    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
     assert (code, "Join tokens may have been revoked" in out) == (0, is_enrolled)

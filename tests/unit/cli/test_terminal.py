@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.cli.terminal import STEP_BYTES, Counted, Progress
+from pyconsul_agent.cli.terminal import STEP_BYTES, Progress, ProgressReader
 from tests.unit.cli.golden_support import CLOSED, server
 
 
@@ -87,6 +87,6 @@ def test_progress_is_written_when_it_changes_and_cleared_in_the_end():
 def test_reading_a_file_is_progress():
     err = Terminal()
     with Progress(err, "Sending", 10) as progress:
-        file = Counted(io.BytesIO(b"x" * 10), progress)
+        file = ProgressReader(io.BytesIO(b"x" * 10), progress)
         assert (file.read(5), file.read(), file.read()) == (b"x" * 5, b"x" * 5, b"")
     assert err.getvalue().startswith("\rSending: 50 % of 0.0 MiB\x1b[K\rSending: 100 %")

@@ -9,7 +9,7 @@ from cryptography import x509
 
 from pyconsul_agent.app.settings import tls_settings
 from pyconsul_agent.cli.certificates import make_authority
-from pyconsul_agent.cli.http_api import api_of
+from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
@@ -64,7 +64,7 @@ def test_keys_are_for_their_owner_alone(made):
 
 def test_the_command_line_finds_its_variables(made):
     lines = [line.removeprefix("export ") for line in (made / "cli/env").read_text().splitlines() if "export" in line]
-    api = api_of({}, dict(line.split("=", 1) for line in lines), io.StringIO())
+    api = build_api({}, dict(line.split("=", 1) for line in lines), io.StringIO())
     assert (api.scheme, api.host) == ("https", "127.0.0.1:8501")
 
 

@@ -14,7 +14,7 @@ import pytest
 from pyconsul_agent.cli import recovery_token
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import troubleshoot
-from pyconsul_agent.cli.commands.troubleshoot import Seen, dial_member, dns_fault, faults_of
+from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, dial_member, dns_fault, find_faults
 from pyconsul_agent.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
@@ -65,7 +65,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
     ],
 )
 def test_faults_name_their_cause(change, faults):
-    found = faults_of(Seen(**{**WELL, **change}))
+    found = find_faults(AgentObservations(**{**WELL, **change}))
     assert len(found) == len(faults)
     for text, wanted in zip(found, faults, strict=True):
         assert re.search(wanted, text), text
@@ -168,7 +168,9 @@ def test_the_recovery_token_is_used_when_it_is_named_or_nothing_else_is(tmp_path
     monkeypatch.setattr(recovery_token, "DEFAULT_FOLDERS", ("missing", "data"))
     flags = {"data-dir": "", "token": "", "token-file": "", **values}
     problems = []
-    apis = recovery_token.clients(Context(io.StringIO(), io.StringIO(), io.BytesIO(), environ, dict, flags), problems)
+    apis = recovery_token.candidate_clients(
+        Context(io.StringIO(), io.StringIO(), io.BytesIO(), environ, dict, flags), problems
+    )
     assert [api.connection.token for api in apis] == tokens
     assert bool(problems) == (values.get("data-dir") == "none")
 
@@ -282,7 +284,7 @@ def test_the_agents_dns_is_asked_for_the_agent_itself():
     with Agent() as consul:
         assert ask(["troubleshoot", f"-http-addr={consul.url}"])[:3:2] == (0, "")
         assert f"pyconsul={VERSION}" in ask(["members", "-detailed", f"-http-addr={consul.url}"])[1]
-        seen = Seen(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
+        seen = AgentObservations(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
         assert (
             dns_fault(seen)
             == f"but its DNS server at {consul.dns} cannot resolve its name: NXDOMAIN for other.node.consul"

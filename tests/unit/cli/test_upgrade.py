@@ -37,7 +37,7 @@ def fake_pip(words, environ, failed):
         return
     for wanted in words[words.index("--disable-pip-version-check") + 1 :]:
         name, version = wanted.split("==") if "==" in wanted else ("pyconsul_agent", Path(wanted).name)
-        add_package(releases.environment_of(words), name, version)
+        add_package(releases.environment_directory(words), name, version)
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "_run", fake_pip)
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 3, 0))
     monkeypatch.setattr("os.sync", lambda: None)
-    monkeypatch.setattr(install, "_program", lambda: releases.program_of(releases.HOME))
+    monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.HOME))
     monkeypatch.chdir(tmp_path)
     for version in "234":
         Path(version).touch()
@@ -107,7 +107,7 @@ def test_a_release_that_does_not_start_is_undone_and_the_way_back_stays(system):
     code, _, err = command("upgrade", "3")
     assert (code, active(), kept(), len(system.starts)) == (1, "2", ["1"], 4)
     assert "it is broken\nThe service stays on pyconsul 2" in err
-    assert releases.previous() == releases.program_of(releases.HOME)
+    assert releases.previous_program() == releases.release_program(releases.HOME)
 
 
 @pytest.mark.parametrize("cause", ["invalid config key", "overrides ExecStart", "does not exist", "another upgrade"])
@@ -118,7 +118,7 @@ def test_a_refused_upgrade_restarts_nothing(system, cause):
     elif cause == "overrides ExecStart":
         system.overriding_program = "/other"
     if cause == "another upgrade":
-        with releases.locked():
+        with releases.upgrade_lock():
             code, _, err = command("upgrade", "2")
     else:
         code, _, err = command("upgrade", "missing" if cause == "does not exist" else "2")

@@ -4,7 +4,7 @@ import tarfile
 
 import pytest
 
-from pyconsul_agent.cli.commands.agent import sources_of
+from pyconsul_agent.cli.commands.agent import sources_from_flags
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.tls import grpc_follows_https
 from pyconsul_agent.env.base import InterfaceAddress
@@ -23,7 +23,7 @@ def options(tmp_path, monkeypatch):
     (tmp_path / "token").write_text(f"{TOKEN}\n")
 
     def read(given, environ=None):
-        sources = sources_of({"data-dir": str(tmp_path), **given}, environ or {})
+        sources = sources_from_flags({"data-dir": str(tmp_path), **given}, environ or {})
         return configure(sources, files=RealFiles(), interfaces=INTERFACES, hostname="h")
 
     return read

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.cli.flags import SetupError
-from pyconsul_agent.cli.http_api import api_of
+from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls import CheckTLS, TLSMaterial, TLSSettings
@@ -70,7 +70,7 @@ def test_other_authorities_and_names_are_refused(files, tmp_path):
 
 
 def _tls(flags):
-    return api_of({"http-addr": "https://localhost", **flags}, {}, None).connection.tls
+    return build_api({"http-addr": "https://localhost", **flags}, {}, None).connection.tls
 
 
 def test_the_command_line_reads_every_file_of_a_folder(files, tmp_path):

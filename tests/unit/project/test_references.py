@@ -10,7 +10,7 @@ import pytest
 from pyconsul_agent import sync
 from pyconsul_agent.acl.rules import NAMED_RESOURCES
 from pyconsul_agent.app.unsupported import WITHOUT_EFFECT
-from pyconsul_agent.cli.commands.config_explain import descriptions, entry_of
+from pyconsul_agent.cli.commands.config_explain import descriptions, find_description
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.build import VALUES_WITHOUT_EFFECT
 from pyconsul_agent.config.keys import all_keys
@@ -32,11 +32,11 @@ def explain(*words):
 
 
 def test_every_key_has_a_description_and_every_description_a_key():
-    assert {entry_of(key.name) for key in all_keys()} == set(descriptions())
+    assert {find_description(key.name) for key in all_keys()} == set(descriptions())
 
 
 def test_exactly_the_keys_without_effect_say_so():
-    said = {key.name for key in all_keys() if descriptions()[entry_of(key.name)][1].startswith("No effect")}
+    said = {key.name for key in all_keys() if descriptions()[find_description(key.name)][1].startswith("No effect")}
     assert said == {*WITHOUT_EFFECT, *VALUES_WITHOUT_EFFECT}
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
-from pyconsul_agent.cli.commands.acl.shared import command, filled_data_of
+from pyconsul_agent.cli.commands.acl.shared import command, read_nonempty_input
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import quote
@@ -35,11 +35,11 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     if kind not in TYPES:
         raise Failure("Unknown token type")
     # compat: Consul treats a file's trailing newline as part of the secret.
-    secret = filled_data_of(context, source, "Error! ").strip()
+    secret = read_nonempty_input(context, source, "Error! ").strip()
     if not secret.isprintable():  # such as the whole output of `acl token create`
         raise Failure("Error! The token contains line breaks or control characters; pass only the SecretID")
     context.api().perform(f"Failed to set ACL token {quote(kind)}", call(LocalAgent.set_token, TYPES[kind], secret))
-    context.say(f"ACL token {quote(kind)} set successfully")
+    context.print_line(f"ACL token {quote(kind)} set successfully")
 
 
 SET = command(

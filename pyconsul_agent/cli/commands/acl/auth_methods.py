@@ -7,22 +7,22 @@ from collections.abc import Sequence
 
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.output import Layout, json_text, labelled, metadata, picked
+from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, json_text, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
     DESCRIPTION,
     NO_MERGE,
     OUTPUT,
     Row,
-    ask,
     command,
-    data_of,
     delete,
-    given,
+    fields_from_flags,
+    read_input,
     read_of,
-    required,
+    request_json,
+    required_flag,
     write_of,
 )
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, quote
@@ -43,13 +43,13 @@ WHICH = "Must specify the -name parameter"
 
 def _text(method: Row, meta: bool) -> str:
     names = ("Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality")
-    details = labelled(picked({"Description": "", **method}, *names) + metadata(method, meta), 15)
+    details = format_labeled(pick_fields({"Description": "", **method}, *names) + metadata(method, meta), 15)
     return f"{details}Config:\n{json_text(method['Config'], 2)}"
 
 
 def _entry(method: Row, meta: bool) -> str:
-    pairs = picked({"Description": "", **method}, "Type", "DisplayName", "Description") + metadata(method, meta)
-    return f"{method['Name']}:\n{labelled(pairs, indent='   ')}"
+    pairs = pick_fields({"Description": "", **method}, "Type", "DisplayName", "Description") + metadata(method, meta)
+    return f"{method['Name']}:\n{format_labeled(pairs, indent='   ')}"
 
 
 ONE = Layout("MaxTokenTTL? Name Type DisplayName? Description? TokenLocality? Config CreateIndex ModifyIndex", _text)
@@ -58,17 +58,17 @@ LISTED = Layout(ONE.fields.replace("Config", ""), _entry)
 
 def _changed(context: Context, method: Row) -> Row:
     """Return the auth method with the flags applied."""
-    method = method | given(context, FIELDS)
+    method = method | fields_from_flags(context, FIELDS)
     if ttl := parse_duration(context.text("max-token-ttl") or "0"):
         method["MaxTokenTTL"] = format_duration(ttl)
-    kubernetes = given(context, KUBERNETES)
+    kubernetes = fields_from_flags(context, KUBERNETES)
     if context.text("config"):
         if kubernetes:
             raise Failure("Cannot use command line arguments with '-config' flags")
         method["Config"] = _config(context)
     elif method["Type"] == "kubernetes":
         if "CACert" in kubernetes:
-            kubernetes["CACert"] = data_of(context, kubernetes["CACert"], "Invalid '-kubernetes-ca-cert' value: ")
+            kubernetes["CACert"] = read_input(context, kubernetes["CACert"], "Invalid '-kubernetes-ca-cert' value: ")
         method["Config"] = (method.get("Config") or {}) | kubernetes
         if missing := [flag for field, flag in KUBERNETES.items() if not method["Config"].get(field)]:
             raise Failure(f"Missing required '-{missing[0]}' flag")
@@ -76,41 +76,44 @@ def _changed(context: Context, method: Row) -> Row:
 
 
 def _config(context: Context) -> Row:
-    with failing("Error parsing JSON configuration file", ValueError, RecursionError):
-        config = json.loads(data_of(context, context.text("config"), "Error loading configuration file: "))
+    with fail_on_error("Error parsing JSON configuration file", ValueError, RecursionError):
+        config = json.loads(read_input(context, context.text("config"), "Error loading configuration file: "))
     if not isinstance(config, dict):
         raise Failure("Error parsing JSON configuration file: expected an object")
     return config
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    method = _changed(context, {"Type": required(context, "type"), "Name": required(context, "name")})
-    ONE.show(context, ask(context, "Failed to create new auth method", write_of("auth-method", None, method)))
+    method = _changed(context, {"Type": required_flag(context, "type"), "Name": required_flag(context, "name")})
+    ONE.show(context, request_json(context, "Failed to create new auth method", write_of("auth-method", None, method)))
 
 
 def _stored(context: Context, name: str, failed: str) -> Row:
     absent = f"Auth method not found with name {quote(name)}"
-    return dict(ask(context, failed, read_of("auth-method", name), absent=absent))
+    return dict(request_json(context, failed, read_of("auth-method", name), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    name = required(context, "name", WHICH)
+    name = required_flag(context, "name", WHICH)
     ONE.show(context, _stored(context, name, f"Error reading auth method {quote(name)}"))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the auth method list", call(ACL.auth_methods)))
+    LISTED.show_all(context, request_json(context, "Failed to retrieve the auth method list", call(ACL.auth_methods)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
-    name = required(context, "name", "Cannot update an auth method without specifying the -name parameter")
+    name = required_flag(context, "name", "Cannot update an auth method without specifying the -name parameter")
     stored = _stored(context, name, "Error when retrieving current auth method")
     method = _changed(context, {"Type": stored["Type"]} if context.on("no-merge") else stored)
-    ONE.show(context, ask(context, f"Error updating auth method {quote(name)}", write_of("auth-method", name, method)))
+    ONE.show(
+        context,
+        request_json(context, f"Error updating auth method {quote(name)}", write_of("auth-method", name, method)),
+    )
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
-    delete(context, "auth method", required(context, "name", WHICH))
+    delete(context, "auth method", required_flag(context, "name", WHICH))
 
 
 _NAME = Flag("name", "string", "Name of the auth method.")

@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants
-from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked
+from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
     BINDING_RULE,
     DESCRIPTION,
     NO_MERGE,
     OUTPUT,
     Row,
-    ask,
     command,
     delete,
-    given,
+    fields_from_flags,
     read_of,
-    required,
+    request_json,
+    required_flag,
     write_of,
 )
 from pyconsul_agent.cli.flags import Flag
@@ -31,44 +31,44 @@ FIELDS = {"Description": "description", "BindType": "bind-type", "BindName": "bi
 
 def _details(rule: Row, meta: bool) -> list[tuple[str, object]]:
     variables = ", ".join(f"{name}={value}" for name, value in rule.get("BindVars", {}).items())
-    pairs = picked(rule, "AuthMethod", "Description", "BindType", "BindName")
-    return [*pairs, ("BindVars", variables or None), *picked(rule, "Selector"), *metadata(rule, meta)]
+    pairs = pick_fields(rule, "AuthMethod", "Description", "BindType", "BindName")
+    return [*pairs, ("BindVars", variables or None), *pick_fields(rule, "Selector"), *metadata(rule, meta)]
 
 
 ONE = Layout(
     "ID Description AuthMethod Selector BindType BindName BindVars? CreateIndex ModifyIndex",
-    lambda rule, meta: labelled(picked(rule, "ID") + _details(rule, meta)),
+    lambda rule, meta: format_labeled(pick_fields(rule, "ID") + _details(rule, meta)),
 )
-LISTED = Layout(ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{labelled(_details(rule, meta), indent='   ')}")
+LISTED = Layout(ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{format_labeled(_details(rule, meta), indent='   ')}")
 
 
 def _changed(context: Context, rule: Row) -> Row:
     """Return the binding rule with the flags applied."""
-    rule = rule | given(context, FIELDS)
+    rule = rule | fields_from_flags(context, FIELDS)
     if "selector" in context.given:
         rule["Selector"] = context.text("selector")
-    if context.pairs("bind-vars"):
-        rule["BindVars"] = grants.variables(context.pairs("bind-vars"))
+    if context.flag_pairs("bind-vars"):
+        rule["BindVars"] = grants.variables(context.flag_pairs("bind-vars"))
     return rule
 
 
 def _new(context: Context, method: str) -> Row:
-    binding = {"BindType": required(context, "bind-type"), "BindName": required(context, "bind-name")}
+    binding = {"BindType": required_flag(context, "bind-type"), "BindName": required_flag(context, "bind-name")}
     return _changed(context, {"AuthMethod": method, **binding})
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    rule = _new(context, required(context, "method"))
-    ONE.show(context, ask(context, "Failed to create new binding rule", write_of("binding-rule", None, rule)))
+    rule = _new(context, required_flag(context, "method"))
+    ONE.show(context, request_json(context, "Failed to create new binding rule", write_of("binding-rule", None, rule)))
 
 
 def _id(context: Context, missing: str) -> str:
-    return BINDING_RULE.full_id(context, required(context, "id", missing))
+    return BINDING_RULE.full_id(context, required_flag(context, "id", missing))
 
 
 def _stored(context: Context, rule_id: str, failed: str) -> Row:
     absent = f"Binding rule not found with ID {quote(rule_id)}"
-    return dict(ask(context, failed, read_of("binding-rule", rule_id), absent=absent))
+    return dict(request_json(context, failed, read_of("binding-rule", rule_id), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -78,7 +78,7 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
     listing = call(ACL.binding_rules, context.text("method"))
-    LISTED.show_all(context, ask(context, "Failed to retrieve the binding rule list", listing))
+    LISTED.show_all(context, request_json(context, "Failed to retrieve the binding rule list", listing))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
@@ -86,7 +86,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     stored = _stored(context, rule_id, "Error when retrieving current binding rule")
     rule = _new(context, stored["AuthMethod"]) if context.on("no-merge") else _changed(context, stored)
     failed = f"Error updating binding rule {quote(rule_id)}"
-    ONE.show(context, ask(context, failed, write_of("binding-rule", rule_id, rule)))
+    ONE.show(context, request_json(context, failed, write_of("binding-rule", rule_id, rule)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

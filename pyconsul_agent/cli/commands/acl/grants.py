@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.shared import POLICY, ROLE, Kind, Row, file_text
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.commands.acl.shared import POLICY, ROLE, ACLObjectKind, Row, file_text
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import language_of, read
@@ -50,13 +50,13 @@ TEMPLATE_UPDATE_FLAGS = (
 )
 
 
-def of_flags(context: Context, prefix: str = "") -> Grants:
+def from_flags(context: Context, prefix: str = "") -> Grants:
     """Return the grants named by the flags that start with `prefix`, omitting empty kinds."""
 
     def several(flag: str) -> list[str]:
-        return context.several(prefix + flag) if prefix + flag in context.values else []
+        return context.flag_values(prefix + flag) if prefix + flag in context.values else []
 
-    def links(kind: Kind) -> list[Row]:
+    def links(kind: ACLObjectKind) -> list[Row]:
         starts = several(f"{kind.noun}-id")
         ids = [kind.full_id(context, start, f"Error resolving {kind.noun} ID ") for start in starts]
         return [*({"Name": name} for name in several(f"{kind.noun}-name")), *({"ID": each} for each in ids)]
@@ -92,18 +92,18 @@ def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
     """
     rows = []
     if name := context.text(name_flag):
-        if bad := [text for text in context.several("var") if ":" not in text]:
+        if bad := [text for text in context.flag_values("var") if ":" not in text]:
             raise Failure(f"Malformed -var argument: {quote(bad[0])}, expected the form name:web")
-        rows.append(_template(name, dict(text.split(":", 1) for text in context.several("var"))))
+        rows.append(_template(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
     if path := context.text(file_flag):
         text, doubts = file_text(path), list[str]()
-        with failing(path, DecodeError):
+        with fail_on_error(path, DecodeError):
             blocks = [block for key, block in _items(read(text, language_of(text, "hcl"), doubts)) if _is_block(key)]
             found = [_template(name, each) for name, uses in _items(blocks) for each in _objects(uses)]
         if not found:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')
         for doubt in doubts:
-            context.complain(f"{path}: {doubt}")
+            context.print_error(f"{path}: {doubt}")
         rows += found
     return rows
 
@@ -137,7 +137,7 @@ def variables(values: Row) -> Row | None:
     return {key.capitalize(): value for key, value in values.items()} or None
 
 
-def merged(row: Row, more: Grants) -> Row:
+def merge_grants(row: Row, more: Grants) -> Row:
     """Add grants to a token or role.
 
     A service identity replaces one for the same service; servers drop other duplicates.
@@ -165,7 +165,7 @@ _SECTIONS: Sequence[tuple[str, Callable[[Row], list[str]]]] = (
 )
 
 
-def text(row: Row, indent: str = "") -> str:
+def format_grants(row: Row, indent: str = "") -> str:
     """Format the grants of a token or role, with one section per kind."""
     lines = []
     for title, lines_of in _SECTIONS:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
-from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, filled_data_of
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, read_nonempty_input
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import DecodeError
@@ -28,9 +28,9 @@ def rules_of_token(context: Context, name: str, failed: str) -> str:
     return str(token["Rules"])
 
 
-def translated(rules: str, failed: str) -> str:
+def translate_legacy_rules(rules: str, failed: str) -> str:
     """Translate legacy rules into policy rules."""
-    with failing(f"{failed}Failed to parse rules", DecodeError):
+    with fail_on_error(f"{failed}Failed to parse rules", DecodeError):
         return translate(rules)
 
 
@@ -41,10 +41,10 @@ def _translate(context: Context, arguments: Sequence[str]) -> None:
         raise Failure(f"Error! Too many arguments: expected 1 got {len(arguments)}")
     if context.on("token-secret") and context.on("token-accessor"):
         raise Failure("Error - cannot specify both -token-secret and -token-accessor")
-    text = filled_data_of(context, arguments[0], "Error! ")
+    text = read_nonempty_input(context, arguments[0], "Error! ")
     if context.on("token-secret") or context.on("token-accessor"):
         text = rules_of_token(context, text, "")
-    context.say(translated(text, "Error translating rules: "))
+    context.print_line(translate_legacy_rules(text, "Error translating rules: "))
 
 
 TRANSLATE = command(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
-from pyconsul_agent.cli.commands.acl.shared import ask, command, file_text, required
+from pyconsul_agent.cli.commands.acl.shared import command, file_text, request_json, required_flag
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -19,13 +19,13 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
     if arguments:
         raise Failure("Should have no non-flag arguments.")
     method, sink, source = (
-        required(context, flag, f"Missing required '-{flag}' flag")
+        required_flag(context, flag, f"Missing required '-{flag}' flag")
         for flag in ("method", "token-sink-file", "bearer-token-file")
     )
     bearer = file_text(source).strip()
     if not bearer:
         raise Failure(f"No bearer token found in {source}")
-    login = call(ACL.login, method, bearer, meta=context.pairs("meta"))
+    login = call(ACL.login, method, bearer, meta=context.flag_pairs("meta"))
     # Do not read CONSUL_HTTP_TOKEN_FILE: it may point to the sink file, which does not exist yet.
     context.environ = {name: value for name, value in context.environ.items() if name != "CONSUL_HTTP_TOKEN_FILE"}
     path = Path(sink)
@@ -38,7 +38,7 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
         descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
         try:
             with open(descriptor, "w", encoding="utf-8") as file:
-                file.write(ask(context, "Error logging in", login)["SecretID"])
+                file.write(request_json(context, "Error logging in", login)["SecretID"])
                 file.flush()
                 os.fsync(descriptor)
             os.replace(temporary, path)
@@ -51,7 +51,7 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
 def _logout(context: Context, arguments: Sequence[str]) -> None:
     if arguments:
         raise Failure("Should have no non-flag arguments.")
-    ask(context, "Error destroying token", call(ACL.logout))
+    request_json(context, "Error destroying token", call(ACL.logout))
 
 
 LOGIN = command(

@@ -28,14 +28,14 @@ class Layout(Record):
     def show(self, context: Context, row: Row) -> None:
         """Print one object."""
         pretty = context.text("format") == "pretty"
-        context.say(self._text(context, row) if pretty else json_text(self._plain(row)))
+        context.print_line(self._text(context, row) if pretty else json_text(self._plain(row)))
 
     def show_all(self, context: Context, rows: Sequence[Row]) -> None:
         """Print a list of objects."""
         if context.text("format") == "json":
-            context.say(json_text([self._plain(row) for row in rows]))
+            context.print_line(json_text([self._plain(row) for row in rows]))
         elif rows:
-            context.say(self.between.join(self._text(context, row) for row in rows))
+            context.print_line(self.between.join(self._text(context, row) for row in rows))
 
     def _text(self, context: Context, row: Row) -> str:
         return self.lines(row, context.values.get("meta") is True)
@@ -55,7 +55,7 @@ def json_text(plain: object, blanks: int = 4) -> str:
     return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * blanks), text)
 
 
-def labelled(pairs: Iterable[tuple[str, object]], width: int = 14, indent: str = "") -> str:
+def format_labeled(pairs: Iterable[tuple[str, object]], width: int = 14, indent: str = "") -> str:
     """Format one line for each value that is not None. Values start `width` characters after the indent."""
     return "".join(
         f"{indent}{label + ':':<{width}}{str(value).lower() if isinstance(value, bool) else value}\n"
@@ -64,7 +64,7 @@ def labelled(pairs: Iterable[tuple[str, object]], width: int = 14, indent: str =
     )
 
 
-def picked(row: Row, *names: str) -> list[tuple[str, object]]:
+def pick_fields(row: Row, *names: str) -> list[tuple[str, object]]:
     """Return the named fields as (label, value) pairs, using the names as labels."""
     return [(name, row.get(name)) for name in names]
 

@@ -7,21 +7,21 @@ from collections.abc import Sequence
 from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET, rules_of_token, translated
-from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked
+from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET, rules_of_token, translate_legacy_rules
+from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
     DESCRIPTION,
     NO_MERGE,
     OUTPUT,
     POLICY,
     Row,
-    ask,
     command,
     delete,
-    filled_data_of,
-    given,
+    fields_from_flags,
+    read_nonempty_input,
     read_of,
-    required,
+    request_json,
+    required_flag,
     write_of,
 )
 from pyconsul_agent.cli.failures import Failure
@@ -36,15 +36,15 @@ WHICH = "Must specify either the -id or -name parameters"
 
 def _details(policy: Row, meta: bool) -> list[tuple[str, object]]:
     datacenters = ", ".join(policy["Datacenters"] or ())
-    return [*picked(policy, "Description"), ("Datacenters", datacenters), *metadata(policy, meta)]
+    return [*pick_fields(policy, "Description"), ("Datacenters", datacenters), *metadata(policy, meta)]
 
 
 def _text(policy: Row, meta: bool) -> str:
-    return labelled(picked(policy, "ID", "Name") + _details(policy, meta)) + f"Rules:\n{policy['Rules']}"
+    return format_labeled(pick_fields(policy, "ID", "Name") + _details(policy, meta)) + f"Rules:\n{policy['Rules']}"
 
 
 def _entry(policy: Row, meta: bool) -> str:
-    return f"{policy['Name']}:\n" + labelled(picked(policy, "ID") + _details(policy, meta), indent="   ")
+    return f"{policy['Name']}:\n" + format_labeled(pick_fields(policy, "ID") + _details(policy, meta), indent="   ")
 
 
 ONE = Layout("ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex", _text)
@@ -62,19 +62,19 @@ def _show(context: Context, policy: Row) -> None:
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    required(context, "name", f"Missing require '-name' flag\n{context.usage}")
+    required_flag(context, "name", f"Missing require '-name' flag\n{context.usage}")
     failed = "Error loading rules: "
     if context.text("from-token") and context.text("rules"):
         raise Failure(f"{failed}Cannot specify both -rules and -from-token")
-    rules = filled_data_of(context, context.text("from-token") or context.text("rules"), failed)
+    rules = read_nonempty_input(context, context.text("from-token") or context.text("rules"), failed)
     if context.text("from-token"):
-        rules = translated(rules_of_token(context, rules, failed), failed)
-    policy = given(context, FIELDS) | {"Rules": rules}
-    _show(context, ask(context, "Failed to create new policy", write_of("policy", None, policy)))
+        rules = translate_legacy_rules(rules_of_token(context, rules, failed), failed)
+    policy = fields_from_flags(context, FIELDS) | {"Rules": rules}
+    _show(context, request_json(context, "Failed to create new policy", write_of("policy", None, policy)))
 
 
 def _stored(context: Context, policy_id: str) -> Row:
-    return dict(ask(context, f"Error reading policy {quote(policy_id)}", read_of("policy", policy_id)))
+    return dict(request_json(context, f"Error reading policy {quote(policy_id)}", read_of("policy", policy_id)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -82,7 +82,7 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the policy list", call(ACL.policies)))
+    LISTED.show_all(context, request_json(context, "Failed to retrieve the policy list", call(ACL.policies)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
@@ -90,8 +90,11 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     policy = {} if context.on("no-merge") else _stored(context, policy_id)
     policy |= {field: context.given[flag] for field, flag in FIELDS.items() if flag in context.given}
     if "rules" in context.given:
-        policy["Rules"] = filled_data_of(context, context.text("rules"), "Error loading data source: ")
-    _show(context, ask(context, f"Error updating policy {quote(policy_id)}", write_of("policy", policy_id, policy)))
+        policy["Rules"] = read_nonempty_input(context, context.text("rules"), "Error loading data source: ")
+    _show(
+        context,
+        request_json(context, f"Error updating policy {quote(policy_id)}", write_of("policy", policy_id, policy)),
+    )
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

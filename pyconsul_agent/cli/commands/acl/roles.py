@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants
-from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked
+from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (
     DESCRIPTION,
     NO_MERGE,
     OUTPUT,
     ROLE,
     Row,
-    ask,
     command,
     delete,
-    given,
+    fields_from_flags,
     read_of,
-    required,
+    request_json,
+    required_flag,
     write_of,
 )
 from pyconsul_agent.cli.failures import Failure
@@ -31,12 +31,14 @@ FIELDS = {"Name": "name", "Description": "description"}
 
 
 def _text(role: Row, meta: bool) -> str:
-    return labelled(picked(role, "ID", "Name", "Description") + metadata(role, meta)) + grants.text(role)
+    return format_labeled(pick_fields(role, "ID", "Name", "Description") + metadata(role, meta)) + grants.format_grants(
+        role
+    )
 
 
 def _entry(role: Row, meta: bool) -> str:
-    details = labelled(picked(role, "ID", "Description") + metadata(role, meta), indent="   ")
-    return f"{role['Name']}:\n{details}{grants.text(role, '   ')}"
+    details = format_labeled(pick_fields(role, "ID", "Description") + metadata(role, meta), indent="   ")
+    return f"{role['Name']}:\n{details}{grants.format_grants(role, '   ')}"
 
 
 ONE = Layout(f"ID Name Description {grants.FIELDS} Hash CreateIndex ModifyIndex", _text)
@@ -44,15 +46,18 @@ LISTED = Layout(ONE.fields, _entry)
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    required(context, "name", f"Missing require '-name' flag\n{context.usage}")
-    granted = grants.of_flags(context)
+    required_flag(context, "name", f"Missing require '-name' flag\n{context.usage}")
+    granted = grants.from_flags(context)
     if not granted:
         raise Failure(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity "
             "at least once"
         )
     ONE.show(
-        context, ask(context, "Failed to create new role", write_of("role", None, given(context, FIELDS) | granted))
+        context,
+        request_json(
+            context, "Failed to create new role", write_of("role", None, fields_from_flags(context, FIELDS) | granted)
+        ),
     )
 
 
@@ -61,26 +66,26 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
         key = ROLE.full_id(context, context.text("id"))
         read, absent = read_of("role", key), f"Role not found with ID {quote(key)}"
     else:
-        key = required(context, "name", "Must specify either the -id or -name parameters")
+        key = required_flag(context, "name", "Must specify either the -id or -name parameters")
         read, absent = read_of("role", key, by_name=True), f"Role not found with name {quote(key)}"
-    ONE.show(context, ask(context, f"Error reading role {quote(key)}", read, absent=absent))
+    ONE.show(context, request_json(context, f"Error reading role {quote(key)}", read, absent=absent))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the role list", call(ACL.roles)))
+    LISTED.show_all(context, request_json(context, "Failed to retrieve the role list", call(ACL.roles)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     role_id = ROLE.full_id(
-        context, required(context, "id", "Cannot update a role without specifying the -id parameter")
+        context, required_flag(context, "id", "Cannot update a role without specifying the -id parameter")
     )
-    named, absent = grants.of_flags(context), f"Role not found with ID {quote(role_id)}"
-    stored = ask(context, "Error when retrieving current role", read_of("role", role_id), absent=absent)
-    role = ({} if context.on("no-merge") else stored) | given(context, FIELDS)
+    named, absent = grants.from_flags(context), f"Role not found with ID {quote(role_id)}"
+    stored = request_json(context, "Error when retrieving current role", read_of("role", role_id), absent=absent)
+    role = ({} if context.on("no-merge") else stored) | fields_from_flags(context, FIELDS)
     if "TemplatedPolicies" in named:
         role.pop("TemplatedPolicies", None)
-    role = grants.merged(grants.merged(role, named), grants.of_flags(context, "append-"))
-    ONE.show(context, ask(context, f"Error updating role {quote(role_id)}", write_of("role", role_id, role)))
+    role = grants.merge_grants(grants.merge_grants(role, named), grants.from_flags(context, "append-"))
+    ONE.show(context, request_json(context, f"Error updating role {quote(role_id)}", write_of("role", role_id, role)))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

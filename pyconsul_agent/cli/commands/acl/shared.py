@@ -10,7 +10,7 @@ from pyconsul_agent.api.acl import ACL, delete_call, lookup, upsert_call
 from pyconsul_agent.api.calls import Call, Unchecked
 from pyconsul_agent.api.rows import parse_document
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context, FlagGroup
-from pyconsul_agent.cli.failures import Failure, opening
+from pyconsul_agent.cli.failures import Failure, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import DecodeError
@@ -43,14 +43,14 @@ def command(
     def run(context: Context, arguments: Sequence[str]) -> int:
         # compat: Consul validates the format only after the request, when a new token's secret would be lost.
         if FORMAT in flags and context.text("format") not in FORMATS:
-            return context.complain(f"Unknown format: {context.text('format')}")
+            return context.print_error(f"Unknown format: {context.text('format')}")
         work(context, arguments)
         return 0
 
     return Command(f"consul {usage}", text, run, flags, shared_flags)
 
 
-def required(context: Context, flag: str, missing: str = "") -> str:
+def required_flag(context: Context, flag: str, missing: str = "") -> str:
     """Return a required flag's value.
 
     If the flag is not set, fail with the `missing` message, which defaults to the flag's name and the usage text.
@@ -60,12 +60,12 @@ def required(context: Context, flag: str, missing: str = "") -> str:
     return context.text(flag)
 
 
-def given(context: Context, fields: Mapping[str, str]) -> Row:
+def fields_from_flags(context: Context, fields: Mapping[str, str]) -> Row:
     """Return the fields whose flags are set. `fields` maps each field to its flag."""
     return {field: context.values[flag] for field, flag in fields.items() if context.values[flag]}
 
 
-def ask(context: Context, failed: str, request: Call[Any], *, absent: str = "") -> Any:
+def request_json(context: Context, failed: str, request: Call[Any], *, absent: str = "") -> Any:
     """Send a request and return the JSON response.
 
     `failed` prefixes errors, and `absent` replaces the message for a 404.
@@ -86,19 +86,19 @@ def write_of(kind: str, key: str | None, row: Row) -> Call[Any]:
     return upsert_call(kind, None if key is None else Unchecked(key), parse_document, {}).with_body(row)
 
 
-def data_of(context: Context, source: str, failed: str) -> str:
+def read_input(context: Context, source: str, failed: str) -> str:
     """Return `source` itself, the contents of `@file`, or standard input for `-`."""
     if source.startswith("@"):
         return file_text(source[1:], f"{failed}Failed to read file: ")
     return _text(context.stdin.read(INPUT_BYTES_MAX + 1), failed) if source == "-" else source
 
 
-def filled_data_of(context: Context, source: str, failed: str) -> str:
-    """Read input like `data_of`, but reject an empty file or pipe.
+def read_nonempty_input(context: Context, source: str, failed: str) -> str:
+    """Read input like `read_input`, but reject an empty file or pipe.
 
     Empty input usually means that the command that should have produced it failed.
     """
-    text = data_of(context, source, failed)
+    text = read_input(context, source, failed)
     if (source == "-" or source.startswith("@")) and not text.strip():
         name = "standard input" if source == "-" else source[1:]
         raise Failure(f"{failed}{name} is empty; to use an empty value, pass '' instead")
@@ -107,7 +107,7 @@ def filled_data_of(context: Context, source: str, failed: str) -> str:
 
 def file_text(path: str, failed: str = "") -> str:
     """Return a file's contents. `failed` prefixes any error."""
-    with opening(failed), Path(path).open("rb") as file:
+    with fail_on_os_error(failed), Path(path).open("rb") as file:
         return _text(file.read(INPUT_BYTES_MAX + 1), failed)
 
 
@@ -120,7 +120,7 @@ def _text(data: bytes, failed: str) -> str:
         raise Failure(f"{failed}{error}") from None
 
 
-class Kind(Record):
+class ACLObjectKind(Record):
     """A kind of ACL object that has IDs. `builtin` maps the names that may be used in place of an ID."""
 
     noun: str
@@ -133,7 +133,7 @@ class Kind(Record):
         if start in self.builtin or len(start) == UUID_CHARACTERS:
             return self.builtin.get(start, start)
         failed, noun = failed or f"Error determining {self.noun} ID", self.noun.split()[-1]
-        ids = (row[self.id_field] for row in ask(context, failed, self.listing))
+        ids = (row[self.id_field] for row in request_json(context, failed, self.listing))
         found: list[str] = [each for each in ids if each.startswith(start)]
         if len(found) > 1:
             raise Failure(f"{failed}: Partial {noun} ID is not unique")
@@ -145,8 +145,8 @@ class Kind(Record):
         """Return the ID of the object selected by -id or, failing that, -name."""
         if context.text("id"):
             return self.full_id(context, context.text("id"))
-        name, failed = required(context, "name", missing), f"Error determining {self.noun} ID"
-        for row in ask(context, failed, self.listing):
+        name, failed = required_flag(context, "name", missing), f"Error determining {self.noun} ID"
+        for row in request_json(context, failed, self.listing):
             if row["Name"] == name:
                 return str(row["ID"])
         raise Failure(f"{failed}: No such {self.noun} with name {name}")
@@ -156,8 +156,8 @@ class Kind(Record):
         return Flag("id", "string", f"{self.id_field} of the {self.noun}, or a unique prefix of it.")
 
 
-TOKEN = Kind("token", call(ACL.tokens), {"anonymous": "00000000-0000-0000-0000-000000000002"}, "AccessorID")
-POLICY = Kind(
+TOKEN = ACLObjectKind("token", call(ACL.tokens), {"anonymous": "00000000-0000-0000-0000-000000000002"}, "AccessorID")
+POLICY = ACLObjectKind(
     "policy",
     call(ACL.policies),
     {
@@ -165,11 +165,11 @@ POLICY = Kind(
         "builtin/global-read-only": "00000000-0000-0000-0000-000000000002",
     },
 )
-ROLE = Kind("role", call(ACL.roles), {})
-BINDING_RULE = Kind("binding rule", call(ACL.binding_rules), {})
+ROLE = ACLObjectKind("role", call(ACL.roles), {})
+BINDING_RULE = ACLObjectKind("binding rule", call(ACL.binding_rules), {})
 
 
 def delete(context: Context, noun: str, key: str) -> None:
     """Delete an object and print a confirmation."""
-    ask(context, f"Error deleting {noun} {quote(key)}", call(delete_call, noun.replace(" ", "-"), key, {}))
-    context.say(f"{noun.capitalize()} {quote(key)} deleted successfully")
+    request_json(context, f"Error deleting {noun} {quote(key)}", call(delete_call, noun.replace(" ", "-"), key, {}))
+    context.print_line(f"{noun.capitalize()} {quote(key)} deleted successfully")

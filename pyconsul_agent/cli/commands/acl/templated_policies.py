@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants, policies
-from pyconsul_agent.cli.commands.acl.output import Layout, json_text, labelled
-from pyconsul_agent.cli.commands.acl.shared import FORMAT, Row, ask, command, read_of, required
+from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, json_text
+from pyconsul_agent.cli.commands.acl.shared import FORMAT, Row, command, read_of, request_json, required_flag
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -18,7 +18,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 def _text(template: Row, meta: bool) -> str:
     name, schema = template["TemplateName"], template["Schema"]
     variables, example = ("\n\tName: String - Required", " -var name:NAME") if schema else (" None", "")
-    text = labelled([("Name", name), ("Description", template["Description"])], 17)
+    text = format_labeled([("Name", name), ("Description", template["Description"])], 17)
     text += (
         f"Input variables:{variables}\nExample usage:\n\tconsul acl token create -templated-policy {name}{example}\n"
     )
@@ -31,14 +31,14 @@ ONE = Layout("TemplateName Schema Template Description", _text)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    found = ask(context, "Failed to retrieve the templated policies list", call(ACL.templates))
-    context.say(json_text(found) if context.text("format") == "json" else "\n".join(sorted(found)))
+    found = request_json(context, "Failed to retrieve the templated policies list", call(ACL.templates))
+    context.print_line(json_text(found) if context.text("format") == "json" else "\n".join(sorted(found)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    name = required(context, "name", "Must specify the -name parameter")
+    name = required_flag(context, "name", "Must specify the -name parameter")
     failed = f"Error reading templated policy {quote(name)}"
-    ONE.show(context, ask(context, failed, read_of("templated-policy", name, by_name=True)))
+    ONE.show(context, request_json(context, failed, read_of("templated-policy", name, by_name=True)))
 
 
 def _preview(context: Context, arguments: Sequence[str]) -> None:
@@ -46,7 +46,7 @@ def _preview(context: Context, arguments: Sequence[str]) -> None:
     if len(found) != 1:
         raise Failure(f"Must specify exactly one templated policy with -name or -file, got {len(found)}")
     preview = call(ACL.preview_template, found[0]["TemplateName"]).with_body(found[0]["TemplateVariables"] or {})
-    policies.ONE.show(context, ask(context, "Failed to generate the templated policy preview", preview))
+    policies.ONE.show(context, request_json(context, "Failed to generate the templated policy preview", preview))
 
 
 _NAME = Flag("name", "string", "Name of the templated policy, such as builtin/service.")

@@ -9,25 +9,25 @@ from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl import grants, policies, roles
-from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked, time_text
+from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields, time_text
 from pyconsul_agent.cli.commands.acl.shared import (
     DESCRIPTION,
     FORMAT,
     OUTPUT,
     TOKEN,
     Row,
-    ask,
     command,
-    data_of,
     delete,
-    given,
+    fields_from_flags,
+    read_input,
     read_of,
-    required,
+    request_json,
+    required_flag,
     write_of,
 )
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError, call, decoded
+from pyconsul_agent.cli.http_api import APIError, call, decode_body
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 
 MERGE_FLAGS = {
@@ -40,21 +40,25 @@ MERGE_FLAGS = {
 
 def _text(token: Row, meta: bool) -> str:
     pairs = [
-        *picked(token, "AccessorID", "SecretID", "Description", "Local"),
+        *pick_fields(token, "AccessorID", "SecretID", "Description", "Local"),
         ("Auth Method", f"{token['AuthMethod']} (Namespace: )" if "AuthMethod" in token else None),
         ("Create Time", time_text(token["CreateTime"])),
         ("Expiration Time", time_text(token.get("ExpirationTime"))),
-        *picked(token, "Legacy"),
+        *pick_fields(token, "Legacy"),
         *metadata(token, meta),
     ]
-    return labelled(pairs, 18) + grants.text(token) + (f"Rules:\n{token['Rules']}\n" if "Rules" in token else "")
+    return (
+        format_labeled(pairs, 18)
+        + grants.format_grants(token)
+        + (f"Rules:\n{token['Rules']}\n" if "Rules" in token else "")
+    )
 
 
 def _expanded_text(token: Row, meta: bool) -> str:
     blocks = [_text(token, meta)]
     for title, layout, field in (("Role", roles.ONE, "ExpandedRoles"), ("Policy", policies.ONE, "ExpandedPolicies")):
         blocks += [f"{title}:\n{indent(layout.lines(row, meta).rstrip(), '   ')}\n" for row in token[field] or ()]
-    return "\n".join([*blocks, labelled(picked(token, *_DEFAULTS.split()), 23)])
+    return "\n".join([*blocks, format_labeled(pick_fields(token, *_DEFAULTS.split()), 23)])
 
 
 _DEFAULTS = "AgentACLDefaultPolicy AgentACLDownPolicy ResolvedByAgent"
@@ -76,10 +80,10 @@ def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
     secret = ""
     if arguments:
         source = "-" if arguments[0] == "-" else f"@{arguments[0]}"
-        secret = data_of(context, source, "Error reading provided token: ").strip()
+        secret = read_input(context, source, "Error reading provided token: ").strip()
         if not secret:
             raise Failure("Error reading provided token: it is empty")
-    token = ask(context, "Failed ACL bootstrapping", call(ACL.bootstrap, secret))
+    token = request_json(context, "Failed ACL bootstrapping", call(ACL.bootstrap, secret))
     ONE.show(context, token)
     if secret and token["SecretID"] != secret:
         raise Failure(
@@ -89,22 +93,22 @@ def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    granted = grants.of_flags(context)
+    granted = grants.from_flags(context)
     if not granted:
         raise Failure(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, "
             "-service-identity, or -node-identity at least once"
         )
-    token = given(
+    token = fields_from_flags(
         context, {"AccessorID": "accessor", "SecretID": "secret", "Description": "description", "Local": "local"}
     )
     if context.text("expires-ttl"):
         token["ExpirationTTL"] = int(parse_duration(context.text("expires-ttl")))
-    ONE.show(context, ask(context, "Failed to create new token", write_of("token", None, token | granted)))
+    ONE.show(context, request_json(context, "Failed to create new token", write_of("token", None, token | granted)))
 
 
 def _accessor(context: Context, missing: str = "Must specify the -id parameter") -> str:
-    return TOKEN.full_id(context, context.text("accessor-id") or required(context, "id", missing))
+    return TOKEN.full_id(context, context.text("accessor-id") or required_flag(context, "id", missing))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
@@ -112,17 +116,17 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
         _read_expanded(context)
         return
     if context.on("self"):
-        ONE.show(context, ask(context, "Error reading token", call(ACL.own_token)))
+        ONE.show(context, request_json(context, "Error reading token", call(ACL.own_token)))
         return
     accessor = _accessor(context)
-    ONE.show(context, ask(context, f"Error reading token {quote(accessor)}", read_of("token", accessor)))
+    ONE.show(context, request_json(context, f"Error reading token {quote(accessor)}", read_of("token", accessor)))
 
 
 def _read_expanded(context: Context) -> None:
     if context.on("self"):
         raise Failure("Cannot use both -expanded and -self: specify the token with -accessor-id")
     accessor = _accessor(context)
-    token = ask(
+    token = request_json(
         context, f"Error reading token {quote(accessor)}", read_of("token", accessor).with_query({"expanded": True})
     )
     if "ResolvedByAgent" not in token:
@@ -131,17 +135,17 @@ def _read_expanded(context: Context) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    LISTED.show_all(context, ask(context, "Failed to retrieve the token list", call(ACL.tokens)))
+    LISTED.show_all(context, request_json(context, "Failed to retrieve the token list", call(ACL.tokens)))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     accessor = _accessor(context, "Cannot update a token without specifying the -id parameter")
-    token = ask(context, "Error when retrieving current token", read_of("token", accessor))
+    token = request_json(context, "Error when retrieving current token", read_of("token", accessor))
     if context.on("upgrade-legacy"):
         if not token.get("Rules"):
             raise Failure("Can't use -upgrade-legacy on a non-legacy token")
         token["Rules"] = ""
-    named, appended = grants.of_flags(context), grants.of_flags(context, "append-")
+    named, appended = grants.from_flags(context), grants.from_flags(context, "append-")
     # Consul 1.10 clears the lists that are not given, while current Consul keeps them. The flags or the agent's version
     # decide which applies.
     keeps = appended or context.text("accessor-id") or "TemplatedPolicies" in named or _is_later(context)
@@ -149,21 +153,23 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         merges = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
         if not merges and (field in named or not keeps):
             token.pop(field, None)
-    token = grants.merged(grants.merged(token, named), appended) | given(context, {"Description": "description"})
-    ONE.show(context, ask(context, f"Failed to update token {accessor}", write_of("token", accessor, token)))
+    token = grants.merge_grants(grants.merge_grants(token, named), appended) | fields_from_flags(
+        context, {"Description": "description"}
+    )
+    ONE.show(context, request_json(context, f"Failed to update token {accessor}", write_of("token", accessor, token)))
 
 
 def _is_later(context: Context) -> bool:
     """Return whether the agent reports a Consul version later than 1.10. Consul 1.10 has no version endpoint."""
-    with failing("Error querying Consul agent", APIError):
+    with fail_on_error("Error querying Consul agent", APIError):
         answer = context.api().reply(call(LocalAgent.version))
-        return answer.status == 200 and not decoded(answer.body).get("HumanVersion", "1.10.").startswith("1.10.")
+        return answer.status == 200 and not decode_body(answer.body).get("HumanVersion", "1.10.").startswith("1.10.")
 
 
 def _clone(context: Context, arguments: Sequence[str]) -> None:
     accessor = _accessor(context, "Cannot update a token without specifying the -id parameter")
     cloning = call(ACL.clone_token, accessor, description=context.text("description"))
-    ONE.show(context, ask(context, "Error cloning token", cloning))
+    ONE.show(context, request_json(context, "Error cloning token", cloning))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

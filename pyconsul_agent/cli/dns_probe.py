@@ -7,7 +7,7 @@ from dnslib import RCODE, DNSError, DNSRecord
 ANSWER_S = 2.0
 
 
-def trouble_with(host: str, port: int, name: str) -> str | None:
+def probe_dns(host: str, port: int, name: str) -> str | None:
     """Query the addresses of `name` over UDP, and return the problem, or None on success."""
     try:
         question = DNSRecord.question(name)

@@ -10,8 +10,8 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import decoded, expect_ok
-from pyconsul_agent.cli.listings import needing
+from pyconsul_agent.cli.http_api import decode_body, expect_ok
+from pyconsul_agent.cli.listings import fail_on_api_error
 
 NODE = Flag("node", "string", "Act on the agent on this node, instead of the agent that the command connects to.")
 
@@ -23,10 +23,10 @@ def target_node(context: Context) -> str:
     return context.text("node")
 
 
-def give_order(context: Context, failed: str, order: Call[Document]) -> None:
+def submit_node_operation(context: Context, failed: str, order: Call[Document]) -> None:
     """Send an operator request to another node's agent, and print any note in the response. Raises Failure."""
     api = context.api()
-    with needing(
+    with fail_on_api_error(
         api, "service:write on the service" if order.query.get("service") else "node:write on the node", failed
     ):
         reply = api.reply(order)
@@ -36,6 +36,6 @@ def give_order(context: Context, failed: str, order: Call[Document]) -> None:
             )
         if reply.status == HTTPStatus.CONFLICT:
             raise Failure(f"{failed}: {printable(reply.body.decode('utf-8', 'replace'))}")
-        note = decoded(expect_ok(reply).body)["Note"]
+        note = decode_body(expect_ok(reply).body)["Note"]
     if note:
         context.err.write(f"{printable(note)}\n")
