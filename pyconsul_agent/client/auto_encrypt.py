@@ -37,7 +37,7 @@ ANSWER_TIMEOUT_S = 30.0
 AT_ONCE = 2
 """How many attempts are made without a pause."""
 PAUSE_S_MAX = 600.0
-RENEWAL = (0.6, 0.9)
+RENEWAL_WINDOW = (0.6, 0.9)
 """The range, as fractions of a certificate's remaining lifetime, within which it is renewed."""
 ROOTS_PAUSE_S, FAILED_PAUSE_S = 1.0, 10.0
 ROOTS_WAIT = duration(60.0)
@@ -108,7 +108,7 @@ class AutoEncrypt:
             left_s = self._ends_s - self._clock.wall_ns() / 1e9
             self._renewed.clear()
             try:
-                async with timeout(max(left_s, SPREAD_S) * self._random.uniform(*RENEWAL)):
+                async with timeout(max(left_s, SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)):
                     await self._renewed.wait()
             except TimeoutError:
                 await self.obtain()

@@ -10,7 +10,7 @@ from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
 from pyconsul_agent.client.fail_fast_calls import FailFastCalls
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.shortcuts import ClientReads, ClientWrites
-from pyconsul_agent.client.streaming import Streams
+from pyconsul_agent.client.streaming import StreamingClient
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -114,7 +114,7 @@ class ClientNode(LanMember):
         self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)
         self._acls = self._make_acls(env, tokens or OwnTokens())
         self.tokens: TokenResolver = self._acls or UnrestrictedResolver()
-        self._streams = Streams(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)
+        self._streams = StreamingClient(self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers)
 
     def _make_acls(self, env: Env, own: OwnTokens) -> ClientTokens | None:
         config = self._config
@@ -224,7 +224,7 @@ class ClientNode(LanMember):
         try:
             return await self.call(method, request)
         except UnknownMethod as unknown:
-            reply: ReplyT = await self._streams.at_consul(unknown, method, request)
+            reply: ReplyT = await self._streams.retry_over_grpc(unknown, method, request)
             return reply
 
     def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:

@@ -121,7 +121,7 @@ class Router:
         previous = self._hint.last_known
         if previous is not None and previous.name != name:
             self._hint.drop(previous)
-            self._list.doubt(previous)
+            self._list.deprioritize(previous)
             self._pool.abort_if_silent(endpoint(previous.host, previous.port))
 
     async def _ask_leader(self, server: ServerAddress) -> str:
@@ -174,7 +174,7 @@ class Router:
             except RPCError as error:
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
                 held_s = self._clock.monotonic() - first_attempt
-                again = self.retries(server, error, held_s, is_read=is_read)
+                again = self.should_retry(server, error, held_s, is_read=is_read)
                 if method.is_ours and isinstance(error, UnknownMethod):
                     lacking += (server,)
                     if self._first_but(lacking):
@@ -204,11 +204,11 @@ class Router:
             self.limit_log.met("this agent", "limits.rpc_rate")
             raise RPCRateExceeded
 
-    def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
+    def should_retry(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
         """Move away from a server after a failure, and return whether to retry a call that started `held_s` ago."""
-        self._list.failed(server)
+        self._list.mark_failed(server)
         if _is_own_connection_lost(error):
-            self._list.doubt(server)
+            self._list.deprioritize(server)
         if _is_about_the_server(error):
             self._hint.drop(server)
         else:  # one caller's bad requests must not slow all the others down
@@ -229,7 +229,7 @@ class Router:
         try:
             return await ask(server, request, archive)
         except ConsulError as error:
-            self._list.failed(server)
+            self._list.mark_failed(server)
             if isinstance(error, NetError):
                 raise as_rpc_error(error) from error
             raise
@@ -254,7 +254,7 @@ class Router:
                 self._log.debug("pinging server failed", server=str(order[0]), error=str(error))
                 order.append(order.pop(0))
             else:
-                return self._list.adopt(order)
+                return self._list.set_order(order)
         return False
 
 

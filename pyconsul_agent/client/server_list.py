@@ -49,7 +49,7 @@ class ServerList:
         self._unreachable = frozenset(unreachable)
         self._keep_unreachable_last()
 
-    def doubt(self, server: ServerAddress) -> None:
+    def deprioritize(self, server: ServerAddress) -> None:
         """Add a server to those that are tried last, until the next call to `avoid`.
 
         Every error rotates the list, so two harmless errors could otherwise bring a frozen server back to the front.
@@ -78,7 +78,7 @@ class ServerList:
                 return server
         return None
 
-    def failed(self, server: ServerAddress) -> None:
+    def mark_failed(self, server: ServerAddress) -> None:
         """Move a server to the end after a call to it has failed."""
         if len(self._servers) > 1 and server in self._servers:
             self._servers = (*(other for other in self._servers if other != server), server)
@@ -86,12 +86,12 @@ class ServerList:
                 self._keep_unreachable_last()
 
     def shuffled(self) -> list[ServerAddress]:
-        """Return the servers in a random order, to be tested and passed to `adopt`."""
+        """Return the servers in a random order, to be tested and passed to `set_order`."""
         order = list(self._servers)
         self._random.shuffle(order)
         return order
 
-    def adopt(self, order: list[ServerAddress]) -> bool:
+    def set_order(self, order: list[ServerAddress]) -> bool:
         """Adopt an order whose first server has responded. Returns False, with no change, if that server is gone."""
         # Servers may have joined or left while the first one was pinged. Adopting the order as it is would undo that.
         known = set(self._servers)

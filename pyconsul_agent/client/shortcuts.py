@@ -21,7 +21,7 @@ class ClientReads:
     def __init__(
         self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
     ) -> None:
-        relay = partial(Relay, pool, log, retries=router.retries, count=meter.own_calls, shared=True)
+        relay = partial(Relay, pool, log, retries=router.should_retry, count=meter.own_calls, shared=True)
         self.datacenter = datacenter
         self._to_leader = relay(server=router.probable_leader)
         self._to_any = relay(server=router.first)
@@ -53,7 +53,7 @@ class ClientWrites:
         self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
     ) -> None:
         self.datacenter = datacenter
-        retries = partial(router.retries, is_read=False)
+        retries = partial(router.should_retry, is_read=False)
         self._relay = Relay(
             pool, log, server=router.probable_leader, retries=retries, count=meter.own_calls, shared=False
         )

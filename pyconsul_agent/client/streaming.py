@@ -28,7 +28,7 @@ REFUSED_S = 120.0
 """How long a server that does not offer gRPC is skipped. It may be replaced by one that does."""
 
 
-class Streams:
+class StreamingClient:
     """Opens subscriptions and other gRPC calls. `servers` returns the known servers in order of preference."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Streams:
 
         await transfer(by_rpc, request, self._connections(), lambda: next(iter(self._candidates()), None))
 
-    async def at_consul(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
+    async def retry_over_grpc(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
         """Retry a peering call over gRPC, which is how Consul servers offer it. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_peering import at_consul
 

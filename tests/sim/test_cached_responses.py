@@ -101,11 +101,11 @@ def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypa
 def test_an_entry_does_not_wait_at_a_silent_server_that_is_no_longer_the_first(path):
     async def scenario(site):
         router = site.client.agent.delegate._router
-        assert router._list.adopt(sorted(router.servers, key=lambda server: server.name != site.follower.name))
+        assert router._list.set_order(sorted(router.servers, key=lambda server: server.name != site.follower.name))
         line = await site.line(site.client)
         await line.warm(path)
         await asyncio.sleep(2)
-        router._list.failed(router.first())  # as after any error
+        router._list.mark_failed(router.first())  # as after any error
         site.site.world.network.cut(site.client.ip, site.follower.ip)  # gossip still reaches it through the others
         await site.register(3)
         await asyncio.sleep(18)

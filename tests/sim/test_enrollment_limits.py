@@ -76,7 +76,7 @@ def test_a_client_that_poses_as_a_server_gets_no_raft_no_call_and_no_place():
         await lan.set_tags({**server.agent.delegate.lan.local_member().tags, "id": lan.local_member().tags["id"]})
         await asyncio.sleep(2)
         router = client.agent.delegate._router
-        assert router._list.adopt(sorted(router.servers, key=lambda each: each.name != stolen.name))
+        assert router._list.set_order(sorted(router.servers, key=lambda each: each.name != stolen.name))
         await site.ok("PUT /v1/kv/a", "1", at=client)
         await asyncio.sleep(70)
         assert bytes([FirstByte.TLS]) in dialed

@@ -147,7 +147,7 @@ def test_a_client_that_cannot_reach_the_server_it_uses_takes_another_and_is_name
         assert now() - blocked_at < 20
         router = idle.client.agent.delegate._router
         for _ in range(6):  # other errors turn the list, but never back to that server
-            router._list.failed(router.first())
+            router._list.mark_failed(router.first())
             assert (await api.ask("PUT /v1/kv/key", "1", timeout_s=1)).status == 200
             await asyncio.sleep(3)
         assert in_use.name in await idle.found("link-broken", "warning", idle.client)
@@ -165,7 +165,7 @@ def test_a_client_never_turns_to_a_server_that_nobody_can_connect_to():
             idle.network.block_port(node.host, sick.host, SERVER_PORT)
         await asyncio.sleep(20)
         for _ in range(3):
-            router._list.failed(router.first())
+            router._list.mark_failed(router.first())
             assert router.first().name != sick.name
         idle.network.heal()
         await idle.until_well()

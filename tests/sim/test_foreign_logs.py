@@ -62,7 +62,7 @@ def test_a_stray_founder_gets_no_vote_no_entry_and_no_traffic_also_after_a_resta
         router = run.nodes["client1"].agent.delegate._router
         for query in ("", "&stale"):
             while router.first().name != "stray":
-                router._list.failed(router.first())
+                router._list.mark_failed(router.first())
             assert await run.get("client1", "key", query) == "ours"
         assert (await run.get("client1", "local/0")).status == 404
         await run.equal("server1", "server2", "server3")

@@ -21,7 +21,7 @@ def router_of(site):
 
 def put_first(site, node):
     router = router_of(site)
-    assert router._list.adopt(sorted(router.servers, key=lambda server: server.name != node.name))
+    assert router._list.set_order(sorted(router.servers, key=lambda server: server.name != node.name))
 
 
 @contextmanager
@@ -156,9 +156,9 @@ def test_a_follower_that_reports_its_own_broken_connection_is_not_avoided():
         router = router_of(site)
         frozen = router.hinted_leader
         followers = [server for server in router.servers if server != frozen]
-        router.retries(frozen, RPCError("rpc error making call: EOF"), 0.0)
+        router.should_retry(frozen, RPCError("rpc error making call: EOF"), 0.0)
         for follower in followers:
-            router.retries(follower, RPCError("rpc error making call: rpc error making call: EOF"), 0.0)
+            router.should_retry(follower, RPCError("rpc error making call: rpc error making call: EOF"), 0.0)
             assert router.first() != frozen
         assert router.unreachable == (frozen,)
 

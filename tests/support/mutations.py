@@ -204,7 +204,7 @@ MUTANTS = (
     Mutant("lost_write_acknowledged", "runtime/raft/driver.py", "ended(answer.error or result,", "ended(result,", "writes"),
     Mutant("plain_write_with_the_right_to_read", "server/write_shortcuts.py", "may_set_key(who.authorizer, entry.key)", "who.authorizer.key_read(entry.key)", "writes"),
     Mutant("plain_write_ignores_the_lock_delay", "server/write_shortcuts.py", "return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0", "return True", "writes"),
-    Mutant("relayed_write_is_sent_twice", "client/shortcuts.py", "router.retries, is_read=False", "router.retries, is_read=True", "writes"),
+    Mutant("relayed_write_is_sent_twice", "client/shortcuts.py", "router.should_retry, is_read=False", "router.should_retry, is_read=True", "writes"),
     Mutant("equal_relayed_writes_are_one", "client/shortcuts.py", "shared=False", "shared=True", "writes"),
     Mutant("plain_write_frees_a_lock", "state/kv.py", "session=old.session, ", "", "writes"),
     # --- the driver and the disk --------------------------------------------------------------------------------

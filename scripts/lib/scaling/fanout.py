@@ -13,7 +13,7 @@ from unittest import mock
 
 from pyconsul_agent.agent.cache import HEALTH_NODES, Cache
 from pyconsul_agent.client.router import Router
-from pyconsul_agent.client.streaming import Streams
+from pyconsul_agent.client.streaming import StreamingClient
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -83,7 +83,7 @@ class Agents:
             router = Router(RPCPool(dialer, env.clock, log), env.clock, env.random, log, node_count=lambda: self._count)
             server = self._cluster.servers[number % SERVERS]
             router.server_joined(ServerAddress(server.name, server.ip, SERVER_PORT))
-            streams = Streams(dialer, env.clock, log, lambda of=router: of.servers) if self._streaming else None
+            streams = StreamingClient(dialer, env.clock, log, lambda of=router: of.servers) if self._streaming else None
             watchers.append(self._watch(number, Cache(router, env.clock, env.random, log, subscriber=streams)))
         await asyncio.gather(*watchers)
 

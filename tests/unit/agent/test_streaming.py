@@ -10,7 +10,7 @@ from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import STREAM_IDLE_S, STREAM_RETRY_S, Cache
 from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
 from pyconsul_agent.agent.health_view import HealthView
-from pyconsul_agent.client.streaming import REFUSED_S, Streams
+from pyconsul_agent.client.streaming import REFUSED_S, StreamingClient
 from pyconsul_agent.errors import DecodeError, NoServers, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -37,7 +37,7 @@ class Agent(World):
         self.servers = [SERVER]
         self.asked = []
         self.error = None
-        self.streams = Streams(ServerDialer(self.net), Clock(), self.log, lambda: self.servers)
+        self.streams = StreamingClient(ServerDialer(self.net), Clock(), self.log, lambda: self.servers)
         self.cache = Cache(self, Clock(), random.Random(3), self.log, DEFAULT_LIMITS, subscriber=self.streams)
 
     async def call(self, method, request):

@@ -43,33 +43,33 @@ def test_new_servers_come_last_and_the_first_is_used():
 
 def test_failure_rotates_the_first_server_once():
     servers = listing(ONE, TWO, THREE)
-    servers.failed(ONE)
-    servers.failed(ONE)  # another call that was under way at the time
+    servers.mark_failed(ONE)
+    servers.mark_failed(ONE)  # another call that was under way at the time
     assert servers.servers == (TWO, THREE, ONE)
 
 
 def test_a_failed_server_goes_to_the_end_from_any_place():
     servers = listing(ONE, TWO, THREE)
-    servers.failed(TWO)
+    servers.mark_failed(TWO)
     assert servers.servers == (ONE, THREE, TWO)
 
 
 def test_an_unreachable_server_stays_last_unless_no_other_is_left_to_try():
     servers = listing(ONE, TWO, THREE)
     servers.avoid([ONE])
-    servers.failed(TWO)
-    servers.failed(THREE)
+    servers.mark_failed(TWO)
+    servers.mark_failed(THREE)
     assert servers.servers == (TWO, THREE, ONE)
-    servers.adopt([ONE, THREE, TWO])
+    servers.set_order([ONE, THREE, TWO])
     assert servers.servers == (THREE, TWO, ONE)
     servers.remove(TWO.name)
-    servers.failed(THREE)
+    servers.mark_failed(THREE)
     assert servers.first == ONE
 
 
 def test_the_only_server_is_kept():
     servers = listing(ONE)
-    servers.failed(ONE)
+    servers.mark_failed(ONE)
     assert servers.first == ONE
 
 
@@ -92,15 +92,15 @@ def test_adopted_order_respects_what_changed_meanwhile():
     order = [THREE, ONE, TWO]
     servers.remove("srv1")
     servers.add(server(4))
-    assert servers.adopt(order)
+    assert servers.set_order(order)
     assert servers.servers == (THREE, TWO, server(4))
 
 
 def test_order_whose_first_server_is_gone_is_not_adopted():
     servers = listing(ONE, TWO)
     servers.remove("srv2")
-    assert not servers.adopt([TWO, ONE])
-    assert not servers.adopt([])
+    assert not servers.set_order([TWO, ONE])
+    assert not servers.set_order([])
     assert servers.servers == (ONE,)
 
 
