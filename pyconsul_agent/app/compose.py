@@ -41,7 +41,7 @@ from pyconsul_agent.app.settings import (
 from pyconsul_agent.app.user_events import UserEventHandler
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.config.origins import locating
+from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
@@ -244,7 +244,7 @@ class Agent:
         """
         options = self.options
         self._log.info(options.presented.summary)
-        with locating(options.origins):
+        with add_error_locations(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.kept.load()
             load(self._registry, Definitions(options.services, options.checks))
@@ -307,7 +307,7 @@ class Agent:
 
     async def _open_ports(self, options: Options) -> None:
         if options.ports.http > 0:
-            with locating(options.origins):
+            with add_error_locations(options.origins):
                 mode, owner = socket_owner(options)
             await self._http.start(
                 [(host, options.ports.http) for host in options.resolved.http], unix_mode=mode, unix_owner=owner
@@ -336,7 +336,7 @@ class Agent:
     async def _encrypt(self) -> None:
         """Obtain a certificate from the servers, however long that takes, and keep it renewed. Must run first."""
         if problem := missing_servers(self.options):
-            raise ConfigError(self.options.origins.located(problem))
+            raise ConfigError(self.options.origins.add_locations(problem))
         source = factories.make_auto_encrypt(
             self.options,
             self._env,

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.app.settings import grpc_tls_settings, tls_settings
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.config.origins import Origins, locating
+from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.config.sources import current_files
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.timeouts import sleep
@@ -48,7 +48,7 @@ class ConfigCheck:
                 on_disk = await worker(self._config_files), await worker(self._tls_files)
                 if on_disk != validated:
                     fresh = await worker(self._reread)
-                    with locating(fresh.origins):
+                    with add_error_locations(fresh.origins):
                         self._load_tls(fresh)
                     self._options, validated = fresh, on_disk
             except (ConfigError, OSError, ValueError) as error:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.config.options import Gossip, Options
-from pyconsul_agent.config.tls import suites_of
+from pyconsul_agent.config.tls import cipher_suite_names
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import fields
 from pyconsul_agent.structs.base import duration
@@ -187,7 +187,7 @@ def _security(options: Options) -> dict[str, Any]:
         "CertFile": tls.cert_file,
         "EncryptKey": HIDDEN,
         "KeyFile": HIDDEN,
-        "TLSCipherSuites": list(suites_of(tls)),
+        "TLSCipherSuites": list(cipher_suite_names(tls)),
         "TLSMinVersion": tls.tls_min_version,
         "VerifyIncoming": incoming,
         "VerifyIncomingHTTPS": options.verify_incoming_https or bool(https.verify_incoming and not incoming),

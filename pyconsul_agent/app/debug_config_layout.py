@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.config.options import Options, PortTLS
-from pyconsul_agent.config.tls import suites_of
+from pyconsul_agent.config.tls import cipher_suite_names
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -95,7 +95,7 @@ def _port(tls: PortTLS) -> dict[str, Any]:
         "CAFile": tls.ca_file,
         "CAPath": tls.ca_path,
         "CertFile": tls.cert_file,
-        "CipherSuites": list(suites_of(tls)),
+        "CipherSuites": list(cipher_suite_names(tls)),
         "KeyFile": HIDDEN,
         "TLSMinVersion": tls.tls_min_version,
         "UseAutoCert": bool(getattr(tls, "use_auto_cert", False)),

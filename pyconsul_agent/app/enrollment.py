@@ -11,7 +11,7 @@ from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.first_start import configured_seeds, create_enrollment_client
 from pyconsul_agent.app.joins import ResolveAddresses
 from pyconsul_agent.app.leader_polls import LeaderPolls
-from pyconsul_agent.config.enrolled import refuse_other_names, stored_identity
+from pyconsul_agent.config.enrolled import check_names_unchanged, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env
@@ -68,7 +68,7 @@ class Enrollment:
         identity = stored_identity(env.files, options.data_dir)
         if identity is None:
             raise ConfigError(f"{options.data_dir}/{IDENTITY_FILE} is missing")
-        refuse_other_names(options, env.files)
+        check_names_unchanged(options, env.files)
         trust = identity.grant.trust
         self._options = options
         self._env = env

@@ -21,7 +21,7 @@ from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_setti
 from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.definitions import port_problem
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.config.origins import locating
+from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.config.validate import NO_START
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.syslog import FACILITIES
@@ -31,7 +31,7 @@ from pyconsul_agent.errors import ConfigError
 
 def check_options(options: Options, environ: Mapping[str, str]) -> None:
     """Raise ConfigError, including the file and line, if these options would prevent any agent from starting."""
-    with locating(options.origins):
+    with add_error_locations(options.origins):
         if options.node_id:
             validate_node_id(options.node_id)
         bootstrap_entries(options.config_entries)
@@ -55,7 +55,7 @@ def preflight_warnings(options: Options, env: Env) -> list[str]:
     warnings = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers(options)]
     if problem := ca_file_problem(options, env.files):
         warnings.append(f"{problem}: {NO_START}")
-    with locating(options.origins):
+    with add_error_locations(options.origins):
         if env.files.is_file(options.data_dir):
             raise ConfigError(f'data_dir "{options.data_dir}" is not a directory')
         return [*filter(None, warnings), *_of_folders(options, env.files), *_of_certificates(options, env)]

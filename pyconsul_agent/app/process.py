@@ -17,9 +17,9 @@ from pyconsul_agent.app.files import log_sinks, pid_file, write_address_file
 from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.app.reload import Reread
 from pyconsul_agent.app.unsupported import ignored_option_warnings
-from pyconsul_agent.config.banner import banner, opening, ui_address
+from pyconsul_agent.config.banner import banner, banner_header, ui_address
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.config.origins import locating
+from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.heap import Heap
@@ -135,10 +135,10 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             return code
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
             return stopped
-        with locating(options.origins):
+        with add_error_locations(options.origins):
             agent = Agent(options, env, logs, storage_factory(env, logs, scratch), reread=reread)
         if logs.format == "classic":
-            _write(opening(options))
+            _write(banner_header(options))
         else:
             _write(banner(options, node_id=agent.node_id, encrypted=agent.delegate.gossip_encrypted))
             logs.release()

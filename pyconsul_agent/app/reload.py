@@ -15,7 +15,7 @@ from pyconsul_agent.agent.reload import Definitions, reload_definitions, validat
 from pyconsul_agent.app.settings import request_rates
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.config.origins import locating
+from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
@@ -28,9 +28,9 @@ Reread = Callable[[], Options]
 
 def warn_of_restart(started_with: Options, fresh: Options, log: Log) -> None:
     """Log the changed options that a reload cannot apply."""
-    from pyconsul_agent.config.keys import awaiting_restart
+    from pyconsul_agent.config.keys import keys_needing_restart
 
-    if keys := awaiting_restart(started_with, fresh):
+    if keys := keys_needing_restart(started_with, fresh):
         log.warn("These changes need a restart", keys=", ".join(keys))
 
 
@@ -115,7 +115,7 @@ class Reloader:
         if self._reread is None:
             raise ConfigError("this agent has no configuration to reload")
         fresh = await self._blocking(self._reread)
-        with locating(fresh.origins):
+        with add_error_locations(fresh.origins):
             definitions = validate_definitions(self._registry, Definitions(fresh.services, fresh.checks))
             for text in fresh.warnings:
                 self._log.warn(text)

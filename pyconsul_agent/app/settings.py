@@ -13,7 +13,7 @@ from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
 from pyconsul_agent.capabilities import Server
 from pyconsul_agent.client.node import ClientConfig
 from pyconsul_agent.config.options import Gossip, Options, PortTLS
-from pyconsul_agent.config.tls import suites_of
+from pyconsul_agent.config.tls import cipher_suite_names
 from pyconsul_agent.config.validate import decode_key
 from pyconsul_agent.env.tls import TLSSettings
 from pyconsul_agent.errors import ConfigError
@@ -132,7 +132,7 @@ def _tls_of(port: PortTLS) -> TLSSettings:
         cert_file=port.cert_file,
         key_file=port.key_file,
         min_version=port.tls_min_version,
-        cipher_suites=suites_of(port),
+        cipher_suites=cipher_suite_names(port),
         verify_incoming=bool(port.verify_incoming),
     )
 

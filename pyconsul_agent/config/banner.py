@@ -1,6 +1,6 @@
 """Formats the startup banner in the modern (Consul 1.10) or classic (Consul 0.5) style.
 
-The classic output is `opening`, the console lines about joining, `banner` once the listeners are up, and then the
+The classic output is `banner_header`, the console lines about joining, `banner` once the listeners are up, and then the
 buffered log. The modern output is `banner` followed by the log. JSON logging has no banner.
 """
 
@@ -12,7 +12,7 @@ from pyconsul_agent.hostport import endpoint
 _TAIL = "\n==> Log data will now stream in as it occurs:\n\n"
 
 
-def opening(options: Options) -> str:
+def banner_header(options: Options) -> str:
     """Return the first lines of the classic banner, or "" for the other formats."""
     if options.log_format != "classic":
         return ""

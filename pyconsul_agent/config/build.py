@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from pyconsul_agent.config.definitions import OLD_SCRIPTS, SINGULAR, read
+from pyconsul_agent.config.definitions import OLD_SCRIPTS, SINGULAR_KEYS, read
 from pyconsul_agent.config.fields import Raw
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError, multi_error
@@ -21,7 +21,7 @@ from pyconsul_agent.wire.go.mapstructure import Decoded
 
 # --- keys that are not options of ours -----------------------------------------------------------------------------
 
-MOVED = {
+MOVED_KEYS = {
     "ui": "ui_config.enabled",
     "ui_dir": "ui_config.dir",
     "ui_content_path": "ui_config.content_path",
@@ -44,10 +44,10 @@ MOVED = {
 }
 """Deprecated key names and their replacements. If both are given, the new key wins."""
 
-RENAMED = {"master": "initial_management", "agent_master": "agent_recovery"}
+RENAMED_KEYS = {"master": "initial_management", "agent_master": "agent_recovery"}
 """The pre-1.11 keys of `acl.tokens`. Most files still use them, so they cause no warning."""
 
-ENTERPRISE = {
+ENTERPRISE_KEYS = {
     "license_path",
     "audit",
     "segment",
@@ -66,7 +66,7 @@ ENTERPRISE = {
     "global_registry",
 }
 
-GONE = {
+REMOVED_KEYS = {
     "atlas_infrastructure",
     "atlas_token",
     "atlas_acl_token",
@@ -111,7 +111,7 @@ VALUES_WITHOUT_EFFECT = {
 }
 """Boolean settings that are accepted with a warning, because this agent always behaves as if they were inverted."""
 
-REFUSED = {
+REJECTED_KEYS = {
     "auto_config.enabled": "this agent cannot fetch its certificates, gossip key and token, and would run without them",
     **dict.fromkeys(
         (f"tls.{port}.tls_ecdh_curves" for port in ("defaults", "internal_rpc", "https", "grpc")),
@@ -120,7 +120,7 @@ REFUSED = {
 }
 """Security-related keys that cannot be honored, with the reason. They are accepted only if empty or false."""
 
-SILENT = {
+SILENTLY_IGNORED_KEYS = {
     "snapshot_agent",
     "acl_disabled_ttl",
     "ae_interval",
@@ -144,7 +144,7 @@ SILENT = {
 
 def is_silent(path: str) -> bool:
     """Return True if the key `path` is decoded and then ignored without a warning."""
-    return path in SILENT
+    return path in SILENTLY_IGNORED_KEYS
 
 
 # --- one source ----------------------------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ def _modernize(source: dict[str, Any], warnings: list[str]) -> None:
         _set_default(source, "primary_datacenter", source.pop("acl_datacenter"))
     if "acl_replication_token" in source:
         _set_default(source, "acl.enable_token_replication", True)
-    for old, new in MOVED.items():
+    for old, new in MOVED_KEYS.items():
         if old in source:
             warnings.append(f'"{old}" is deprecated, use "{new}"')
             _set_default(source, new, source.pop(old))
@@ -199,8 +199,8 @@ def _rename_tokens(source: dict[str, Any]) -> None:
     tokens = _single(acl.get("tokens")) if isinstance(acl, Mapping) else None
     if isinstance(tokens, Mapping):
         given = {key.lower(): value for key, value in tokens.items()}
-        renamed = {RENAMED[key]: value for key, value in given.items() if key in RENAMED}
-        source["acl"] = {**acl, "tokens": renamed | {key: given[key] for key in given if key not in RENAMED}}
+        renamed = {RENAMED_KEYS[key]: value for key, value in given.items() if key in RENAMED_KEYS}
+        source["acl"] = {**acl, "tokens": renamed | {key: given[key] for key in given if key not in RENAMED_KEYS}}
 
 
 def _set_default(source: dict[str, Any], path: str, value: Any) -> None:
@@ -228,9 +228,9 @@ def _definitions(source: dict[str, Any], outcome: Decoded, warnings: list[str]) 
     forms = {name: each.metadata["form"] for name, each in _schema(Options).items() if "form" in each.metadata}
     defined: dict[str, list[Any]] = {}
     old_scripts: list[str] = []
-    for key in (*forms, *SINGULAR):  # in each file single blocks come after the list
+    for key in (*forms, *SINGULAR_KEYS):  # in each file single blocks come after the list
         if (value := source.pop(key, None)) is not None:
-            many = SINGULAR.get(key, key)
+            many = SINGULAR_KEYS.get(key, key)
             defined.setdefault(many, []).extend(read(forms[many], key, value, outcome, old_scripts))
     if old_scripts:
         defined[OLD_SCRIPTS] = old_scripts
@@ -283,22 +283,22 @@ def _check_element(
 
 
 def _refuse(path: str, value: Any) -> None:
-    """Raise ConfigError if this key, or a key in its block, is listed in `REFUSED` and set."""
+    """Raise ConfigError if this key, or a key in its block, is listed in `REJECTED_KEYS` and set."""
     given = [(path, value)]
     for block in value if isinstance(value, list) else [value]:
         if isinstance(block, Mapping):
             given += [(f"{path}.{key.lower()}", inner) for key, inner in block.items()]
     for key, inner in given:
-        if inner and key in REFUSED:
-            raise ConfigError(f"{key} is set, but {REFUSED[key]}")
+        if inner and key in REJECTED_KEYS:
+            raise ConfigError(f"{key} is set, but {REJECTED_KEYS[key]}")
 
 
 def _note_unknown(path: str, unknown: list[str], warnings: list[str]) -> None:
-    if path in ENTERPRISE:
+    if path in ENTERPRISE_KEYS:
         warnings.append(f'"{path}" is a Consul Enterprise configuration and will have no effect')
-    elif path in GONE or path in WITHOUT_EFFECT or path.startswith(CIRCONUS):
+    elif path in REMOVED_KEYS or path in WITHOUT_EFFECT or path.startswith(CIRCONUS):
         warnings.append(f'"{path}" has no effect in this agent')
-    elif not is_silent(path) and path not in REFUSED:
+    elif not is_silent(path) and path not in REJECTED_KEYS:
         unknown.append(path)
 
 

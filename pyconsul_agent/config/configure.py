@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.config.origins import locating
-from pyconsul_agent.config.sources import SKIPPED, Sources, load
+from pyconsul_agent.config.origins import add_error_locations
+from pyconsul_agent.config.sources import SKIPPED_FILE_MESSAGE, Sources, load
 from pyconsul_agent.config.validate import validate
 from pyconsul_agent.env.base import Files, InterfaceAddress
 from pyconsul_agent.errors import ConfigError
@@ -25,14 +25,14 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
             warnings=(*options.warnings, f"ui_dir {directory} does not exist, the built-in UI is used"),
         )
     try:
-        with locating(options.origins):
+        with add_error_locations(options.origins):
             validated = validate(options, interfaces, hostname)
             if validated.enrolled is not None:
-                from pyconsul_agent.config.enrolled import refuse_other_names
+                from pyconsul_agent.config.enrolled import check_names_unchanged
 
-                refuse_other_names(validated, files)
+                check_names_unchanged(validated, files)
             return validated
     except ConfigError as error:
         # The missing setting may be in a file that was skipped.
-        skipped = [text for text in options.warnings if text.startswith(SKIPPED)]
+        skipped = [text for text in options.warnings if text.startswith(SKIPPED_FILE_MESSAGE)]
         raise ConfigError("\n".join([str(error).rstrip("\n"), *skipped]) if skipped else str(error)) from None

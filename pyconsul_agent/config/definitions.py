@@ -16,14 +16,14 @@ from pyconsul_agent.wire.go.mapstructure import Decoded, decode_file, kind_of, u
 
 T = TypeVar("T")
 
-SINGULAR: Mapping[str, str] = {"service": "services", "check": "checks"}
+SINGULAR_KEYS: Mapping[str, str] = {"service": "services", "check": "checks"}
 """The keys that hold a single block, and the lists that those blocks are added to."""
 
 SHELL = "/bin/sh"
 OLD_SCRIPTS = "old_scripts"
 """The key that carries the paths of `script` settings from a source to the options."""
 
-WORDS: Mapping[About, str] = {
+ERROR_MESSAGES: Mapping[About, str] = {
     "name": 'Failed to register service "{name}": {text}',
     "meta": "invalid meta for service {name}: {text}",
     "weights": "Invalid weight definition for service {name}: {text}",
@@ -45,7 +45,7 @@ def read(form: type[T], path: str, value: Any, outcome: Decoded, old_scripts: li
 
     Errors are added to `outcome`, and the path of each `script` to `old_scripts`.
     """
-    if path in SINGULAR:
+    if path in SINGULAR_KEYS:
         return [_read(form, path, unwrap_single(value), outcome, old_scripts)]
     if not isinstance(value, list):
         outcome.errors.append(f"'{path}': source data must be an array or slice, got {kind_of(value)}")
@@ -101,13 +101,13 @@ def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefini
     """Yield the errors in these definitions that prevent the agent from starting."""
     for number, service in enumerate(services):
         for fault in faults(service):
-            if fault.about in WORDS:
-                text = WORDS[fault.about].format(name=service.name, text=one_line(fault.text))
+            if fault.about in ERROR_MESSAGES:
+                text = ERROR_MESSAGES[fault.about].format(name=service.name, text=one_line(fault.text))
                 yield f"services[{number}]: {text}"
         sidecar = service.connect and service.connect.sidecar_service
         for problem in map(new_expectation_problem, (*checks_of(service), *(checks_of(sidecar) if sidecar else ()))):
             if problem:
-                yield f"services[{number}]: {WORDS['check'].format(name=service.name, text=problem)}"
+                yield f"services[{number}]: {ERROR_MESSAGES['check'].format(name=service.name, text=problem)}"
     for number, check in enumerate(checks):
         name = check.check_id or check.name
         if not name:

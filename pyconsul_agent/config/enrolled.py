@@ -57,7 +57,7 @@ def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
     return {"node_name": identity.name, "datacenter": trust.datacenter, "domain": trust.domain}
 
 
-def refuse_other_names(options: Options, files: Files) -> None:
+def check_names_unchanged(options: Options, files: Files) -> None:
     """Raise ConfigError if the node name, datacenter or domain differs from the one that the machine enrolled with."""
     configured = {"node_name": options.node_name, "datacenter": options.datacenter, "domain": options.domain.strip(".")}
     for key, remembered in remembered_names(files, options.data_dir).items():
@@ -94,7 +94,7 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
     return identity
 
 
-def enrolled(
+def load_enrollment(
     data_dir: str,
     files: Files,
     environ: Mapping[str, str],

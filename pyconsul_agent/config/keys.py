@@ -42,7 +42,7 @@ def all_keys() -> list[Key]:
     ]
 
 
-def nearest(name: str) -> list[str]:
+def similar_keys(name: str) -> list[str]:
     """Return up to three keys or blocks similar to `name`, best first. A match of the last component is enough."""
     names = dict.fromkeys(each for key in all_keys() for each in (key.name.rpartition(".")[0], key.name) if each)
     if found := get_close_matches(name, names, cutoff=0.8):
@@ -54,7 +54,7 @@ def nearest(name: str) -> list[str]:
     return by_end[ends[0]][:3] if ends else get_close_matches(name, names)
 
 
-def awaiting_restart(running: Options, fresh: Options) -> list[str]:
+def keys_needing_restart(running: Options, fresh: Options) -> list[str]:
     """Return the changed keys that a reload does not apply."""
     old = {name: value for name, _, value, _ in _keys_of(running)}
     return [name for name, _, value, reloads in _keys_of(fresh) if not reloads and value != old[name]]

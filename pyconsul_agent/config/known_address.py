@@ -63,7 +63,7 @@ def _describe(options: Options, interfaces: Sequence[InterfaceAddress]) -> Known
     return None
 
 
-def found_again(known: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> str:
+def address_on_known_network(known: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> str:
     """Return the host's current address on the network of `known`, or "" while that network is missing.
 
     The same address is preferred, then another address in its subnet, then an address on its interface (a new lease, or
@@ -95,7 +95,7 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
     if known is not None and not _is_loopback(known.ip):
         if (":" in known.ip) != (":" in any_address) and not known.is_bound:
             return "", ""
-        if found := found_again(known, interfaces):
+        if found := address_on_known_network(known, interfaces):
             return found, ""
         return (
             known.ip,

@@ -146,7 +146,7 @@ class SOA(Record, kw_only=True):
     min_ttl: int = integer(0)
 
 
-NEARBY = (
+LOCAL_NETWORKS = (
     "127.0.0.0/8",
     "10.0.0.0/8",
     "172.16.0.0/12",
@@ -582,7 +582,7 @@ class Options(Record, kw_only=True):
     domain: str = text("consul.", debug="DNSDomain")
     alt_domain: str = text(debug="DNSAltDomain")
     recursors: tuple[str, ...] = texts(debug="DNSRecursors", reloads=True)
-    dns_allow_recursion: tuple[str, ...] = texts(NEARBY, reloads=True)
+    dns_allow_recursion: tuple[str, ...] = texts(LOCAL_NETWORKS, reloads=True)
     """The networks allowed to use `recursors` (a pyconsul addition). Allowing all makes the agent an open resolver."""
     dns_config: DNS = section(DNS(), reloads=True)
     http_config: HTTP = section(HTTP())

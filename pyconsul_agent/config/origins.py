@@ -1,8 +1,8 @@
 """Finds the file and line where a key was set, for errors that appear only after all sources are merged.
 
-An error message refers to keys by name, by list element (`services[3]`), or in Consul's wording (`SPOKEN`). `located`
-adds the file and line of each key that a file sets. Keys set by flags get no location, since the user has just typed
-them. Files are scanned only when there is an error.
+An error message refers to keys by name, by list element (`services[3]`), or in Consul's wording (`MESSAGE_KEYS`).
+`add_locations` adds the file and line of each key that a file sets. Keys set by flags get no location, since the user
+has just typed them. Files are scanned only when there is an error.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pyconsul_agent.record import Record, field
 PLACES_MAX = 4
 """The maximum number of locations added to one line of an error."""
 
-SPOKEN: tuple[tuple[str, tuple[str, ...]], ...] = (
+MESSAGE_KEYS: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("Invalid log level", ("log_level",)),
     ("Invalid log format", ("log_format",)),
     ("Protocol version", ("protocol",)),
@@ -57,7 +57,7 @@ class Origins(Record):
     """The -config-file and -config-dir values that these files were loaded from."""
     config_format: str = ""
 
-    def located(self, text: str) -> str:
+    def add_locations(self, text: str) -> str:
         """Return the error message with the locations of the keys it mentions added to each line."""
         if not self.files or text.startswith("failed to parse "):
             return text
@@ -66,12 +66,12 @@ class Origins(Record):
 
 
 @contextmanager
-def locating(origins: Origins) -> Iterator[None]:
+def add_error_locations(origins: Origins) -> Iterator[None]:
     """Add locations to any ConfigError raised inside the `with` block."""
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(origins.located(str(error))) from None
+        raise ConfigError(origins.add_locations(str(error))) from None
 
 
 def _located(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
@@ -83,7 +83,7 @@ def _located(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) ->
 
 
 def _keys_of(line: str) -> list[str]:
-    spoken = [key for words, keys in SPOKEN if words in line for key in keys]
+    spoken = [key for words, keys in MESSAGE_KEYS if words in line for key in keys]
     return [*spoken, *_KEY.findall(line)]
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from pyconsul_agent.config.build import build, check
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, BackupOptions, Options
-from pyconsul_agent.config.origins import Origins, locating
+from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record, field, replace
@@ -27,11 +27,11 @@ FILE_BYTES_MAX = 4 * 1024 * 1024
 FILES_MAX = 4096
 """The maximum number of files in a configuration directory."""
 
-SKIPPED = "skipping file"
+SKIPPED_FILE_MESSAGE = "skipping file"
 """The prefix of the warning about a file that was skipped."""
 
 LOG_FORMAT_VARIABLE = "PYCONSUL_LOG_FORMAT"
-VARIABLES = {LOG_FORMAT_VARIABLE: "log_format", PRESENT_VERSION_VARIABLE: "present_version"}
+ENV_VARS = {LOG_FORMAT_VARIABLE: "log_format", PRESENT_VERSION_VARIABLE: "present_version"}
 """The keys that the environment can set."""
 
 DEV_DEFAULTS: Mapping[str, Any] = {
@@ -101,14 +101,14 @@ def load(sources: Sources, files: Files) -> Options:
         checked, more = parse_file(name, text, kind)
         parts.append(checked)
         warnings += more
-    parts.append({key: sources.environ[name] for name, key in VARIABLES.items() if sources.environ.get(name)})
+    parts.append({key: sources.environ[name] for name, key in ENV_VARS.items() if sources.environ.get(name)})
     parts.append(sources.flags)
     for index, fragment in enumerate(sources.fragments):
         checked, more = parse_file(f"flags.hcl.{index}" if index else "flags.hcl", fragment, "hcl")
         parts.append(checked)
         warnings += more
     origins = Origins(tuple(read), tuple(sources.paths), sources.config_format)
-    with locating(origins):
+    with add_error_locations(origins):
         options = build(_merged(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _enrolls(sources, options.data_dir, files):
             options = _as_enrolled(options, parts, sources, files)
@@ -143,10 +143,10 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
 
 def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files) -> Options:
     """Rebuild the options on top of the defaults for the machine's role."""
-    from pyconsul_agent.config.enrolled import defaults, enrolled, refuse_conflicts, remembered_names
-    from pyconsul_agent.config.trial import confined
+    from pyconsul_agent.config.enrolled import defaults, load_enrollment, refuse_conflicts, remembered_names
+    from pyconsul_agent.config.trial import restrict_to_loopback
 
-    found = enrolled(
+    found = load_enrollment(
         plain.data_dir,
         files,
         sources.environ,
@@ -162,7 +162,7 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
         found = replace(found, address=replace(found.address, is_bound=False))
     refuse_conflicts(options, found.role)
     found = replace(found, init_file=sources.init_file or "", backup_key_file=sources.backup_key_file or "")
-    return replace(confined(options) if found.is_trial else options, enrolled=found)
+    return replace(restrict_to_loopback(options) if found.is_trial else options, enrolled=found)
 
 
 def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:
@@ -197,7 +197,7 @@ def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tupl
             # A missing directory is an error. Entries that are not files are ignored.
             chosen = [inner for inner in paths if not files.is_dir(inner)]
             for odd in [inner for inner in chosen if files.exists(inner) and not files.is_file(inner)]:
-                warnings.append(f"{SKIPPED} {odd}, it is not a regular file")  # reading a pipe would block
+                warnings.append(f"{SKIPPED_FILE_MESSAGE} {odd}, it is not a regular file")  # reading a pipe would block
                 chosen.remove(odd)
         else:
             if not files.exists(path):  # a typo in the path must not start an agent without its configuration
@@ -206,7 +206,9 @@ def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tupl
         for name in chosen:
             kind = sources.config_format or _format_of(name)
             if not kind:
-                warnings.append(f"{SKIPPED} {name}, extension must be .hcl or .json, or config format must be set")
+                warnings.append(
+                    f"{SKIPPED_FILE_MESSAGE} {name}, extension must be .hcl or .json, or config format must be set"
+                )
                 continue
             text = _read(name, files, warnings)
             if text.strip():

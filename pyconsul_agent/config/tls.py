@@ -1,7 +1,7 @@
 """Reconciles the top-level TLS keys, which date from Consul 0.5, with the `tls` block.
 
-`settled` merges them into the block, fills in each port's settings, and validates the result. Nothing is read from
-disk.
+`resolve_tls_options` merges them into the block, fills in each port's settings, and validates the result. Nothing is
+read from disk.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ Port = TypeVar("Port", bound=PortTLS)
 
 NEW_NAMES = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)}
 """Maps the version names used in the `tls` block to those used by the top-level keys."""
-TOGETHER = (("ca_file", "ca_path"), ("cert_file", "key_file"))
+KEY_GROUPS = (("ca_file", "ca_path"), ("cert_file", "key_file"))
 """The pairs of keys that are inherited together, so that the default CA file cannot override a port's CA directory."""
 
 
-def settled(options: Options) -> Options:
+def resolve_tls_options(options: Options) -> Options:
     """Return the options with `tls` completed. Raises ConfigError, with Consul's message where there is one."""
     top = ServerTLS(
         ca_file=options.ca_file,
@@ -100,7 +100,7 @@ def _completed(port: Port, more_general: PortTLS) -> Port:
     """Return `port` with its unset values filled in from the more general settings."""
     taken = {}
     for field in fields(port):
-        names = next((pair for pair in TOGETHER if field.name in pair), (field.name,))
+        names = next((pair for pair in KEY_GROUPS if field.name in pair), (field.name,))
         if all(getattr(port, name) in ("", None) for name in names):
             taken[field.name] = getattr(more_general, field.name)
     return replace(port, **taken)
@@ -111,7 +111,7 @@ def _judged(port: Port) -> Port:
     if version not in VERSIONS:
         known = ", ".join(NEW_NAMES if version.lower().startswith("tlsv") else VERSIONS)
         raise ConfigError(f"TLSMinVersion: value {version} not supported, please specify one of [{known}]")
-    for suite in suites_of(port):
+    for suite in cipher_suite_names(port):
         if suite not in SUITES:
             raise ConfigError(
                 multi_error([f'tls_cipher_suites: invalid tls cipher suites: unsupported cipher "{suite}"'])
@@ -140,7 +140,7 @@ def _judge_authorities(port: PortTLS) -> None:
         raise ConfigError("VerifyIncoming set but no CA certificates were provided")
 
 
-def suites_of(port: PortTLS) -> tuple[str, ...]:
+def cipher_suite_names(port: PortTLS) -> tuple[str, ...]:
     """Return the names listed in `tls_cipher_suites`."""
     return tuple(name.strip() for name in port.tls_cipher_suites.split(",") if name.strip())
 

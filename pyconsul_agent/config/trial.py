@@ -14,7 +14,7 @@ TRIAL_NOTICE = (
 )
 
 
-def confined(options: Options) -> Options:
+def restrict_to_loopback(options: Options) -> Options:
     """Return the options restricted to loopback, with features that affect other programs or their files disabled.
 
     A trial may be started with production's configuration. `env.isolation` blocks whatever else would connect.

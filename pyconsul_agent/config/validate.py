@@ -17,7 +17,7 @@ from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.definitions import problems, startup_warnings
 from pyconsul_agent.config.options import DAY_S, Options, Performance, Resolved
 from pyconsul_agent.config.templates import expand
-from pyconsul_agent.config.tls import settled
+from pyconsul_agent.config.tls import resolve_tls_options
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
@@ -71,7 +71,7 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
     _numbers(options)
     _gossip(options)
     _security(options)
-    options = settled(options)
+    options = resolve_tls_options(options)
     _definitions(options)
     _notifications(options)
     _unique_addresses(options)

@@ -112,10 +112,10 @@ def options_of(config: Mapping[str, Any], env: Env) -> Options:
 
 
 def _with_suggestion(key: re.Match[str]) -> str:
-    from pyconsul_agent.config.keys import nearest
+    from pyconsul_agent.config.keys import similar_keys
 
     # Service and check fields are not configuration keys.
-    alike = [] if key[0].startswith(("service.", "check.")) else nearest(key[0])
+    alike = [] if key[0].startswith(("service.", "check.")) else similar_keys(key[0])
     return f"{key[0]}; did you mean {alike[0]}?" if alike else key[0]
 
 

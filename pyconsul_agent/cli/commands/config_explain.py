@@ -11,14 +11,14 @@ from importlib.resources import files
 
 from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.config import build
-from pyconsul_agent.config.definitions import SINGULAR
-from pyconsul_agent.config.keys import Key, all_keys, nearest
+from pyconsul_agent.config.definitions import SINGULAR_KEYS
+from pyconsul_agent.config.keys import Key, all_keys, similar_keys
 from pyconsul_agent.wire.go.gotypes import quote
 
 OTHER_NAMES = {
-    **build.MOVED,
-    **SINGULAR,
-    **{f"acl.tokens.{old}": f"acl.tokens.{new}" for old, new in build.RENAMED.items()},
+    **build.MOVED_KEYS,
+    **SINGULAR_KEYS,
+    **{f"acl.tokens.{old}": f"acl.tokens.{new}" for old, new in build.RENAMED_KEYS.items()},
     "recursor": "recursors",
     "acl_datacenter": "primary_datacenter",
 }
@@ -65,9 +65,9 @@ def _as_document(key: Key) -> dict[str, object]:
 
 def _of_consul(name: str) -> str:
     """Explain how this agent treats a Consul key that it does not use. Return "" for any other name."""
-    if name in build.REFUSED:
-        return f"{name} prevents the agent from starting if it is set: {build.REFUSED[name]}."
-    unused = build.ENTERPRISE | build.GONE | build.WITHOUT_EFFECT | build.SILENT
+    if name in build.REJECTED_KEYS:
+        return f"{name} prevents the agent from starting if it is set: {build.REJECTED_KEYS[name]}."
+    unused = build.ENTERPRISE_KEYS | build.REMOVED_KEYS | build.WITHOUT_EFFECT | build.SILENTLY_IGNORED_KEYS
     if name.startswith(build.CIRCONUS) or any(f"{name}.".startswith(f"{each}.") for each in unused):
         return f"{name} is accepted but has no effect in this agent."
     return ""
@@ -92,7 +92,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         else:
             context.print_line(fate)
         return 0
-    similar = nearest(name)
+    similar = similar_keys(name)
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
     return context.print_error(f"There is no configuration key {quote(arguments[0])}.{hint}")
 

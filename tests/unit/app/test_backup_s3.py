@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.app.backup_s3 import ca_file_problem
 from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.config.options import Enrolled
-from pyconsul_agent.config.trial import confined
+from pyconsul_agent.config.trial import restrict_to_loopback
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import replace
@@ -48,7 +48,7 @@ def test_the_extra_is_needed_except_on_a_client_and_in_a_trial(monkeypatch):
     with pytest.raises(ConfigError, match=r"pip install 'pyconsul-agent\[aws\]'"):
         check_options(valid, {})
     check_options(replace(valid, enrolled=Enrolled(role="client")), {})
-    assert confined(valid).backup.s3.bucket == ""
+    assert restrict_to_loopback(valid).backup.s3.bucket == ""
 
 
 def test_a_ca_file_that_is_missing_or_not_pem_is_named(tmp_path):

@@ -12,7 +12,7 @@ import pytest
 from pyconsul_agent.cli.commands.agent import AGENT, FLAGS, build_options, sources_from_flags
 from pyconsul_agent.cli.flags import Flag, HelpRequested, UsageError, parse
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.config.banner import banner, opening, ui_address
+from pyconsul_agent.config.banner import banner, banner_header, ui_address
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.real import real_env
 
@@ -297,7 +297,7 @@ def test_classic_screen_is_that_of_consul_0_5():
         "-data-dir=/d", "-server", "-bootstrap", "-node=node1", "-client=0.0.0.0", "-dns-port=53",
         "-hcl=ports { rpc = 8400 }", "-log-format=classic", ip="172.17.0.2",
     )  # fmt: skip
-    assert opening(result) == "==> Starting Consul agent...\n==> Starting Consul agent RPC...\n"
+    assert banner_header(result) == "==> Starting Consul agent...\n==> Starting Consul agent RPC...\n"
     assert banner(result, node_id="x", encrypted=False) == CLASSIC
 
 

@@ -14,7 +14,7 @@ from tests.unit.config.option_table_support import NEEDS, ROOT, TABLE, configure
 LINES = (ROOT / "conformance/golden/config/keys-2.1.txt").read_text().splitlines()
 OUTCOMES = dict(line.split() for line in LINES if not line.startswith("#"))
 SPELLINGS = {
-    **build.MOVED,
+    **build.MOVED_KEYS,
     "acl.tokens.master": "acl.tokens.initial_management",
     "acl.tokens.agent_master": "acl.tokens.agent_recovery",
     "acl_datacenter": "primary_datacenter",

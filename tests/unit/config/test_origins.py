@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pyconsul_agent.app.reload import Reloader
 from pyconsul_agent.config.configure import configure
-from pyconsul_agent.config.origins import Origins, locating
+from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.real import RealFiles
@@ -88,35 +88,35 @@ FILES = (
 )
 def test_an_element_of_a_merged_list_is_found_again(number, place):
     text = f"services[{number}]: it is bad"
-    assert Origins(FILES).located(text) == f"{text} ({place})"
+    assert Origins(FILES).add_locations(text) == f"{text} ({place})"
 
 
 def test_an_entry_of_the_bootstrap_is_found_again():
     text = "config_entries.bootstrap[1]: bad"
     content = 'config_entries {\n bootstrap { kind = "a" }\n bootstrap {\n kind = "b"\n}\n}'
-    assert Origins((("a.hcl", content),)).located(text) == f"{text} (a.hcl:3)"
+    assert Origins((("a.hcl", content),)).add_locations(text) == f"{text} (a.hcl:3)"
 
 
 def test_parts_of_paths_are_no_keys():
     text = "data_dir /srv/my-server/ports cannot be used"
     content = 'server = true\nports { http = 1 }\n\ndata_dir = "/srv/my-server/ports"'
-    assert Origins((("a.hcl", content),)).located(text) == f"{text} (a.hcl:4)"
+    assert Origins((("a.hcl", content),)).add_locations(text) == f"{text} (a.hcl:4)"
 
 
 def test_an_element_that_no_file_has_is_left_alone():
-    assert Origins(FILES).located("services[7]: bad; watches[0]: bad") == "services[7]: bad; watches[0]: bad"
-    assert Origins().located("services[0]: bad") == "services[0]: bad"
+    assert Origins(FILES).add_locations("services[7]: bad; watches[0]: bad") == "services[7]: bad; watches[0]: bad"
+    assert Origins().add_locations("services[0]: bad") == "services[0]: bad"
 
 
 @given(st.text(alphabet='{}[]=:,"\\\n#/*<-a$ \t1', max_size=200))
 def test_any_text_is_read_to_its_end(text):
-    located = Origins((("f", text),)).located("services[0]: a")
+    located = Origins((("f", text),)).add_locations("services[0]: a")
     assert located.startswith("services[0]: a")
 
 
 def test_hostile_texts_take_no_time():
     for text in ("[" * 100_000, "{" * 100_000, 'a="' + "${" * 50_000, "a=<<b\n" * 2_000, "/*" * 20_000, '"\\' * 50_000):
-        with pytest.raises(ConfigError), locating(Origins((("f", text),))):
+        with pytest.raises(ConfigError), add_error_locations(Origins((("f", text),))):
             raise ConfigError("services[0]: bad")
 
 

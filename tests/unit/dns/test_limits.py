@@ -10,7 +10,7 @@ import pytest
 from conformance.dns.cases import Catalog
 from conformance.dns.fuzz import RECURSOR, Net, Run, mutated, recorded_queries
 from conformance.dns.replies import packet
-from pyconsul_agent.config.options import NEARBY
+from pyconsul_agent.config.options import LOCAL_NETWORKS
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import may_recurse
 from pyconsul_agent.record import replace
@@ -64,7 +64,7 @@ def test_recursors_are_asked_for_those_only_who_may_use_them(name, network, rcod
      ("::1", True), ("fe80::1%eth0", True), ("2001:db8::1", False)],
 )  # fmt: skip
 def test_unless_told_otherwise_only_neighbors_may_recurse(host, expected):
-    config = DNSConfig(recursion_for=tuple(map(ip_network, NEARBY)))
+    config = DNSConfig(recursion_for=tuple(map(ip_network, LOCAL_NETWORKS)))
     assert may_recurse(host, config) == expected
 
 
