@@ -19,7 +19,7 @@ from pyconsul_agent.errors import ConfigError, ConsulError
 
 T = TypeVar("T")
 
-LOOK_S = 0.01
+POLL_INTERVAL_S = 0.01
 OWN_KEYS = {"server", "node_name", "node_id", "bind_addr", "advertise_addr", "bootstrap", "bootstrap_expect"}
 """Configuration keys that the cluster sets for each agent, and that users cannot override."""
 
@@ -244,7 +244,7 @@ class Cluster:
                     await member.instance.registered(self.agents[self._members.index(member)].token)
             if leader := await self._leader():
                 return leader
-            await sleep(LOOK_S)
+            await sleep(POLL_INTERVAL_S)
 
     async def _leader(self) -> Agent | None:
         """Return the leader with the highest term in the largest partition, or None.

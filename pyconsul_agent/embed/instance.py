@@ -62,11 +62,11 @@ The connection limit is higher because all clients share one address. Gossip tim
 advances faster. Dead servers are not removed, because tests usually bring them back.
 """
 
-JOINING = {"retry_join", "start_join", "bootstrap_expect"}
+JOIN_KEYS = {"retry_join", "start_join", "bootstrap_expect"}
 """Configuration keys that indicate that a server should not bootstrap its own cluster."""
 
 
-class Inline:
+class InlineBlocking:
     """An `env.base.Blocking` that runs jobs inline, since no job takes long when there is no disk."""
 
     def __init__(self, threads: Blocking) -> None:
@@ -99,7 +99,7 @@ class _Files(RealFiles):
         return held.close
 
 
-def options_of(config: Mapping[str, Any], env: Env) -> Options:
+def build_options(config: Mapping[str, Any], env: Env) -> Options:
     """Build agent options from configuration keys. Raises ConfigError."""
     try:
         kept, warnings = check(config)
@@ -128,10 +128,10 @@ class Instance:
         """Create the agent, or clean up and raise ConsulError. `expect` is its `Cluster`'s server count, or 0."""
         files = _Files()
         env = waited_for(replace(machine.env(real_env()), clock=TurnableClock(loop), host=NoHost(), files=files), loop)
-        self._env = env if config.get("data_dir") else replace(env, blocking=Inline(env.blocking))
+        self._env = env if config.get("data_dir") else replace(env, blocking=InlineBlocking(env.blocking))
         if not config.get("data_dir") and config.get("bootstrap_expect") == 1:  # common in single-server configurations
             config = {key: value for key, value in config.items() if key != "bootstrap_expect"}
-        self.options = options_of(config, self._env)
+        self.options = build_options(config, self._env)
         self.options = replace(  # the peers are in this process, so compression would only waste CPU
             self.options,
             gossip_lan=replace(self.options.gossip_lan, compression=False),
@@ -139,7 +139,7 @@ class Instance:
         )
         if expect > 1:  # set directly, because the configuration rejects this key with `-dev`
             self.options = replace(self.options, bootstrap_expect=expect, bootstrap=False, dev_mode=False)
-        elif self.options.server and (expect or not JOINING & config.keys()):
+        elif self.options.server and (expect or not JOIN_KEYS & config.keys()):
             self.options = replace(self.options, bootstrap=True)
         elif self.options.server and (self.options.retry_join or self.options.start_join):
             # In dev mode the server would first bootstrap its own cluster, whose log the other servers would reject.

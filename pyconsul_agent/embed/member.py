@@ -48,7 +48,7 @@ class Member:
 
     def __init__(self, config: Mapping[str, Any], faults: Faults, *, expect: int = 0) -> None:
         """Store the configuration. `expect` is the number of servers for a server in a `Cluster`, and otherwise 0."""
-        self.config = {"node_name": NAME, **plain(config)}
+        self.config = {"node_name": NAME, **to_json_types(config)}
         self.faults = faults
         self.machine = Machine(self.name, faults)
         self.trace = Trace()
@@ -176,12 +176,12 @@ def _loop() -> TurnableLoop:
     return loop
 
 
-def plain(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """Copy a configuration using only JSON types: paths and durations become strings, and tuples become lists."""
     if isinstance(value, Mapping):
-        return {key: plain(inner) for key, inner in value.items()}
+        return {key: to_json_types(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(inner) for inner in value]
+        return [to_json_types(inner) for inner in value]
     if isinstance(value, timedelta):
         return f"{value.total_seconds():f}s"
     return os.fspath(value) if isinstance(value, os.PathLike) else value
