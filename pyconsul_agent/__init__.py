@@ -246,9 +246,9 @@ def _imported(name: str) -> Any:
     from importlib import import_module
 
     from pyconsul_agent.api.extras import require_dependencies
-    from pyconsul_agent.env.gc_pause import without_collections
+    from pyconsul_agent.env.gc_pause import pause_gc
 
-    with without_collections(), require_dependencies(f"{__name__}.{name}"):
+    with pause_gc(), require_dependencies(f"{__name__}.{name}"):
         found = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
     globals()[name] = found
     return found

@@ -394,7 +394,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 def _told(fixture: str, started: sync.Agent | sync.Cluster, seed_option: str) -> Iterator[tuple[str, str]]:
     from pyconsul_agent.embed.failure_report import catalog
     from pyconsul_agent.embed.running_agent import RunningAgent
-    from pyconsul_agent.env.loop_thread import at_once
+    from pyconsul_agent.env.loop_thread import run_blocking
 
     agents: list[sync.Agent] = getattr(started, "agents", [started])
     is_embedded = not isinstance(started.awaited, RunningAgent)
@@ -406,4 +406,4 @@ def _told(fixture: str, started: sync.Agent | sync.Cluster, seed_option: str) ->
     if is_embedded:
         yield f"{fixture}: seed and faults", "\n".join([f"{seed_option}={started.seed}", *agents[0].faults])
     asked = max(agents, key=lambda agent: (is_embedded and agent.is_leader, agent.is_running))
-    yield f"{fixture}: catalog of {asked.name}", "\n".join(at_once(catalog(asked.awaited.client)))
+    yield f"{fixture}: catalog of {asked.name}", "\n".join(run_blocking(catalog(asked.awaited.client)))

@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.api.extras import require_dependencies
-from pyconsul_agent.env.gc_pause import without_collections
+from pyconsul_agent.env.gc_pause import pause_gc
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul, ServiceTLS, tls
@@ -58,7 +58,7 @@ def _imported(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module, own_name = _HOMES[name]
-    with without_collections(), require_dependencies(f"{__name__}.{name}"):
+    with pause_gc(), require_dependencies(f"{__name__}.{name}"):
         globals()[name] = getattr(import_module(f"pyconsul_agent.{module}"), own_name)
     return globals()[name]
 

@@ -18,7 +18,7 @@ import dnslib
 
 from conformance.dns.cases import CASES, Catalog, config_of, load, register
 from conformance.dns.replies import differences, intended, normalised, packet
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import DNSServer
@@ -173,7 +173,7 @@ class Run:
 
     async def ask(self, data: bytes, *, tcp: bool = False) -> bytes | None:
         if tcp:
-            pending: Pending[bytes | None] = Pending(asyncio.get_running_loop())
+            pending: PendingResult[bytes | None] = PendingResult(asyncio.get_running_loop())
             self.server._answer_stream([data], [pending], PEER)
             return await pending
         reply = self.net.quick(data)

@@ -29,7 +29,7 @@ RECORDINGS = [
 @pytest.mark.parametrize(("version", "name"), RECORDINGS)
 def test_processes_answer_as_recorded(version, name, switch, monkeypatch):
     monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)
-    monkeypatch.setenv(shortcuts.VARIABLE, switch)
+    monkeypatch.setenv(shortcuts.ENV_VAR, switch)
     recorded = json.loads((FOLDERS[version] / f"{name}.json").read_text())
     case = Case(intended(name if version == CONSUL_VERSION else f"{version}/{name}", recorded), shlex.join(OURS))
     assert case.run() == []

@@ -29,7 +29,7 @@ def with_processes(version, name, switch):
 @BOTH_PATHS
 @pytest.mark.parametrize(("version", "name"), [each for each in RECORDINGS if each[1] not in RUN_PROGRAMS])
 def test_simulated_agents_answer_as_recorded(version, name, switch):
-    assert differences(version, name, Simulation(version, {shortcuts.VARIABLE: switch})) == []
+    assert differences(version, name, Simulation(version, {shortcuts.ENV_VAR: switch})) == []
 
 
 @pytest.mark.parametrize(
@@ -37,5 +37,5 @@ def test_simulated_agents_answer_as_recorded(version, name, switch):
 )
 def test_processes_answer_as_recorded(version, name, switch, monkeypatch):
     monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)
-    monkeypatch.setenv(shortcuts.VARIABLE, switch)
+    monkeypatch.setenv(shortcuts.ENV_VAR, switch)
     assert differences(version, name, Processes()) == []

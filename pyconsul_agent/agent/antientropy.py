@@ -20,7 +20,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry, SyncRequest
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import (
     ConsulError,
@@ -332,7 +332,7 @@ class AntiEntropy:
             writes = list(kind)
             for start in range(0, len(writes), WRITES_AT_ONCE):
                 before = len(failed)
-                await all_of([attempt(write) for write in writes[start : start + WRITES_AT_ONCE]])
+                await run_all([attempt(write) for write in writes[start : start + WRITES_AT_ONCE]])
                 # A whole batch failed, so the servers are probably unreachable.
                 if len(failed) - before == WRITES_AT_ONCE:
                     break

@@ -19,7 +19,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.pacing import Pacer
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Refused, RPCError, SigningRateLimited
 from pyconsul_agent.record import MutableRecord, field, replace
@@ -106,7 +106,9 @@ class LeafCertificates:
                 return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
-            await together(self._wait(for_news), entry.renewals.after(seen))  # another caller may renew it first
+            await run_until_first_done(
+                self._wait(for_news), entry.renewals.after(seen)
+            )  # another caller may renew it first
 
     def _entry(self, key: _Key) -> _Entry:
         return self._entries.use(key) or self._entries.put(key, _Entry(key[3]))
@@ -150,7 +152,7 @@ class LeafCertificates:
     async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
         from pyconsul_agent.env import issuing
 
-        await self._pacer.turn()
+        await self._pacer.wait_turn()
         key = issuing.make_key()
         try:
             csr = issuing.signing_request(key, identity.uri, issuing.host_names(entry.dns_names))

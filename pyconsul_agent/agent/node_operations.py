@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, reason_of
 from pyconsul_agent.record import replace
@@ -60,7 +60,7 @@ class NodeOperationWorker:
             request = OrderRequest(datacenter=node.datacenter, node=node.name, token=self._agent_token())
             try:
                 taken = await self._caller.call(ORDER_TAKE, request)
-                await all_of([self._perform(order) for order in taken.orders])
+                await run_all([self._perform(order) for order in taken.orders])
             except ConsulError as error:
                 self._log.warn("failed to exchange an operator request with the leader", error=str(error))
                 self._resync()

@@ -153,7 +153,7 @@ class Registry:
         for handle in self._deferrals.values():
             handle.cancel()
         self._deferrals.clear()
-        await self._tasks.ended()
+        await self._tasks.wait_cancelled()
         await self._persistence.wait_persisted(self._persistence.queued)
 
     async def run_durably(self, work: Callable[[], T]) -> T:

@@ -129,7 +129,7 @@ class Watches:
     async def stop(self) -> None:
         """Stop all watches and wait until their programs have exited. Idempotent."""
         self.replace_watches(())
-        await self._tasks.ended()
+        await self._tasks.wait_cancelled()
 
     async def _run(self, definition: Definition) -> None:
         plan = definition.plan()

@@ -226,22 +226,22 @@ def _token(environ: Mapping[str, str]) -> str:
 
 
 def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
-    from pyconsul_agent.env.pem import client_authorities, load_pair, pair, read_file
-    from pyconsul_agent.env.tls_client import client_context, outside_context
+    from pyconsul_agent.env.pem import load_pair, read_client_cas, read_file, read_key_pair
+    from pyconsul_agent.env.tls_client import client_context, system_trust_context
 
     file, folder = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
     certificate = environ.get("CONSUL_CLIENT_CERT")
     is_verified = (environ.get("CONSUL_HTTP_SSL_VERIFY") or "true").lower() not in FALSE
     if not (file or folder or certificate) and is_verified:
-        return outside_context("http/1.1")
+        return system_trust_context("http/1.1")
     try:
-        context = client_context(client_authorities(file, folder))
+        context = client_context(read_client_cas(file, folder))
     except (OSError, ValueError) as error:
         raise BadVariable("CONSUL_CACERT or CONSUL_CAPATH", str(error)) from None
     if certificate:
         key, where = environ.get("CONSUL_CLIENT_KEY") or certificate, ""
         try:
-            found = pair(certificate, key, read_file)
+            found = read_key_pair(certificate, key, read_file)
             where = f" ({certificate}, {key})"
             load_pair(context, *found)
         except ValueError as error:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from pyconsul_agent.api import blocks
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.env.gc_pause import without_collections
+from pyconsul_agent.env.gc_pause import pause_gc
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -232,7 +232,7 @@ def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
 
 def _of_all_threads(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
     """Call `ask` with garbage collection disabled, because a collection can deadlock Python 3.11 (issue 106883)."""
-    with without_collections():
+    with pause_gc():
         return ask()
 
 

@@ -10,7 +10,7 @@ from pyconsul_agent.env.certificates import Certificate, forbidden_names, read_c
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, Contexts, TLSMaterial
-from pyconsul_agent.env.tls_names import covers
+from pyconsul_agent.env.tls_names import dns_name_matches
 from pyconsul_agent.structs.observations import Lifetime
 
 DAY_S = 86_400.0
@@ -112,7 +112,7 @@ class CertificateInspector:
                 yield f"{message} ({pairs['expected']})" if pairs else message
 
     def _as_server(self, certificate: Certificate) -> Iterator[Finding]:
-        if not any(covers(name, self._server_name) for name in certificate.names):
+        if not any(dns_name_matches(name, self._server_name) for name in certificate.names):
             message = "this server's certificate lacks the name that other agents expect with verify_server_hostname"
             yield False, message, {"expected": self._server_name, "names": ", ".join(certificate.names) or "none"}
         if not (certificate.for_servers and certificate.for_clients):

@@ -46,7 +46,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, contents, load_contexts
+from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, file_contents, load_contexts
 from pyconsul_agent.errors import ConfigError, ConsulError, Removed, StartAgain, StorageError
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
@@ -363,7 +363,9 @@ class Agent:
     async def _on_disk(self) -> object:
         """Return the current contents of the files that a reload would read, to detect changes."""
         rpc, https, _ = tls_settings(self.options)
-        return await self._reloader.on_disk(), contents(self._env.files, rpc, https, grpc_tls_settings(self.options))
+        return await self._reloader.on_disk(), file_contents(
+            self._env.files, rpc, https, grpc_tls_settings(self.options)
+        )
 
     async def restored(self) -> None:
         """Wait until the state on disk has been loaded."""

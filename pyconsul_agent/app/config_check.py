@@ -10,7 +10,7 @@ from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.config.sources import current_files
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import contents
+from pyconsul_agent.env.tls import file_contents
 from pyconsul_agent.errors import ConfigError
 
 INTERVAL_S = 10.0
@@ -66,4 +66,4 @@ class ConfigCheck:
 
     def _tls_files(self) -> list[tuple[str, bytes]]:
         rpc, https, _ = tls_settings(self._options)
-        return contents(self._env.files, rpc, https, grpc_tls_settings(self._options))
+        return file_contents(self._env.files, rpc, https, grpc_tls_settings(self._options))

@@ -86,7 +86,7 @@ def write_address_file(options: Options, environ: Mapping[str, str]) -> None:
     try:
         address_file.write(environ, http_url(options))
     except OSError as error:
-        raise ConfigError(f"{address_file.VARIABLE}: {_text('open', error, error.filename or '')}") from error
+        raise ConfigError(f"{address_file.ENV_VAR}: {_text('open', error, error.filename or '')}") from error
 
 
 def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:

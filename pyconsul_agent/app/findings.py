@@ -23,7 +23,7 @@ from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
@@ -291,7 +291,7 @@ class Findings:
 
         for some in (at_once, [server for server in servers if server not in at_once]):
             if some and not any(leaders.values()):
-                await all_of([call(server) for server in some])
+                await run_all([call(server) for server in some])
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
             reason = f"{', '.join(sorted(leaders))} responded but reported no leader"
@@ -326,7 +326,7 @@ class Findings:
 
         due = [secret for secret in dict.fromkeys(used.values()) if secret not in known or known[secret][1] <= now]
         if due:
-            await all_of([check(secret) for secret in due])
+            await run_all([check(secret) for secret in due])
         unknown = tuple(name for name, secret in used.items() if secret in known and not known[secret][0])
         unseen = () if known.keys() >= set(used.values()) else ("whether the servers recognize its tokens",)
         return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)

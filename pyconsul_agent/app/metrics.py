@@ -77,7 +77,7 @@ class Metrics:
             while (left := due - now()) > 0:
                 wanted = now() + min(LAG_PROBE_S, left)
                 await sleep(min(LAG_PROBE_S, left))
-                late_s, has_descriptors = now() - wanted, self._env.host.takes_clients()
+                late_s, has_descriptors = now() - wanted, self._env.host.can_accept_clients()
                 self._lag_s = max(self._lag_s, late_s)
                 self._was_full = self._was_full or not has_descriptors
                 self.strain.sample(now(), late_s=late_s, has_descriptors=has_descriptors)

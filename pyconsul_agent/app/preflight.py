@@ -25,7 +25,7 @@ from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.config.validate import NO_START
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.syslog import FACILITIES
-from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable
+from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
 from pyconsul_agent.errors import ConfigError
 
 
@@ -75,7 +75,7 @@ def _of_folders(options: Options, files: Files) -> Iterator[str]:
 def _of_certificates(options: Options, env: Env) -> list[str]:
     rpc, https, _ = tls_settings(options)
     grpc = grpc_tls_settings(options)
-    if problems := unreadable(env.files, rpc, https, grpc):
+    if problems := unreadable_files(env.files, rpc, https, grpc):
         return [f"{problem}: {NO_START}" for problem in problems]
     is_issued = options.auto_encrypt.tls or options.enrolled is not None
     contexts = load_contexts(env.files, rpc, https, is_issued=is_issued, grpc=grpc)

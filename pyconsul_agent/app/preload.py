@@ -67,7 +67,7 @@ async def preload(options: Options, log: Log) -> None:
     await sleep(DELAY_S)
     try:
         for name in package_files.needed_by_agents():
-            package_files.text(name)
+            package_files.read_text(name)
             await sleep(0)
         for name in needed_modules(options):
             importlib.import_module(name)
@@ -82,7 +82,7 @@ def needed_modules(options: Options) -> Iterator[str]:
     """Yield the names of the modules that an agent with these options can import."""
     skipped = {
         *NOT_IN_AGENTS,
-        *(package_files.module_of(name).removeprefix(f"{ROOT}.") for name in package_files.PROGRAMS),
+        *(package_files.module_name(name).removeprefix(f"{ROOT}.") for name in package_files.PROGRAMS),
     }
     if not options.server and options.enrolled is None:
         skipped.update(NOT_IN_PLAIN_CLIENTS)

@@ -22,7 +22,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.descriptors import raise_limit
-from pyconsul_agent.env.heap import Heap
+from pyconsul_agent.env.heap import HeapTuner
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
@@ -144,7 +144,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             logs.release()
         if await _start(agent, signals, logs):
             tasks = TaskOwner(log)
-            opened.callback(tasks.start_task(Heap().keep(agent.restored), "heap").cancel)
+            opened.callback(tasks.start_task(HeapTuner().run(agent.restored), "heap").cancel)
             if env.environ.get(preload.ENV_VAR) != "0":
                 opened.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
             opened.enter_context(pid_file(options.pid_file, log))

@@ -383,10 +383,10 @@ def _boolean(name: str, text: str, err: TextIO) -> bool:
 
 
 def load_authorities(file: str, folder: str) -> list[bytes]:
-    """Load CAs like `client_authorities`, but raise SetupError."""
-    from pyconsul_agent.env.pem import client_authorities
+    """Load CAs like `read_client_cas`, but raise SetupError."""
+    from pyconsul_agent.env.pem import read_client_cas
 
     try:
-        return client_authorities(file, folder)
+        return read_client_cas(file, folder)
     except ValueError as error:
         raise SetupError(f"Error loading CA File: {error}") from None

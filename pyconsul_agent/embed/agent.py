@@ -21,7 +21,7 @@ from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import Member, check_descriptors
 from pyconsul_agent.embed.properties import AgentProperties
 from pyconsul_agent.env.loop_thread import LoopThread
-from pyconsul_agent.env.loopback import SHARED
+from pyconsul_agent.env.loopback import SHARED_ADDRESS
 from pyconsul_agent.env.timeouts import timeout as time_limit
 from pyconsul_agent.errors import ConsulError
 
@@ -220,7 +220,7 @@ class Agent(AgentProperties):
         )
 
     def _service_address(self) -> str:
-        return "" if {"bind_addr", "advertise_addr"} & self._member.config.keys() else SHARED
+        return "" if {"bind_addr", "advertise_addr"} & self._member.config.keys() else SHARED_ADDRESS
 
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None

@@ -17,7 +17,7 @@ from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.embed import agent, cluster
 from pyconsul_agent.embed.properties import Address
 from pyconsul_agent.embed.trace import RecordedRequest
-from pyconsul_agent.env.loop_thread import at_once
+from pyconsul_agent.env.loop_thread import run_blocking
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul
@@ -44,7 +44,7 @@ def _blocking(
     @wraps(method)
     def call(self: _Of[TwinT], /, *arguments: P.args, **named: P.kwargs) -> T:
         work: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **named)
-        return at_once(work)
+        return run_blocking(work)
 
     return call
 
@@ -118,7 +118,7 @@ class Agent(_Of[agent.Agent]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        at_once(self.awaited.__aexit__(kind, error, trace))
+        run_blocking(self.awaited.__aexit__(kind, error, trace))
 
     name = _Forwarded[str]()
     url = _Forwarded[str]()
@@ -149,7 +149,7 @@ class Agent(_Of[agent.Agent]):
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """Send a raw request to the agent's HTTP API. See `pyconsul_agent.Agent.send`."""
-        return at_once(self.awaited.send(method, target, body, timeout=timeout, token=token))
+        return run_blocking(self.awaited.send(method, target, body, timeout=timeout, token=token))
 
     def service(
         self,
@@ -191,7 +191,7 @@ class Cluster(_Of[cluster.Cluster]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        at_once(self.awaited.__aexit__(kind, error, trace))
+        run_blocking(self.awaited.__aexit__(kind, error, trace))
 
     stop = _blocking(cluster.Cluster.stop)
     advance = _blocking(cluster.Cluster.advance)
@@ -200,20 +200,20 @@ class Cluster(_Of[cluster.Cluster]):
 
     def partition(self, *agents: Agent) -> None:
         """Disconnect the given agents from the rest of the cluster. See `pyconsul_agent.Cluster.partition`."""
-        at_once(self.awaited.partition(*map(self._twin, agents)))
+        run_blocking(self.awaited.partition(*map(self._twin, agents)))
 
     def slow_link(self, one: Agent, other: Agent, delay: Duration, *, loss: float = 0.0) -> None:
         """Slow down the link between two agents. See `pyconsul_agent.Cluster.slow_link`."""
-        at_once(self.awaited.slow_link(self._twin(one), self._twin(other), delay, loss=loss))
+        run_blocking(self.awaited.slow_link(self._twin(one), self._twin(other), delay, loss=loss))
 
     def start(self) -> None:
         """Start all agents and wait until they are in the catalog. If startup fails, clean up and raise ConsulError."""
-        at_once(self.awaited.start())
+        run_blocking(self.awaited.start())
         self.agents = [Agent.of(twin) for twin in self.awaited.agents]
 
     def until_leader(self) -> Agent:
         """Wait until the cluster has a leader, and return it. See `pyconsul_agent.Cluster.until_leader`."""
-        return self._same(at_once(self.awaited.until_leader()))
+        return self._same(run_blocking(self.awaited.until_leader()))
 
     @property
     def leader(self) -> Agent:

@@ -24,8 +24,8 @@ from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.embed.faults import Machine
 from pyconsul_agent.embed.trace import Trace
 from pyconsul_agent.env.base import Blocking, Env, NoHost, Worker
-from pyconsul_agent.env.external_work import waited_for
-from pyconsul_agent.env.loop_thread import TurnableClock, TurnableLoop
+from pyconsul_agent.env.external_work import track_external_work
+from pyconsul_agent.env.loop_thread import FastForwardClock, FastForwardLoop
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, RPCError
@@ -123,11 +123,13 @@ class Instance:
     """One run of an embedded agent, from start to stop."""
 
     def __init__(
-        self, config: Mapping[str, Any], loop: TurnableLoop, machine: Machine, trace: Trace, *, expect: int = 0
+        self, config: Mapping[str, Any], loop: FastForwardLoop, machine: Machine, trace: Trace, *, expect: int = 0
     ) -> None:
         """Create the agent, or clean up and raise ConsulError. `expect` is its `Cluster`'s server count, or 0."""
         files = _Files()
-        env = waited_for(replace(machine.env(real_env()), clock=TurnableClock(loop), host=NoHost(), files=files), loop)
+        env = track_external_work(
+            replace(machine.env(real_env()), clock=FastForwardClock(loop), host=NoHost(), files=files), loop
+        )
         self._env = env if config.get("data_dir") else replace(env, blocking=InlineBlocking(env.blocking))
         if not config.get("data_dir") and config.get("bootstrap_expect") == 1:  # common in single-server configurations
             config = {key: value for key, value in config.items() if key != "bootstrap_expect"}

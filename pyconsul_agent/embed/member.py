@@ -15,9 +15,9 @@ from pyconsul_agent.embed.faults import Faults, Machine
 from pyconsul_agent.embed.instance import Instance
 from pyconsul_agent.embed.trace import Trace
 from pyconsul_agent.env.descriptors import TO_ACCEPT, has_room
-from pyconsul_agent.env.gc_pause import without_collections
-from pyconsul_agent.env.loop_thread import TurnableLoop
-from pyconsul_agent.env.loopback import Place, free_place
+from pyconsul_agent.env.gc_pause import pause_gc
+from pyconsul_agent.env.loop_thread import FastForwardLoop
+from pyconsul_agent.env.loopback import AgentAddress, pick_free_address
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 
@@ -53,7 +53,7 @@ class Member:
         self.machine = Machine(self.name, faults)
         self.trace = Trace()
         self._options: Options | None = None
-        self.place: Place | None = None
+        self.place: AgentAddress | None = None
         self.mates: list[str] = []
         """The gossip addresses of all agents in the cluster, including this one."""
         self.log: deque[str] = deque()
@@ -70,7 +70,7 @@ class Member:
 
     def settle(self) -> str:
         """Choose an address and ports if needed, and return the gossip address. Raises ConfigError or OSError."""
-        self.place = self.place or free_place(PORTS, os.environ)
+        self.place = self.place or pick_free_address(PORTS, os.environ)
         given = self.config.get("ports")
         ports = {**self.place.ports, **(given if isinstance(given, dict) else {})}
         return f"{self.place.address}:{ports['serf_lan']}"
@@ -104,7 +104,7 @@ class Member:
         self.settle()
         assert self.place is not None, "settled"
         config = merge([self._surroundings(self.place), self.config])
-        with without_collections():
+        with pause_gc():
             instance = Instance(config, _loop(), self.machine, self.trace, expect=self._expect)
         self.log = instance.log
         await instance.start()
@@ -112,7 +112,7 @@ class Member:
         self.config["node_id"] = instance.node_id
         self._guard = asyncio.get_running_loop().create_task(self._until_it_ends(instance), name="embedded agent")
 
-    def _surroundings(self, place: Place) -> Mapping[str, Any]:
+    def _surroundings(self, place: AgentAddress) -> Mapping[str, Any]:
         """Return the default network settings, which the user's configuration can override."""
         where = {"bind_addr": place.address, "client_addr": place.address, "ports": place.ports}
         return {**where, "retry_join": self.mates} if self.mates else where
@@ -132,7 +132,7 @@ class Member:
         """Fast-forward the clock by `time_s` for all agents on this loop. Raises ConsulError."""
         if OUTSIDE & self.config.keys():
             raise ConsulError(f"the clock of {self.name} cannot be changed: it has joined agents outside this process")
-        await _loop().turn(time_s)
+        await _loop().fast_forward(time_s)
 
     async def end(self, why: str) -> None:
         """Stop the agent without notifying its peers. This is idempotent. `why` appears in later error messages."""
@@ -158,7 +158,7 @@ class Member:
         if OUTSIDE & self.config.keys():
             async with timeout(READY_S):
                 return await work
-        return await _loop().hasten(work, READY_S)
+        return await _loop().fast_forward_during(work, READY_S)
 
     async def _until_it_ends(self, instance: Instance) -> None:
         """Clean up when the agent stops on its own, for example after a leave request or a disk failure."""
@@ -170,9 +170,9 @@ class Member:
         self.instance = self._guard = None
 
 
-def _loop() -> TurnableLoop:
+def _loop() -> FastForwardLoop:
     loop = asyncio.get_running_loop()
-    assert isinstance(loop, TurnableLoop), "must run on the agents' own event loop"
+    assert isinstance(loop, FastForwardLoop), "must run on the agents' own event loop"
     return loop
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-VARIABLE = "PYCONSUL_ADDRESS_FILE"
+ENV_VAR = "PYCONSUL_ADDRESS_FILE"
 BYTES_MAX = 4096
 NO_HTTP = "none"
 """The content of the file when the agent has no HTTP API."""
@@ -18,7 +18,7 @@ NO_HTTP = "none"
 
 def write(environ: Mapping[str, str], url: str) -> None:
     """Write the URL to the address file, replacing that of an earlier agent. Raises OSError."""
-    path = environ.get(VARIABLE)
+    path = environ.get(ENV_VAR)
     if not path:
         return
     fresh = f"{path}.{os.getpid()}"
@@ -30,7 +30,7 @@ def write(environ: Mapping[str, str], url: str) -> None:
 def read(environ: Mapping[str, str]) -> str:
     """Return the URL, `NO_HTTP`, or "" if no agent has written the file."""
     try:
-        with open(environ.get(VARIABLE) or "/dev/null", encoding="utf-8", errors="replace") as file:
+        with open(environ.get(ENV_VAR) or "/dev/null", encoding="utf-8", errors="replace") as file:
             return file.read(BYTES_MAX).strip()
     except OSError:
         return ""

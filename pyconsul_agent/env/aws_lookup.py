@@ -34,7 +34,7 @@ OTHER_NAMES = {"AWS_ACCESS_KEY": "AWS_ACCESS_KEY_ID", "AWS_SECRET_KEY": "AWS_SEC
 Settings = Mapping[str, str]
 
 
-def session_as_in_go() -> Any:
+def go_compatible_session() -> Any:
     """Return a session that reads the environment like Go's SDK.
 
     Empty variables count as unset, the keys have alternative names, and the system's CAs are trusted.
@@ -51,7 +51,7 @@ def session_as_in_go() -> Any:
     return session
 
 
-def region_of(session: Any) -> str:
+def detect_region(session: Any) -> str:
     """Return the region of this ECS task or instance, like Consul, or else that of the environment or profile."""
     if task_metadata := os.environ.get("ECS_CONTAINER_METADATA_URI_V4"):
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -65,7 +65,7 @@ def region_of(session: Any) -> str:
     raise LookupError("the instance metadata does not provide the region: add region=, or set AWS_REGION")
 
 
-def instances(client: Any, settings: Settings) -> Iterator[str]:
+def instance_addresses(client: Any, settings: Settings) -> Iterator[str]:
     """Yield the addresses of the running instances that have the tag."""
     filters = [
         {"Name": f"tag:{settings['tag_key']}", "Values": [settings.get("tag_value", "")]},
@@ -82,7 +82,7 @@ def instances(client: Any, settings: Settings) -> Iterator[str]:
     return filter(None, pages.search(f"Reservations[].Instances[].{field}"))
 
 
-def tasks(client: Any, settings: Settings) -> Iterator[str]:
+def task_addresses(client: Any, settings: Settings) -> Iterator[str]:
     """Yield the private addresses of the running tasks that have the tag."""
     named, family = settings.get("ecs_cluster"), settings.get("ecs_family")
     tag = {"key": settings["tag_key"], "value": settings.get("tag_value", "")}
@@ -103,10 +103,10 @@ def _listed(client: Any, operation: str, field: str, **arguments: str) -> list[s
 
 def addresses(settings: Settings) -> list[str]:
     """Return the addresses that match the settings. Without keys, botocore uses the standard AWS credential chain."""
-    session = session_as_in_go()
+    session = go_compatible_session()
     client = session.create_client(
         settings["service"],
-        region_name=settings.get("region") or region_of(session),
+        region_name=settings.get("region") or detect_region(session),
         endpoint_url=_url(settings.get("endpoint", "")),
         aws_access_key_id=settings.get("access_key_id") or None,
         aws_secret_access_key=settings.get("secret_access_key") or None,
@@ -115,7 +115,7 @@ def addresses(settings: Settings) -> list[str]:
             retries={"mode": "standard", "total_max_attempts": ATTEMPTS}, connect_timeout=CONNECT_S, read_timeout=READ_S
         ),
     )
-    return list((tasks if settings["service"] == "ecs" else instances)(client, settings))
+    return list((task_addresses if settings["service"] == "ecs" else instance_addresses)(client, settings))
 
 
 def _url(endpoint: str) -> str | None:
@@ -123,7 +123,7 @@ def _url(endpoint: str) -> str | None:
     return (endpoint if "://" in endpoint else f"https://{endpoint}") if endpoint else None
 
 
-def reason(error: Exception, settings: Settings) -> str:
+def describe_error(error: Exception, settings: Settings) -> str:
     """Return the error's first line with secrets redacted.
 
     Later lines of a signature error repeat the request and its token.
@@ -141,7 +141,7 @@ def main() -> int:
     try:
         print(json.dumps(addresses(settings)))
     except Exception as error:  # top-level error handler
-        print(reason(error, settings))
+        print(describe_error(error, settings))
         return 1
     return 0
 

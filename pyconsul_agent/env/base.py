@@ -276,7 +276,7 @@ class Blocking(Protocol):
         """Close the shared thread and every worker."""
 
 
-class ProcessFacts(Record):
+class ProcessStats(Record):
     """Statistics of this process. `heap_objects` counts allocator blocks; `tasks` counts asyncio tasks."""
 
     resident_bytes: int = 0
@@ -293,10 +293,10 @@ class ProcessFacts(Record):
 class Host(Protocol):
     """Information about the current process."""
 
-    def process(self) -> ProcessFacts:
+    def process(self) -> ProcessStats:
         """Return the current statistics of this process. This call is cheap."""
 
-    def takes_clients(self) -> bool:
+    def can_accept_clients(self) -> bool:
         """Return whether enough file descriptors are free to accept more clients."""
 
     def close(self) -> None:
@@ -306,10 +306,10 @@ class Host(Protocol):
 class NoHost:
     """The `Host` of a simulated process, which has no statistics."""
 
-    def process(self) -> ProcessFacts:
-        return ProcessFacts()
+    def process(self) -> ProcessStats:
+        return ProcessStats()
 
-    def takes_clients(self) -> bool:
+    def can_accept_clients(self) -> bool:
         return True
 
     def close(self) -> None:
@@ -343,10 +343,10 @@ class Env(Record):
 
     def uuid(self) -> str:
         """Return a random lowercase UUID from the operating system's random source."""
-        return uuid_of(self.token_bytes(16))
+        return format_uuid(self.token_bytes(16))
 
 
-def uuid_of(data: bytes) -> str:
+def format_uuid(data: bytes) -> str:
     """Format 16 bytes as a lowercase version 4 UUID."""
     raw = bytearray(data)
     raw[6] = raw[6] & 0x0F | 0x40
@@ -410,7 +410,7 @@ def as_ipv4(host: str) -> str:
     return host.removeprefix(V4_IN_V6) if "." in host else host
 
 
-def peer_of(connection: asyncio.BaseTransport | asyncio.StreamWriter) -> Address:
+def peer_address(connection: asyncio.BaseTransport | asyncio.StreamWriter) -> Address:
     """Return the peer's address, or ("", 0) if it has none or has disconnected."""
     name = connection.get_extra_info("peername")
     if not isinstance(name, tuple):

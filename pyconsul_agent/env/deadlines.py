@@ -26,10 +26,10 @@ def outside_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     return getattr(loop, "outside_time", loop.time)
 
 
-class Waits(Protocol):
+class DeadlineWaiter(Protocol):
     """An object that is notified when its deadline expires."""
 
-    def late(self) -> None:
+    def on_deadline(self) -> None:
         """Handle the expiry of the deadline."""
 
 
@@ -37,7 +37,7 @@ class Deadlines:
     """A scheduler for the deadlines of one event loop. Use it only on that loop. It sets no timer while it is empty."""
 
     def __init__(self) -> None:
-        self._instants: dict[int, dict[Waits, None]] = {}
+        self._instants: dict[int, dict[DeadlineWaiter, None]] = {}
         self._order: list[int] = []
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -52,7 +52,7 @@ class Deadlines:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, item: Waits, when_s: float) -> int:
+    def add(self, item: DeadlineWaiter, when_s: float) -> int:
         """Call `item.late()` when the loop's clock reaches `when_s`. Return the instant to pass to `remove`."""
         instant = int(when_s / GRAIN_S) + 1
         if when_s - asyncio.get_running_loop().time() > FAR_S:
@@ -68,7 +68,7 @@ class Deadlines:
             self._arm()
         return instant
 
-    def remove(self, item: Waits, instant: int) -> None:
+    def remove(self, item: DeadlineWaiter, instant: int) -> None:
         """Cancel the item's deadline. Do nothing if it has already fired."""
         waiting = self._instants.get(instant)
         if waiting is not None and item in waiting:
@@ -99,7 +99,7 @@ class Deadlines:
                     if item in waiting:
                         del waiting[item]
                         self._count -= 1
-                        item.late()
+                        item.on_deadline()
                 if self._order and self._order[0] == self._told:  # otherwise all deadlines were removed
                     del self._instants[heappop(self._order)]
         finally:

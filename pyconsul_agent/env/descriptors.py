@@ -10,7 +10,7 @@ import errno
 import os
 import resource
 
-WANTED = 65_536
+WANTED_LIMIT = 65_536
 """The target descriptor limit, which exceeds all connection limits combined.
 
 It is not the maximum allowed, because children inherit it and some close every descriptor up to the limit at startup.
@@ -27,9 +27,9 @@ TO_BEGIN = 0.125
 
 
 def raise_limit() -> None:
-    """Raise the soft descriptor limit to `WANTED`, as far as the system allows. Many systems default to 1024."""
+    """Raise the soft descriptor limit to `WANTED_LIMIT`, as far as the system allows. Many systems default to 1024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = WANTED if hard == resource.RLIM_INFINITY else min(WANTED, hard)
+    wanted = WANTED_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_LIMIT, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -6,7 +6,7 @@ import errno
 import fcntl
 import os
 
-UNSUPPORTED = {errno.ENOTSUP, errno.EINVAL, errno.ENOTTY}
+UNSUPPORTED_ERRNOS = {errno.ENOTSUP, errno.EINVAL, errno.ENOTTY}
 
 
 def fsync(descriptor: int) -> None:
@@ -18,7 +18,7 @@ def fsync(descriptor: int) -> None:
         try:
             fcntl.fcntl(descriptor, full)
         except OSError as error:
-            if error.errno not in UNSUPPORTED:
+            if error.errno not in UNSUPPORTED_ERRNOS:
                 raise
         else:
             return

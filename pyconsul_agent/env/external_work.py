@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 from pyconsul_agent.env.base import Blocking, Env, Net, Process, ProcessResult, Resolver, Worker
-from pyconsul_agent.env.loop_thread import TurnableLoop
+from pyconsul_agent.env.loop_thread import FastForwardLoop
 from pyconsul_agent.record import replace
 
 T = TypeVar("T")
 
 
-def waited_for(env: Env, loop: TurnableLoop) -> Env:
+def track_external_work(env: Env, loop: FastForwardLoop) -> Env:
     """Return a copy of `env` whose external work makes the loop's fast-forwarded clock wait."""
     return replace(
         env,
@@ -28,7 +28,7 @@ def waited_for(env: Env, loop: TurnableLoop) -> Env:
     )
 
 
-async def _during(loop: TurnableLoop, work: Awaitable[T]) -> T:
+async def _during(loop: FastForwardLoop, work: Awaitable[T]) -> T:
     over = False
     loop.wait_for(lambda: over)
     try:
@@ -38,7 +38,7 @@ async def _during(loop: TurnableLoop, work: Awaitable[T]) -> T:
 
 
 class _Worker:
-    def __init__(self, worker: Worker, loop: TurnableLoop) -> None:
+    def __init__(self, worker: Worker, loop: FastForwardLoop) -> None:
         self._worker = worker
         self._loop = loop
 
@@ -50,7 +50,7 @@ class _Worker:
 
 
 class _Blocking(_Worker):
-    def __init__(self, blocking: Blocking, loop: TurnableLoop) -> None:
+    def __init__(self, blocking: Blocking, loop: FastForwardLoop) -> None:
         super().__init__(blocking, loop)
         self._blocking = blocking
 
@@ -59,7 +59,7 @@ class _Blocking(_Worker):
 
 
 class _Process:
-    def __init__(self, process: Process, loop: TurnableLoop) -> None:
+    def __init__(self, process: Process, loop: FastForwardLoop) -> None:
         self._process = process
         self._loop = loop
 
@@ -68,7 +68,7 @@ class _Process:
 
 
 class _Resolver:
-    def __init__(self, resolver: Resolver, loop: TurnableLoop) -> None:
+    def __init__(self, resolver: Resolver, loop: FastForwardLoop) -> None:
         self._resolver = resolver
         self._loop = loop
 
@@ -79,7 +79,7 @@ class _Resolver:
 class _Net:
     """Makes the clock wait until outgoing connections close. Incoming connections follow the agent's time."""
 
-    def __init__(self, net: Net, loop: TurnableLoop) -> None:
+    def __init__(self, net: Net, loop: FastForwardLoop) -> None:
         self._net = net
         self._loop = loop
         self.listen, self.listen_unix = net.listen, net.listen_unix

@@ -23,12 +23,14 @@ _selectors: set[selectors.BaseSelector] = set()
 _forking = threading.local()
 
 
-def keep_from_children(selector: selectors.BaseSelector) -> None:
-    """Make forked children release the descriptors that this selector watches, until `forget` is called."""
+def release_after_fork(selector: selectors.BaseSelector) -> None:
+    """Make forked children release the descriptors that this selector watches, until `unregister_selector` is
+    called.
+    """
     _selectors.add(selector)
 
 
-def forget(selector: selectors.BaseSelector) -> None:
+def unregister_selector(selector: selectors.BaseSelector) -> None:
     """Unregister a selector. Call this before closing it."""
     _selectors.discard(selector)
 

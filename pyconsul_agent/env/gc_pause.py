@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def without_collections() -> Iterator[None]:
+def pause_gc() -> Iterator[None]:
     """Pause garbage collection during imports and other work that creates many long-lived objects.
 
     Collections would make such work a sixth slower.

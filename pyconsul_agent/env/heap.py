@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from pyconsul_agent.env.timeouts import sleep
 
-THRESHOLDS = (10_000, 4, 2)
+GC_THRESHOLDS = (10_000, 4, 2)
 """Collector thresholds. A request creates a few hundred objects and no cycles, so frequent collections are wasted."""
 SLOW_S = 0.015
 UPKEEP_S = 10.0
@@ -22,17 +22,17 @@ THAW_EVERY = 360
 """The number of maintenance rounds (one hour) between checks for whether to unfreeze the heap."""
 
 
-class Heap:
-    """Periodically tunes garbage collection and releases memory. `keep` runs for the lifetime of the agent."""
+class HeapTuner:
+    """Periodically tunes garbage collection and releases memory. `run` runs for the lifetime of the agent."""
 
     def __init__(self) -> None:
         self._began_s = 0.0
         self._has_frozen = False
 
-    async def keep(self, restored: Callable[[], Awaitable[object]]) -> None:
+    async def run(self, restored: Callable[[], Awaitable[object]]) -> None:
         """Freeze the objects from startup and the first restore, then periodically return free memory to the system."""
         gc.freeze()
-        gc.set_threshold(*THRESHOLDS)
+        gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
         gc.callbacks.append(self._collecting)
         try:

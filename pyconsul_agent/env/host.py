@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Mapping
 
-from pyconsul_agent.env.base import ProcessFacts
+from pyconsul_agent.env.base import ProcessStats
 from pyconsul_agent.env.descriptors import would_accept_client
 
 PAUSES_MAX = 256
@@ -27,7 +27,7 @@ class RealHost:
         self._counting = False
         self._pauses: deque[int] = deque(maxlen=PAUSES_MAX)
 
-    def process(self) -> ProcessFacts:
+    def process(self) -> ProcessStats:
         """Return the current process statistics. Garbage collection is timed from the first call."""
         if not self._counting:
             self._counting = True
@@ -35,7 +35,7 @@ class RealHost:
         sizes = _sizes()
         pauses, self._pauses = tuple(self._pauses), deque(maxlen=PAUSES_MAX)
         virtual, resident = (int(sizes[0]), int(sizes[1])) if len(sizes) > 1 else (0, 0)
-        return ProcessFacts(
+        return ProcessStats(
             resident_bytes=resident * PAGE_BYTES,
             virtual_bytes=virtual * PAGE_BYTES,
             heap_objects=sys.getallocatedblocks(),
@@ -46,7 +46,7 @@ class RealHost:
             tasks=len(asyncio.all_tasks()),
         )
 
-    def takes_clients(self) -> bool:
+    def can_accept_clients(self) -> bool:
         """Return whether enough file descriptors are free to accept more clients."""
         return would_accept_client()
 

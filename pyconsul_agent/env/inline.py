@@ -18,7 +18,7 @@ T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
 
 
-class Pending(Generic[T]):
+class PendingResult(Generic[T]):
     """A result that a callback delivers to a single waiting job or task. A second waiter gets RuntimeError."""
 
     __slots__ = ("_is_set", "_loop", "_result", "_waiter")
@@ -70,7 +70,7 @@ class Job(asyncio.Future[None]):
     _cancellations: int
     _must_cancel: bool
     """Whether the job's next step raises CancelledError, since there was no future to cancel."""
-    awaited: Pending[Any] | asyncio.Future[Any] | None
+    awaited: PendingResult[Any] | asyncio.Future[Any] | None
     """What the job is waiting for. None while it is running or its next step is scheduled."""
 
     def resume(self) -> None:
@@ -106,7 +106,7 @@ class Job(asyncio.Future[None]):
             self.set_exception(error)
             loop.call_exception_handler({"message": "Request failed", "exception": self.exception()})
         else:
-            if type(awaited) is Pending and not self._must_cancel:
+            if type(awaited) is PendingResult and not self._must_cancel:
                 self.awaited = awaited
             else:
                 self._wait_for(awaited)
@@ -114,7 +114,7 @@ class Job(asyncio.Future[None]):
             _leave_task(loop, task)
 
     def _wait_for(self, awaited: Any) -> None:
-        if not asyncio.isfuture(awaited):  # `sleep(0)`, or a `Pending` awaited by a job that is being cancelled
+        if not asyncio.isfuture(awaited):  # `sleep(0)`, or a `PendingResult` awaited by a job that is being cancelled
             self._loop.call_soon(self._step, context=self._context)
             return
         # As asyncio tasks do, reset the flag so that others can await the future.
@@ -132,7 +132,7 @@ class Job(asyncio.Future[None]):
             return False
         self._cancellations += 1
         awaited = self.awaited
-        if isinstance(awaited, Pending):
+        if isinstance(awaited, PendingResult):
             self.awaited = None
             self._loop.call_soon(self._step, context=self._context)
         elif awaited is not None and awaited.cancel(msg):

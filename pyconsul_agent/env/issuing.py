@@ -25,7 +25,7 @@ Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 
 CURVES = {curve.key_size: curve for curve in (ec.SECP224R1(), ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1())}
-MALFORMED = (
+PARSE_ERRORS = (
     ValueError,
     TypeError,
     UnsupportedAlgorithm,
@@ -144,7 +144,7 @@ def load_key(text: str) -> Key:
     data = pem_bytes(text)
     try:
         key = serialization.load_pem_private_key(data, None)
-    except MALFORMED:
+    except PARSE_ERRORS:
         raise ValueError("the private key is malformed or encrypted") from None
     if not isinstance(key, Key):
         raise ValueError("private key type must be either 'ec' or 'rsa'")
@@ -157,7 +157,7 @@ def load_certificate(text: str) -> x509.Certificate:
     try:
         found = x509.load_pem_x509_certificate(data)
         _ = found.extensions, found.subject, found.public_key()  # the library parses this lazily
-    except MALFORMED:
+    except PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
     return found
 
@@ -183,7 +183,7 @@ def authority_key_id(text: str) -> bytes:
     data = pem_bytes(text)
     try:
         stated = extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)
-    except MALFORMED:
+    except PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
     return (stated.key_identifier if stated else None) or b""
 

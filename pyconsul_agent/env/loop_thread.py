@@ -31,7 +31,7 @@ STEP_S_MAX = 1.0
 
 WAIT_S_MAX = 5.0
 """The maximum real time that fast-forwarding waits for one external operation. Some connections never close."""
-LOOK_S = 0.05
+POLL_INTERVAL_S = 0.05
 OUTSIDE_KEPT = 64
 """The number of tracked external operations at which finished ones are pruned, even when not fast-forwarding."""
 
@@ -50,10 +50,10 @@ class _Selector(selectors.DefaultSelector):
         self.targets: list[float] = []
         """The target time of each caller that is fast-forwarding the clock."""
         self.outside: list[tuple[Callable[[], bool], float]] = []
-        forks.keep_from_children(self)
+        forks.release_after_fork(self)
 
     def close(self) -> None:
-        forks.forget(self)
+        forks.unregister_selector(self)
         super().close()
 
     def now(self) -> float:
@@ -68,7 +68,7 @@ class _Selector(selectors.DefaultSelector):
             return events
         self.forget()
         if self.outside:
-            return super().select(LOOK_S if timeout is None else min(timeout, LOOK_S))
+            return super().select(POLL_INTERVAL_S if timeout is None else min(timeout, POLL_INTERVAL_S))
         self.ahead_s += min(left, STEP_S_MAX if timeout is None else timeout, STEP_S_MAX)
         return events
 
@@ -77,7 +77,7 @@ class _Selector(selectors.DefaultSelector):
         self.outside = [(is_over, end) for is_over, end in self.outside if now < end and not is_over()]
 
 
-class TurnableLoop(asyncio.SelectorEventLoop):
+class FastForwardLoop(asyncio.SelectorEventLoop):
     """An asyncio event loop whose clock can be fast-forwarded."""
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class TurnableLoop(asyncio.SelectorEventLoop):
         return _monotonic()
 
     @property
-    def ahead_s(self) -> float:
+    def skipped_s(self) -> float:
         """The total number of seconds skipped."""
         return self._turnable.ahead_s
 
@@ -103,7 +103,7 @@ class TurnableLoop(asyncio.SelectorEventLoop):
             self._turnable.forget()
         self._turnable.outside.append((is_over, _monotonic() + WAIT_S_MAX))
 
-    async def turn(self, seconds: float) -> None:
+    async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
         until = self.time() + seconds
         self._turnable.targets.append(until)
@@ -113,7 +113,7 @@ class TurnableLoop(asyncio.SelectorEventLoop):
         finally:
             self._turnable.targets.remove(until)
 
-    async def hasten(self, work: Coroutine[Any, Any, T], seconds_max: float) -> T:
+    async def fast_forward_during(self, work: Coroutine[Any, Any, T], seconds_max: float) -> T:
         """Fast-forward the clock while `work` runs, so that it never waits for a timer. Raises TimeoutError."""
         until = self.time() + seconds_max
         self._turnable.targets.append(until)
@@ -124,10 +124,10 @@ class TurnableLoop(asyncio.SelectorEventLoop):
             self._turnable.targets.remove(until)
 
 
-class TurnableClock:
-    """The `env.base.Clock` implementation for a TurnableLoop."""
+class FastForwardClock:
+    """The `env.base.Clock` implementation for a FastForwardLoop."""
 
-    def __init__(self, loop: TurnableLoop) -> None:
+    def __init__(self, loop: FastForwardLoop) -> None:
         self._loop = loop
         # Read the date only once, so that a test that mocks the time does not affect the agent.
         self._boot_ns = time.clock_gettime_ns(time.CLOCK_REALTIME) - round(boot_clock.now() * 1e9)
@@ -146,13 +146,13 @@ class TurnableClock:
 
     def wall_ns(self) -> int:
         """Return the wall-clock time in nanoseconds since 1970."""
-        return self._boot_ns + round((boot_clock.now() + self._loop.ahead_s) * 1e9)
+        return self._boot_ns + round((boot_clock.now() + self._loop.skipped_s) * 1e9)
 
 
 _AT_ONCE = ContextVar("_AT_ONCE", default=False)
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only `LoopThread.call` and return its result. Blocks; needs no event loop."""
     before = _AT_ONCE.set(True)
     try:
@@ -167,9 +167,9 @@ def at_once(work: Coroutine[Any, Any, T]) -> T:
 
 
 class LoopThread:
-    """Runs a TurnableLoop until `close`. Only `run`, `call` and `close` may be used from other threads."""
+    """Runs a FastForwardLoop until `close`. Only `run`, `call` and `close` may be used from other threads."""
 
-    def __init__(self, name: str, kind: type[TurnableLoop] = TurnableLoop) -> None:
+    def __init__(self, name: str, kind: type[FastForwardLoop] = FastForwardLoop) -> None:
         prepare_certificates()
         self.loop = kind()
         self._pid = os.getpid()
@@ -203,7 +203,7 @@ class LoopThread:
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop's thread and await it without blocking the caller's asyncio or trio loop.
 
-        Cancelling the caller cancels the work and waits for its cleanup. Inside `at_once`, this call blocks.
+        Cancelling the caller cancels the work and waits for its cleanup. Inside `run_blocking`, this call blocks.
         """
         if _AT_ONCE.get():
             return self.run(work)

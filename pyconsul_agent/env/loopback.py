@@ -15,9 +15,9 @@ from pyconsul_agent.errors import ConfigError
 
 NETWORK = "127.64.0.0/10"
 """The network from which addresses are picked at random. It is unused by default."""
-VARIABLE = "PYCONSUL_LOOPBACK"
+ENV_VAR = "PYCONSUL_LOOPBACK"
 """The environment variable that overrides `NETWORK` with another network or with SHARED."""
-SHARED = "127.0.0.1"
+SHARED_ADDRESS = "127.0.0.1"
 SHARED_PORTS = range(10_000, 32_768)
 """The ports for agents that share an address.
 
@@ -30,27 +30,27 @@ _given: deque[int] = deque(maxlen=2000)
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class AgentAddress:
     """An agent's address and its ports, by purpose."""
 
     address: str
     ports: dict[str, int]
 
 
-def free_place(ports: Mapping[str, int], environ: Mapping[str, str]) -> Place:
+def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> AgentAddress:
     """Pick an address and ports for an agent, preferring `ports` if they are free. Raises ConfigError or OSError.
 
     Linux can bind all of 127.0.0.0/8, so each agent gets its own address, and a port changes only if another program
     listens on it on all addresses. On other systems, agents share one address and use random ports, because two
     processes starting together would both find the preferred ports free.
     """
-    address = text = environ.get(VARIABLE) or NETWORK
-    if text != SHARED:
+    address = text = environ.get(ENV_VAR) or NETWORK
+    if text != SHARED_ADDRESS:
         network = _network(text)
         drawn = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
-        address = drawn if has_address(drawn) else SHARED
+        address = drawn if has_address(drawn) else SHARED_ADDRESS
     with contextlib.ExitStack() as opened:
-        return Place(address, {name: _free_port(opened, address, port) for name, port in ports.items()})
+        return AgentAddress(address, {name: _free_port(opened, address, port) for name, port in ports.items()})
 
 
 def has_address(address: str) -> bool:
@@ -75,7 +75,7 @@ def _drawn_port() -> int:
 def _free_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
     """Return a port that is free for TCP and UDP. The sockets stay open so that it is not picked twice."""
     for tries_left in reversed(range(TRIES)):
-        if address == SHARED:
+        if address == SHARED_ADDRESS:
             wanted = _drawn_port()
         stream = opened.enter_context(socket.socket())
         datagrams = opened.enter_context(socket.socket(type=socket.SOCK_DGRAM))
@@ -96,7 +96,7 @@ def _network(text: str) -> ipaddress.IPv4Network:
     try:
         network = ipaddress.IPv4Network(text)
     except ValueError as error:
-        raise ConfigError(f"{VARIABLE}: {error}") from None
+        raise ConfigError(f"{ENV_VAR}: {error}") from None
     if not network.is_loopback or network.prefixlen > 30:
-        raise ConfigError(f"{VARIABLE}: {text} is not a network of loopback addresses")
+        raise ConfigError(f"{ENV_VAR}: {text} is not a network of loopback addresses")
     return network

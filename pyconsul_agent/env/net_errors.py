@@ -14,7 +14,7 @@ import ssl
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 
 
-def reason(error: OSError) -> str:
+def error_text(error: OSError) -> str:
     """Return the error text without errno or path, starting in lowercase: `address already in use`."""
     text = os.strerror(error.errno) if error.errno else str(error) or type(error).__name__
     return text[:1].lower() + text[1:]
@@ -22,7 +22,7 @@ def reason(error: OSError) -> str:
 
 def listen_failure(network: str, where: str, error: OSError, *, step: str = "bind") -> NetError:
     """Return a NetError such as `listen tcp 127.0.0.1:8500: bind: address already in use`."""
-    return NetError(f"listen {network} {where}: {step}: {reason(error)}")
+    return NetError(f"listen {network} {where}: {step}: {error_text(error)}")
 
 
 def dial_failure(network: str, where: str, error: OSError, *, step: str = "connect") -> NetError:
@@ -32,7 +32,7 @@ def dial_failure(network: str, where: str, error: OSError, *, step: str = "conne
     """
     if isinstance(error, TimeoutError) and not error.errno:
         return NetTimeout(f"dial {network} {where}: i/o timeout")
-    text = f"dial {network} {where}: {step}: {reason(error)}"
+    text = f"dial {network} {where}: {step}: {error_text(error)}"
     if isinstance(error, ConnectionRefusedError):
         return DialRefused(text)
     if error.errno == errno.ETIMEDOUT:
@@ -40,9 +40,9 @@ def dial_failure(network: str, where: str, error: OSError, *, step: str = "conne
     return DialError(text)
 
 
-UNTRUSTED = {2, 18, 19, 20, 21}
+UNTRUSTED_VERIFY_CODES = {2, 18, 19, 20, 21}
 """OpenSSL's codes for a certificate whose authority is not known."""
-EXPIRED = {9, 10}
+EXPIRED_VERIFY_CODES = {9, 10}
 WRONG_PURPOSE = 26
 FORBIDDEN_NAME = {47, 48}
 
@@ -60,9 +60,9 @@ TLS_REASONS = {
 def tls_reason(error: Exception) -> str:
     """Describe a handshake failure in the wording of Go's `crypto/tls`, which is what people search for."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        if error.verify_code in UNTRUSTED:
+        if error.verify_code in UNTRUSTED_VERIFY_CODES:
             return "x509: certificate signed by unknown authority"
-        if error.verify_code in EXPIRED:
+        if error.verify_code in EXPIRED_VERIFY_CODES:
             return "x509: certificate has expired or is not yet valid"
         if error.verify_code == WRONG_PURPOSE:
             return "x509: certificate specifies an incompatible key usage"
@@ -77,4 +77,4 @@ def tls_reason(error: Exception) -> str:
         if alert is not None:
             return f"remote error: tls: {alert[1].lower().replace('_', ' ')}"
         return f"tls: {error.reason.lower().replace('_', ' ')}"
-    return reason(error) if isinstance(error, OSError) else str(error)
+    return error_text(error) if isinstance(error, OSError) else str(error)

@@ -23,13 +23,13 @@ class Pacer:
     def __init__(self) -> None:
         self._places = asyncio.Semaphore(PER_ITERATION)
 
-    async def turn(self) -> None:
+    async def wait_turn(self) -> None:
         """Wait for a turn. At most `PER_ITERATION` callers proceed per loop iteration, in call order."""
         async with self._places:
             await sleep(0)
 
 
-async def paced(steps: Generator[None, None, T]) -> T:
+async def run_paced(steps: Generator[None, None, T]) -> T:
     """Run sliced work (`structs.slices`), yielding to the loop between slices, and return its result."""
     try:
         while True:

@@ -21,7 +21,7 @@ exec({source!r}, vars(sys.modules[{name!r}]))
 
 
 @cache
-def text(name: str) -> str:
+def read_text(name: str) -> str:
     """Return the content of a file, by its path in the package. The path must be a constant. Raises OSError."""
     return (PACKAGE / name).read_text("utf-8")
 
@@ -31,19 +31,19 @@ def command(program: str, *imported: str) -> list[str]:
 
     With `-P`, modules come from PYTHONPATH and the installation, never from the agent's working directory.
     """
-    source = text(program)
+    source = read_text(program)
     if imported:
-        modules = "".join(_DEFINE_MODULE.format(name=module_of(name), source=text(name)) for name in imported)
+        modules = "".join(_DEFINE_MODULE.format(name=module_name(name), source=read_text(name)) for name in imported)
         source = f"{modules}exec({source!r})"
     return [sys.executable, "-P", "-c", source]
 
 
-def module_of(name: str) -> str:
+def module_name(name: str) -> str:
     """Return the full name of the module in a file of the package."""
     return f"{PACKAGE.name}.{name.removesuffix('.py').replace('/', '.')}"
 
 
 def needed_by_agents() -> list[str]:
-    """Return the names of all files that an agent may pass to `text`."""
+    """Return the names of all files that an agent may pass to `read_text`."""
     ui = [path.relative_to(PACKAGE).as_posix() for path in (PACKAGE / UI).rglob("*") if path.is_file()]
     return [*PROGRAMS, *ui]

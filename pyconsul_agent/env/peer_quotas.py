@@ -19,11 +19,11 @@ class PeerQuotas:
         self._held: dict[str, int] = {}
 
     def is_full(self, address: str) -> bool:
-        """Return whether `take` would refuse this address."""
+        """Return whether `try_acquire` would refuse this address."""
         held, free = self._held.get(address, 0), self.total_max - self.total
         return free <= 0 or 0 < self.each_max <= held or (held >= FEW and free <= self.total_max // RESERVED_PART)
 
-    def take(self, address: str) -> bool:
+    def try_acquire(self, address: str) -> bool:
         """Take a slot for `address`. Return False if its quota does not allow one."""
         if self.is_full(address):
             return False
@@ -32,7 +32,7 @@ class PeerQuotas:
         return True
 
     def release(self, address: str) -> None:
-        """Release a slot acquired with `take`."""
+        """Release a slot acquired with `try_acquire`."""
         self.total -= 1
         if held := self._held.pop(address) - 1:
             self._held[address] = held

@@ -110,7 +110,7 @@ def _lacking(path: str, what: str, text: str) -> ValueError:
     return ValueError(f"{path} contains no {what}{form}")
 
 
-def authorities(path: str, read: Read) -> list[bytes]:
+def read_ca_certificates(path: str, read: Read) -> list[bytes]:
     """Return the certificates in a CA file, which must not contain a private key. Raises ValueError."""
     text = read_pem(path, read)
     if private_keys(text):
@@ -126,17 +126,17 @@ def authorities(path: str, read: Read) -> list[bytes]:
     return found
 
 
-def client_authorities(file: str, folder: str) -> list[bytes]:
+def read_client_cas(file: str, folder: str) -> list[bytes]:
     """Return the certificates in `file`, or else in all files under `folder`.
 
     An empty list means the system's CAs. Raises ValueError.
     """
     if file or not folder:
-        return authorities(file, read_file) if file else []
+        return read_ca_certificates(file, read_file) if file else []
     paths = [path for path in sorted(_files_below(folder)) if os.access(path, os.R_OK)]
     # The directory may contain other files too.
     paths = [path for path in paths if _has_certificate(read_pem(path, read_file))]
-    found = [der for path in paths for der in authorities(path, read_file)]
+    found = [der for path in paths for der in read_ca_certificates(path, read_file)]
     if not found:
         raise ValueError("no CAs found")
     return found
@@ -154,7 +154,7 @@ def _files_below(folder: str) -> Iterator[str]:
         yield from (os.path.join(inside, name) for name in names)
 
 
-def pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes], str]:
+def read_key_pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes], str]:
     """Read a certificate chain and a private key from their files. Raises ValueError with the reason."""
     text = read_pem(certificate_path, read)
     try:

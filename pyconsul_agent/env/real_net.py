@@ -47,7 +47,7 @@ DATAGRAM_BYTES_MAX = 65536
 UDP_BUFFER_BYTES = 2 * 1024 * 1024
 
 
-def family_of(host: str) -> socket.AddressFamily:
+def address_family(host: str) -> socket.AddressFamily:
     """Return the address family of a numeric address, based on its syntax."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
@@ -157,7 +157,7 @@ class RealDatagrams:
             self._socket.close()
 
 
-class Refusal(asyncio.Protocol):
+class RejectingProtocol(asyncio.Protocol):
     """A protocol that aborts a connection for which there are not enough descriptors."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -188,7 +188,7 @@ class RealNet:
     def _admitting(self, factory: Factory) -> Factory:
         if not self._for_users:
             return factory
-        return lambda: factory() if has_room(TO_ACCEPT) else Refusal()
+        return lambda: factory() if has_room(TO_ACCEPT) else RejectingProtocol()
 
     async def listen(self, factory: Factory, host: str, port: int, *, tls: ssl.SSLContext | None = None) -> Listener:
         loop = asyncio.get_running_loop()
@@ -376,7 +376,7 @@ def bind_socket(kind: socket.SocketKind, network: str, host: str, port: int) -> 
     """Return a bound, non-blocking socket. An empty host means all IPv4 addresses. Raises NetError."""
     sock: socket.socket | None = None
     try:
-        sock = socket.socket(family_of(host), kind)
+        sock = socket.socket(address_family(host), kind)
         sock.setblocking(False)
         if kind == socket.SOCK_STREAM:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -54,7 +54,7 @@ class RealUDPServer:
         self._closed = False
         self._everywhere = self._local[0] in WILDCARDS
         if self._everywhere:
-            ask_for_local_address(sock)
+            enable_packet_info(sock)
         loop.add_reader(sock.fileno(), self._drain)
 
     @property
@@ -101,7 +101,7 @@ class RealUDPServer:
             try:
                 if self._everywhere:
                     data, ancillary, _, from_ = self._socket.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
-                    batch.append((data, from_, answer_from(ancillary)))
+                    batch.append((data, from_, source_address_cmsg(ancillary)))
                 else:
                     data, from_ = self._socket.recvfrom(DATAGRAM_BYTES_MAX)
                     batch.append((data, from_, None))
@@ -121,7 +121,7 @@ class RealUDPServer:
             self._socket.close()
 
 
-def ask_for_local_address(sock: socket.socket) -> None:
+def enable_packet_info(sock: socket.socket) -> None:
     """Ask the kernel to report each datagram's destination address. If it cannot, routing picks the reply's source."""
     is_ipv6 = sock.family == socket.AF_INET6
     level, option = (socket.IPPROTO_IPV6, IPV6_RECVPKTINFO) if is_ipv6 else (socket.IPPROTO_IP, IP_PKTINFO)
@@ -130,7 +130,7 @@ def ask_for_local_address(sock: socket.socket) -> None:
             sock.setsockopt(level, option, 1)
 
 
-def answer_from(ancillary: list[tuple[int, int, bytes]]) -> list[tuple[int, int, bytes]]:
+def source_address_cmsg(ancillary: list[tuple[int, int, bytes]]) -> list[tuple[int, int, bytes]]:
     """Return the ancillary data that makes a response originate from the request's destination address.
 
     Linux's `in_pktinfo` is (interface, address to send from, address in the header), `in6_pktinfo` is (address,

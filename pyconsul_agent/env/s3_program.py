@@ -21,7 +21,7 @@ from typing import Any
 from botocore import exceptions
 from botocore.config import Config
 
-from pyconsul_agent.env.aws_lookup import session_as_in_go
+from pyconsul_agent.env.aws_lookup import go_compatible_session
 
 ATTEMPTS = 2
 CONNECT_S, READ_S = 5.0, 20.0
@@ -69,7 +69,7 @@ class Bucket:
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._name = settings["bucket"]
         self._prefix = settings["prefix"]
-        session = session_as_in_go()
+        session = go_compatible_session()
         # Many compatible stores reject or mishandle the trailing checksums that botocore sends by default.
         os.environ.setdefault("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
         os.environ.setdefault("AWS_RESPONSE_CHECKSUM_VALIDATION", "when_required")

@@ -25,7 +25,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         """The value, size and expiry time of each entry, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
         self._in_work: dict[KeyT, asyncio.Event] = {}
-        """The keys whose values are being computed, at most one per caller of `once`."""
+        """The keys whose values are being computed, at most one per caller of `get_or_compute`."""
         self._pacer = Pacer()
         self.size = 0
 
@@ -49,14 +49,16 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         self._timer = self._timer or loop.call_later(KEPT_S, self._expire)
         return value
 
-    async def once(self, key: KeyT, make: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]) -> ValueT:
+    async def get_or_compute(
+        self, key: KeyT, make: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]
+    ) -> ValueT:
         """Return the cached value, computing it only once for concurrent callers.
 
         If the computing caller fails or is cancelled, the next takes over.
         """
         while (value := self.get(key)) is None and (done := self._in_work.get(key)) is not None:
             await done.wait()
-            await self._pacer.turn()  # there may be hundreds of waiters, and each has to process the value
+            await self._pacer.wait_turn()  # there may be hundreds of waiters, and each has to process the value
         if value is not None:
             return value
         done = self._in_work[key] = asyncio.Event()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-VARIABLE = "PYCONSUL_SHORTCUTS"
+ENV_VAR = "PYCONSUL_SHORTCUTS"
 
 
 def has_shortcuts(environ: Mapping[str, str]) -> bool:
     """Return whether the fast paths are enabled. If not, every request takes the general path."""
-    return environ.get(VARIABLE, "").lower() not in ("0", "false", "no", "off")
+    return environ.get(ENV_VAR, "").lower() not in ("0", "false", "no", "off")

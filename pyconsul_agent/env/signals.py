@@ -6,7 +6,7 @@ import asyncio
 import signal
 from collections.abc import Callable
 
-WORDS = {
+SIGNAL_NAMES = {
     signal.SIGINT: "interrupt",
     signal.SIGTERM: "terminated",
     signal.SIGHUP: "hangup",
@@ -16,18 +16,18 @@ WORDS = {
 
 
 def on_signals(caught: Callable[[str], None]) -> Callable[[], None]:
-    """Call `caught(word)` for each signal in `WORDS`. Return a function that restores the previous handlers.
+    """Call `caught(word)` for each signal in `SIGNAL_NAMES`. Return a function that restores the previous handlers.
 
     SIGPIPE is ignored, so that a peer closing its connection does not terminate the process.
     """
     loop = asyncio.get_running_loop()
-    before = {number: signal.getsignal(number) for number in WORDS}
-    for number, word in WORDS.items():
+    before = {number: signal.getsignal(number) for number in SIGNAL_NAMES}
+    for number, word in SIGNAL_NAMES.items():
         loop.add_signal_handler(number, caught, word)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
 
     def undo() -> None:
-        for number in WORDS:
+        for number in SIGNAL_NAMES:
             loop.remove_signal_handler(number)
             signal.signal(number, before[number])
 

@@ -10,14 +10,14 @@ import socket
 import time
 from collections.abc import Mapping
 
-VARIABLE = "NOTIFY_SOCKET"
+ENV_VAR = "NOTIFY_SOCKET"
 
 
 class SystemdNotifier:
     """Notifies systemd without raising or blocking, so that an unresponsive manager cannot stop the agent."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        path = environ.get(VARIABLE, "")
+        path = environ.get(ENV_VAR, "")
         self._path = f"\0{path[1:]}" if path.startswith("@") else path if path.startswith("/") else ""
 
     def ready(self) -> None:

@@ -35,7 +35,7 @@ class TaskOwner:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("task failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
 
-    async def ended(self) -> None:
+    async def wait_cancelled(self) -> None:
         """Wait for tasks that were cancelled individually. Cancelling them again would interrupt their cleanup."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
@@ -47,7 +47,7 @@ class TaskOwner:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def together(*works: Coroutine[Any, Any, object]) -> None:
+async def run_until_first_done(*works: Coroutine[Any, Any, object]) -> None:
     """Run the coroutines until one finishes, then cancel the others, wait for them, and raise its error, if any.
 
     Use this instead of a TaskGroup if the caller continues afterwards. See `env.timeouts`.
@@ -64,7 +64,7 @@ async def together(*works: Coroutine[Any, Any, object]) -> None:
             raise end
 
 
-async def all_of(works: Sequence[Coroutine[Any, Any, object]]) -> None:
+async def run_all(works: Sequence[Coroutine[Any, Any, object]]) -> None:
     """Run the coroutines concurrently to completion, then raise the error of the first that failed, in list order."""
     if len(works) == 1:
         await works[0]

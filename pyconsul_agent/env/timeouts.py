@@ -2,7 +2,8 @@
 
 Up to 3.11.3 (Debian 12 has 3.11.2), a task that was once cancelled and continued never gets TimeoutError again: the
 timeout's own cancellation propagates and ends the task. `asyncio.TaskGroup` leaves such a stale cancellation on its
-parent whenever a child fails while the group is exiting (fixed in 3.13), which is why `env.tasks.together` exists.
+parent whenever a child fails while the group is exiting (fixed in 3.13), which is why `env.tasks.run_until_first_done`
+exists.
 """
 
 from __future__ import annotations

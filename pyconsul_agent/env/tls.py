@@ -11,8 +11,8 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.env.pem import Read, UnreadableFile, authorities, certificates, load_pair, pair
-from pyconsul_agent.env.tls_client import outside_context, speak, verify_as_go
+from pyconsul_agent.env.pem import Read, UnreadableFile, certificates, load_pair, read_ca_certificates, read_key_pair
+from pyconsul_agent.env.tls_client import configure_context, system_trust_context, verify_as_go
 from pyconsul_agent.env.tls_names import ClientContext
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record, field, replace
@@ -140,7 +140,7 @@ class IssuedCertificate(Record):
     lifetime_s: float = 0.0
     """The lifetime of an enrollment certificate, which cannot be derived from its dates."""
 
-    def shown_by(self, material: TLSMaterial) -> TLSMaterial:
+    def apply_to(self, material: TLSMaterial) -> TLSMaterial:
         """Return a copy of `material` that presents this certificate."""
         return TLSMaterial(material.settings, material.authorities or self.authorities, self.chain, self.key)
 
@@ -157,10 +157,10 @@ class CheckTLS:
     def context(self, protocol: str, *, verify: bool) -> ssl.SSLContext:
         """Return the context for a check. `protocol` is the ALPN name, or empty for none."""
         if self._material is None:
-            return outside_context(protocol, verify=verify)
+            return system_trust_context(protocol, verify=verify)
         if (made := self._made.get((protocol, verify))) is None:
             made = self._made[protocol, verify] = self._material.client(check_hostname=verify, any_curve=True)
-            speak(made, protocol, verify=verify)
+            configure_context(made, protocol, verify=verify)
         return made
 
     def name(self, given: str, host: str) -> str:
@@ -256,7 +256,7 @@ def load_contexts(
         rpc = replace(rpc, verify_server_hostname=rpc.verify_server_hostname or issued.verify_server_hostname)
         for_rpc = TLSMaterial(rpc, trusted, issued.chain, issued.key)
         if not for_https.chain:
-            for_https = issued.shown_by(for_https)
+            for_https = issued.apply_to(for_https)
     for settings, material in ((rpc, for_rpc), (https, for_https)):
         if settings.verify_incoming and not material.chain and not is_issued:
             raise ConfigError(
@@ -285,11 +285,11 @@ def load_contexts(
 
 def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ssl.SSLContext | None:
     if issued is not None and material.settings.use_auto_cert and not material.chain:
-        material = issued.shown_by(material)
+        material = issued.apply_to(material)
     return material.server(verify=material.settings.verify_incoming, alpn=("h2",))
 
 
-def contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
+def file_contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
     """Return the current contents of the files, to detect whether `load_contexts` would build different contexts."""
     found = []
     for path in sorted({path for each in settings for path in _paths(files, each)}):
@@ -300,7 +300,7 @@ def contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
     return found
 
 
-def unreadable(files: Files, *settings: TLSSettings) -> list[str]:
+def unreadable_files(files: Files, *settings: TLSSettings) -> list[str]:
     """Return an error message for each configured file or directory that this user cannot read."""
     problems = []
     for each in settings:
@@ -323,13 +323,13 @@ def _paths(files: Files, settings: TLSSettings) -> list[str]:
 def _material(files: Files, settings: TLSSettings) -> TLSMaterial:
     material = TLSMaterial(settings, _authorities(files, settings), *_pair(files, settings))
     try:
-        return usable(material)
+        return validate_material(material)
     except ValueError as error:
         where = f"{settings.cert_file}, {settings.key_file}"
         raise ConfigError(f"Failed to load cert/key pair: {error} ({where})") from None
 
 
-def usable(material: TLSMaterial) -> TLSMaterial:
+def validate_material(material: TLSMaterial) -> TLSMaterial:
     """Return `material` if its key matches its certificate. Raises ValueError otherwise."""
     if material.chain:
         load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material.chain, material.key)
@@ -340,7 +340,7 @@ def _pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
     if not (settings.cert_file and settings.key_file):
         return [], ""
     try:
-        return pair(settings.cert_file, settings.key_file, bounded_reader(files))
+        return read_key_pair(settings.cert_file, settings.key_file, bounded_reader(files))
     except ValueError as error:
         raise ConfigError(f"Failed to load cert/key pair: {error}") from None
 
@@ -363,7 +363,7 @@ def _authorities(files: Files, settings: TLSSettings) -> list[bytes]:
 
 def _authorities_of(files: Files, path: str) -> list[bytes]:
     try:
-        return authorities(path, bounded_reader(files))
+        return read_ca_certificates(path, bounded_reader(files))
     except ValueError as error:
         about = f"Error loading from {path}" if isinstance(error, UnreadableFile) else "failed to parse PEM"
         raise ConfigError(f"{about}: {error}") from None
@@ -394,7 +394,7 @@ def _files_below(files: Files, folder: str) -> list[str]:
 # --- the world outside --------------------------------------------------------------------------------------------
 
 
-def for_calls(files: Files, settings: TLSSettings, name: str) -> AgentTLS:
+def load_outgoing_tls(files: Files, settings: TLSSettings, name: str) -> AgentTLS:
     """Load the TLS files configured for outgoing HTTP requests. Raises ConfigError.
 
     The server's certificate is verified against `name` instead of the host.

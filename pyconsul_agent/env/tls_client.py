@@ -33,14 +33,14 @@ def client_context(authorities: Sequence[bytes] = ()) -> ssl.SSLContext:
 
 
 @functools.cache
-def outside_context(protocol: str, *, verify: bool = True) -> ssl.SSLContext:
+def system_trust_context(protocol: str, *, verify: bool = True) -> ssl.SSLContext:
     """Return a context that trusts the system's CAs and offers `protocol` by ALPN. Cached, since the CAs take 1 MB."""
     context = client_context() if verify else ClientContext()
-    speak(context, protocol, verify=verify)
+    configure_context(context, protocol, verify=verify)
     return context
 
 
-def speak(context: ssl.SSLContext, protocol: str, *, verify: bool) -> None:
+def configure_context(context: ssl.SSLContext, protocol: str, *, verify: bool) -> None:
     """Offer `protocol` by ALPN, if one is named. Without `verify` any certificate is accepted."""
     if protocol:
         context.set_alpn_protocols([protocol])

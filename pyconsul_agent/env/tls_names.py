@@ -26,7 +26,7 @@ Check = Callable[[Connection], None]
 """Validates the peer after the handshake. Raises ssl.SSLError."""
 
 
-def covers(pattern: str, name: str) -> bool:
+def dns_name_matches(pattern: str, name: str) -> bool:
     """Return whether a certificate's DNS name, whose first label may be `*`, matches the host `name`."""
     if not (pattern.isascii() and name.isascii()):
         return False
@@ -47,12 +47,12 @@ def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
     if (address := _address(host)) is not None:
         if address in map(_address, alternative_names(certificate, "IP Address")):
             return
-    elif any(covers(pattern, host) for pattern in alternative_names(certificate, "DNS")):
+    elif any(dns_name_matches(pattern, host) for pattern in alternative_names(certificate, "DNS")):
         return
     reason = f"{'Hostname' if address is None else 'IP address'} mismatch, certificate is not valid for '{host}'."
     if certificate and "subjectAltName" not in certificate:
         subject = (value for part in certificate.get("subject", ()) for key, value in part if key == "commonName")
-        if any(covers(common_name, host) for common_name in subject):
+        if any(dns_name_matches(common_name, host) for common_name in subject):
             reason = "certificate relies on legacy Common Name field, use SANs instead"
     error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {reason}")
     error.verify_code, error.verify_message = HOSTNAME_MISMATCH, reason

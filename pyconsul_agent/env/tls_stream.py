@@ -27,7 +27,7 @@ UNRECOGNIZED_NAME = bytes.fromhex("15 0303 0002 02 70")
 """The alert sent by a server that has no certificate, and therefore no TLS context yet."""
 CUT_IN_HANDSHAKE = "closed by the peer during the TLS handshake"
 
-Finished = Callable[["TLSLayer", Exception | None], None]
+HandshakeCallback = Callable[["TLSLayer", Exception | None], None]
 """Called once with the handshake's error, or None on success. Only on success is the protocol above connected."""
 
 
@@ -64,7 +64,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self,
         above: asyncio.BaseProtocol,
         context: ssl.SSLContext,
-        finished: Finished,
+        finished: HandshakeCallback,
         *,
         server_side: bool,
         server_name: str | None = None,
@@ -82,7 +82,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._below: asyncio.Transport | None = None
         self.lost = False
         """Whether the underlying connection has closed."""
-        self._finished: Finished | None = finished
+        self._finished: HandshakeCallback | None = finished
         self._open = False
         """Whether the handshake has completed and the connection is still open."""
         self._closing = False
@@ -162,7 +162,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         if self._below is not None:
             self._below.close()
 
-    def answer_in_clear(self, data: bytes) -> None:
+    def send_plaintext(self, data: bytes) -> None:
         """Send unencrypted data to a client that does not speak TLS. The connection is closed afterwards."""
         if self._below is not None:
             self._below.write(data)
@@ -301,7 +301,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._below.set_write_buffer_limits(high, low)
 
 
-async def secure(
+async def upgrade_to_tls(
     streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
     context: ssl.SSLContext,
     *,

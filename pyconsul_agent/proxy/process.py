@@ -16,7 +16,7 @@ from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.proxy.config import EVERY_ADDRESS, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy, registered_config
 from pyconsul_agent.record import Record
@@ -56,11 +56,11 @@ async def _main(connection: Connection, options: Options, log: Log) -> None:
     undo = on_signals(lambda word: None if word == "hangup" else signals.release())
     try:
         async with Consul.of(connection) as consul, Proxy(Caller(consul), log) as proxy:
-            await together(_serve(proxy, Caller(consul), options, log), signals.acquire())
+            await run_until_first_done(_serve(proxy, Caller(consul), options, log), signals.acquire())
             proxy.listeners.remove_all()
             if proxy.listeners.connections:
                 log.info("Waiting for connections to close", count=proxy.listeners.connections, at_most=f"{DRAIN_S:g}s")
-            await together(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_S))
+            await run_until_first_done(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_S))
     finally:
         undo()
 

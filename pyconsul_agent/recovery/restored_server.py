@@ -16,7 +16,7 @@ from pyconsul_agent.config.enrolled import RESTORE_FILE
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, Removed, RPCError, reason_of
 from pyconsul_agent.hostport import endpoint
@@ -184,7 +184,7 @@ class RestoreRejoin:
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
             count = await self._census.take([], servers, pinned=trust.removed)
             self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
-            await all_of([self._call(address_of(server)[0], merges=False) for server in self._rival_addresses])
+            await run_all([self._call(address_of(server)[0], merges=False) for server in self._rival_addresses])
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         """Contact the previous cluster's machines until all have rejoined or the deadline passes.
@@ -284,7 +284,7 @@ class RestoreRejoin:
         hosts = [each for each in self._awaited.hosts if each and each not in taken]
         merges = merges and rules.is_authorized(self._own.trust.takeover)
         for at in range(0, len(hosts), CALLS_AT_ONCE):
-            await all_of([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
+            await run_all([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
 
     async def _call(self, host: str, merges: bool) -> None:
         """Prompt a machine to contact this server. A 0.3.0 machine only contacts members of its own gossip pool."""

@@ -13,7 +13,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken, TokenLinks
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.token_cache import RowCache
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import Forbidden
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
@@ -92,7 +92,7 @@ class TokenSource:
         except Forbidden:  # a cached role has lost a policy
             self._roles.clear()
             raise
-        return ResolvedToken(await paced(self._authorizers.build_in_steps(self._texts(token, links))), token, links)
+        return ResolvedToken(await run_paced(self._authorizers.build_in_steps(self._texts(token, links))), token, links)
 
     def with_rights(self, token: ACLToken, links: TokenLinks) -> ResolvedToken:
         """Return a token with its current rights. Replicated roles and policies take precedence over fetched ones."""

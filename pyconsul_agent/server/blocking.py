@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.env.pacing import WakeQueue, paced
+from pyconsul_agent.env.pacing import WakeQueue, run_paced
 from pyconsul_agent.record import MutableRecord, Record, fill
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.query_cache import QueryCache
@@ -83,7 +83,7 @@ class _Sleeper:
         if not self.done.done():
             self.done.set_result(True)
 
-    def late(self) -> None:
+    def on_deadline(self) -> None:
         """Wake the read because it has timed out."""
         if not self.done.done():
             self.done.set_result(False)
@@ -140,7 +140,7 @@ class Blocking:
         reply: ReplyT | Steps[ReplyT]
         if options.min_query_index <= 0:
             reply = query(WatchSet())
-            return self.finish(reply if isinstance(reply, QueryMeta) else await paced(reply))
+            return self.finish(reply if isinstance(reply, QueryMeta) else await run_paced(reply))
         threshold = Threshold(options.min_query_index)
         deadline = self.deadline(options)
         waits, basis = True, self._basis(options.token)
@@ -232,7 +232,7 @@ class Blocking:
     async def _in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:
         """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
         with self._store.watchers.journal() as commits:
-            reply = await paced(steps)
+            reply = await run_paced(steps)
         return reply, any(changes.meets(watch) for changes in commits)
 
     def finish(self, reply: ReplyT) -> ReplyT:

@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import (
     DecodeError,
@@ -149,8 +149,8 @@ class Dispatcher:
         if isinstance(outcome, _Remote):
             return outcome.body
         if method_name in LIST_METHODS:
-            return await paced(self.encoded_replies.encode(endpoint.method, request, outcome))
-        return await paced(encode_in_steps(outcome)) if rows_in(outcome) > LARGE else msgpack.encode(outcome)
+            return await run_paced(self.encoded_replies.encode(endpoint.method, request, outcome))
+        return await run_paced(encode_in_steps(outcome)) if rows_in(outcome) > LARGE else msgpack.encode(outcome)
 
     async def _screened(self, method: Method[Any, Any], body: bytes) -> bytes | None:
         """Authorize a large call before decoding it. Returns None if it may be decoded here.

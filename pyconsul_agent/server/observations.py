@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
 from pyconsul_agent.server.metadata import metadata_version
@@ -124,7 +124,7 @@ class ServerObserver:
         if index != self._scanned_index:
             issued = self._enrolling.lifetimes() if self._enrolling else ()
             self._lifetimes = (*_connect_lifetimes(core.store), *issued)
-            self._unattended = await paced(unattended(core.store))
+            self._unattended = await run_paced(unattended(core.store))
             self._scanned_index = index
 
 

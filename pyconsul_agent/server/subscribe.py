@@ -11,7 +11,7 @@ from contextlib import aclosing
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import PermissionRevoked, TokenResolver, effective_secret
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
@@ -88,7 +88,7 @@ class Subscriptions:
         # A position from before the token's last change was read with other permissions, and cannot be resumed.
         changed_at = basis_of(self._store, effective_secret(request.token)).changed_at
         if request.index < max(1, changed_at) or not reader.resume(request.index):
-            index, messages = await paced(feed.snapshot())
+            index, messages = await run_paced(feed.snapshot())
             if request.index:
                 messages.insert(0, encode_new_snapshot())
             await _send_all([*messages, encode_end_of_snapshot(max(index, changed_at))], send)

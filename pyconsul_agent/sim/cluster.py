@@ -17,7 +17,7 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import MutableRecord, field
@@ -125,7 +125,7 @@ class Node:
             self._watch(agent)
             await agent.start()
             self.started = True
-            await together(stop.wait(), leave.wait(), agent.finished.wait())
+            await run_until_first_done(stop.wait(), leave.wait(), agent.finished.wait())
             if leave.is_set() and not stop.is_set():
                 await self._leave_in_time(agent, stop)
             self.exit_codes.append(agent.exit_code)
@@ -148,7 +148,7 @@ class Node:
 
         with contextlib.suppress(TimeoutError, ConsulError):
             async with timeout(LEAVE_TIMEOUT_S):
-                await together(stop.wait(), leave())
+                await run_until_first_done(stop.wait(), leave())
 
     def _logs(self, options: Options, env: Env) -> LogStream:
         level = parse_level(options.log_level)

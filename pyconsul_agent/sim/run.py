@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.sim.certificates import secure
 from pyconsul_agent.sim.checkers import (
@@ -272,7 +272,7 @@ class SeedRun:
 
     async def scenario(self) -> None:
         """Run the whole scenario. Raises Violation, Unmet or SimError."""
-        await together(self._watch(), self._all())
+        await run_until_first_done(self._watch(), self._all())
 
     async def _all(self) -> None:
         self.cluster.start()

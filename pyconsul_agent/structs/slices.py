@@ -1,8 +1,8 @@
 """Splits work on many rows into slices, so that no request blocks the event loop.
 
-Such work is a generator (`Steps`) that yields between slices and returns its result. `env.pacing.paced` returns control
-to the event loop at each yield, while `whole` runs it without pausing. Work on at most `LARGE` rows never yields.
-Slices are counted in rows, not in time, so simulations are deterministic.
+Such work is a generator (`Steps`) that yields between slices and returns its result. `env.pacing.run_paced` returns
+control to the event loop at each yield, while `whole` runs it without pausing. Work on at most `LARGE` rows never
+yields. Slices are counted in rows, not in time, so simulations are deterministic.
 """
 
 from __future__ import annotations

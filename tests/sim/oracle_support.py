@@ -12,7 +12,7 @@ import base64
 import json
 import math
 
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.raft import Suffrage
 from tests.support.acl_cluster import API
@@ -102,7 +102,7 @@ class Oracle:
                 quiet_since.pop(node, None)
 
         while self._now() < deadline or (quiet_since and self._now() < deadline + QUIET_S + POLL_S):
-            await all_of([asyncio.sleep(POLL_S), *(poll(node) for node in self.members)])
+            await run_all([asyncio.sleep(POLL_S), *(poll(node) for node in self.members)])
             for node, since in quiet_since.items():
                 if self._now() - since >= QUIET_S and await self.findings(node) == []:
                     await self._test_all_is_well(node)

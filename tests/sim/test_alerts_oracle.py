@@ -10,7 +10,7 @@ import re
 
 import pytest
 
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.server.evidence import links
 from pyconsul_agent.server.notifications.episodes import Episodes, Timer
 from pyconsul_agent.server.notifications.heartbeat import Heartbeat
@@ -54,7 +54,7 @@ class Oracle:
         until = self._office.now() + duration_s
         while self._office.now() < until:
             probes = [*map(self._write_through, self._office.machines), *map(self._resolve, SERVICES)]
-            await all_of([asyncio.sleep(PROBE_S), *probes])
+            await run_all([asyncio.sleep(PROBE_S), *probes])
 
     async def _ask(self, node, line):
         try:
@@ -232,7 +232,7 @@ def run_outage(seed, outage=None):
         oracle, draw = Oracle(office), office.site.world.draw("outage")
         cause = outage or OUTAGES[seed % len(OUTAGES)]
         print(cause.__name__)
-        await all_of([cause(office, draw), oracle.watch(FAULT_S + 50)])
+        await run_all([cause(office, draw), oracle.watch(FAULT_S + 50)])
         assert oracle.long_outages
         for node in office.servers:
             node.host.disk.sync_delay_s = 0.0

@@ -8,7 +8,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.pem import certificates as der_of
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.runtime.enrollment.certificates import request_for
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -35,7 +35,9 @@ async def at_server_port(site, server, issued):
 async def at_https(site, node, issued):
     pair = der_of(issued["Certificate"]), issuing.key_pem(issued["Key"])
     context = TLSMaterial(TLSSettings(), der_of(issued["Authority"]), *pair).client(check_hostname=True)
-    return await secure(await open_stream(site.env.net, node.ip, 8501, timeout_s=1), context, server_name="localhost")
+    return await upgrade_to_tls(
+        await open_stream(site.env.net, node.ip, 8501, timeout_s=1), context, server_name="localhost"
+    )
 
 
 async def current(site):

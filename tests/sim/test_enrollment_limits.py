@@ -9,7 +9,7 @@ from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import serve_streams
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, exchange
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
@@ -67,7 +67,7 @@ def test_a_client_that_poses_as_a_server_gets_no_raft_no_call_and_no_place():
             dialed.append(await reader.readexactly(1))
             with contextlib.suppress(OSError):
                 context, hello = stolen.agent._tls.now.rpc_anonymous, await reader.read(9999)
-                reader, writer = await secure((reader, writer), context, server_side=True, received=hello)
+                reader, writer = await upgrade_to_tls((reader, writer), context, server_side=True, received=hello)
                 heard.append(await reader.read(9999))
             writer.transport.abort()
 

@@ -287,7 +287,7 @@ def test_a_rate_limit_is_a_finding_only_if_it_refuses(mode):
 def test_an_agent_without_file_descriptors_is_named(monkeypatch):
     async def scenario(idle):
         with monkeypatch.context() as patch:
-            patch.setattr(NoHost, "takes_clients", lambda host: not OWNER.get().name.startswith(idle.client.name))
+            patch.setattr(NoHost, "can_accept_clients", lambda host: not OWNER.get().name.startswith(idle.client.name))
             await idle.found("descriptors-exhausted", "critical", idle.client)
         await idle.until_well()
 

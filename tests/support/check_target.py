@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from pyconsul_agent.env.base import peer_of, serve_streams
+from pyconsul_agent.env.base import peer_address, serve_streams
 from pyconsul_agent.sim.env import make_env
 
 TARGET = "10.9.0.1"
@@ -27,7 +27,7 @@ class Target:
     async def _serve(self, reader, writer):
         try:
             path = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode()
-            self.asked[path].append((self.world.loop.time(), peer_of(writer)[0]))
+            self.asked[path].append((self.world.loop.time(), peer_address(writer)[0]))
             if self.before_answer is not None:
                 await self.before_answer()
             writer.write(b"HTTP/1.1 %d X\r\n\r\n%d" % (self.status, len(self.asked[path]) if self.counts else 0))

@@ -3,7 +3,7 @@
 import asyncio
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.shortcuts import VARIABLE
+from pyconsul_agent.env.shortcuts import ENV_VAR
 from pyconsul_agent.sim.certificates import secure
 from pyconsul_agent.sim.http_client import parse
 from tests.support.acl_cluster import API, DNS_PORT, simulate
@@ -75,7 +75,7 @@ class Example:
         nodes = self.site.cluster.nodes.values()
         await asyncio.gather(*(node.stop() for node in nodes))
         for node in nodes:
-            node.environ[VARIABLE] = str(int(shortcuts))
+            node.environ[ENV_VAR] = str(int(shortcuts))
         await self._run()
 
     async def _run(self):

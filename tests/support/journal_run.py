@@ -16,7 +16,7 @@ from collections import Counter
 from datetime import datetime
 from typing import Any
 
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.server.history.journal import WRITE_AFTER_S
 from pyconsul_agent.server.history.lifecycle import FOLDER
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, Node, Unmet
@@ -89,7 +89,7 @@ class JournalRun:
         # A server that crashes before its first journal write keeps values only from its restart onward.
         await asyncio.sleep(2 * WRITE_AFTER_S)
         readers = [self._read(number, prefix) for number, prefix in enumerate(("", "", "a/"))]
-        await together(self._faults_and_calm(), *readers, self._write_on())
+        await run_until_first_done(self._faults_and_calm(), *readers, self._write_on())
         for node in self._cluster.servers:
             await self._audit(node)
         self._cluster.probes.applied.clear()  # from here on an index may be used twice

@@ -18,7 +18,7 @@ pytest.register_assert_rewrite("conformance", "tests.support.agents")
 
 from pyconsul_agent import pytest_plugin  # noqa: E402
 from pyconsul_agent.embed import instance  # noqa: E402
-from pyconsul_agent.env.gc_pause import without_collections  # noqa: E402
+from pyconsul_agent.env.gc_pause import pause_gc  # noqa: E402
 from tests.support import images, network, programs  # noqa: E402
 from tests.support.addresses import claimed_net  # noqa: E402
 from tests.support.agents import Agent, Program, cluster  # noqa: E402
@@ -57,7 +57,7 @@ def pytest_configure() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """What the imports of tests make stays, so each worker would look for garbage in it in vain."""
-    with without_collections():
+    with pause_gc():
         return (yield)
 
 

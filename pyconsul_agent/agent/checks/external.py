@@ -19,7 +19,7 @@ from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, Thresholds
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
@@ -212,7 +212,7 @@ class ExternalChecks:
     async def _follow(self, agents: Sequence[str]) -> None:
         """Watch the catalog, and run the checks that are assigned to this agent out of `agents`."""
         index, known, is_first = 0, dict[str, bool](), True
-        await paced(self._share([each.row for each in self._running.values()], agents, known))
+        await run_paced(self._share([each.row for each in self._running.values()], agents, known))
         while True:
             request = ChecksInStateRequest(
                 datacenter=self._settings.datacenter,
@@ -235,7 +235,9 @@ class ExternalChecks:
                 if not (reply.health_checks or probed) and (known or is_first):
                     self._log.info("No checks were found on external nodes, or the token is not allowed to read them")
                 index, is_first, self._probed = reply.index, False, probed
-                known = await paced(self._share(_with_node_checks(reply.health_checks or (), probed), agents, known))
+                known = await run_paced(
+                    self._share(_with_node_checks(reply.health_checks or (), probed), agents, known)
+                )
             await sleep(LIST_PAUSE_S)
 
     async def _probed_nodes(self) -> dict[str, str]:

@@ -16,8 +16,8 @@ from typing import Any
 
 from pyconsul_agent.agent.cloud.settings import require_extra
 from pyconsul_agent.env.base import Blocking, Files, Process
-from pyconsul_agent.env.pem import authorities, pair, plain_text
-from pyconsul_agent.env.tls import TLSMaterial, TLSSettings, bounded_reader, usable
+from pyconsul_agent.env.pem import plain_text, read_ca_certificates, read_key_pair
+from pyconsul_agent.env.tls import TLSMaterial, TLSSettings, bounded_reader, validate_material
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record, field
@@ -104,14 +104,14 @@ class Credentials:
             except ValueError:
                 raise ValueError(f"{name} is not valid base64") from None
 
-        trusted = authorities(source("certificate-authority"), read) if source("certificate-authority") else []
+        trusted = read_ca_certificates(source("certificate-authority"), read) if source("certificate-authority") else []
         own = source("client-certificate")
-        chain, key = pair(own, source("client-key") or own, read) if own else ([], "")
+        chain, key = read_key_pair(own, source("client-key") or own, read) if own else ([], "")
         server = entry["server"].rstrip("/")
         server = server if "://" in server else f"https://{server}"
         return APIServerAccess(
             server,
-            usable(TLSMaterial(TLSSettings(), trusted, chain, key)),
+            validate_material(TLSMaterial(TLSSettings(), trusted, chain, key)),
             str(entry.get("tls-server-name") or ""),
             entry.get("insecure-skip-tls-verify") is True,
             # Like kubectl, never send credentials unencrypted.

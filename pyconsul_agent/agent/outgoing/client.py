@@ -18,7 +18,7 @@ from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, 
 from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import open_by_name
-from pyconsul_agent.env.net_errors import reason, tls_reason
+from pyconsul_agent.env.net_errors import error_text, tls_reason
 from pyconsul_agent.env.timeouts import timeout_at
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout
@@ -117,7 +117,7 @@ class Client:
         except ssl.SSLError as error:
             raise ConnectionLost(tls_reason(error)) from error
         except OSError as error:
-            raise ConnectionLost(reason(error)) from error
+            raise ConnectionLost(error_text(error)) from error
         return answer, reader
 
     async def _connect(self, request: Request, url: URL, proxy: URL | None, end: float) -> Stream:
@@ -176,5 +176,5 @@ async def _finish(answer: ResponseParser, reader: asyncio.StreamReader, end: flo
     except TimeoutError:
         return NO_END
     except OSError as error:
-        return reason(error)
+        return error_text(error)
     return answer.problem or None

@@ -13,7 +13,7 @@ from typing import Any
 from pyconsul_agent.agent.outgoing.client import READ_BYTES, Client, ResponseHead
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import BODY_BYTES_MAX, BodySink, HeadBuffer
-from pyconsul_agent.env.net_errors import reason
+from pyconsul_agent.env.net_errors import error_text
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 
@@ -144,7 +144,7 @@ class DockerEngine:
             is_garbled = isinstance(error.__cause__, DecodeError)
             raise self._failure("the response is not HTTP" if is_garbled else str(error).rpartition(": ")[2]) from error
         except OSError as error:
-            raise self._failure(reason(error)) from error
+            raise self._failure(error_text(error)) from error
 
     def _decoded(self, data: bytes) -> Any:
         try:

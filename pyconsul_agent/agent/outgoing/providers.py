@@ -12,7 +12,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
-from pyconsul_agent.env.pem import authorities
+from pyconsul_agent.env.pem import read_ca_certificates
 from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, TLSMaterial, TLSSettings
 from pyconsul_agent.errors import NetError
 
@@ -83,7 +83,7 @@ def _trusting(ca_cert: str) -> AgentTLS:
     if not ca_cert:
         return AgentTLS()
     try:
-        trusted = authorities("it", lambda _: ca_cert.encode("utf-8", "replace"))
+        trusted = read_ca_certificates("it", lambda _: ca_cert.encode("utf-8", "replace"))
     except ValueError as error:
         raise NetError(f"could not parse CA PEM value successfully: {error}") from None
     return AgentTLS(Contexts(checks=CheckTLS(TLSMaterial(TLSSettings(), trusted))))

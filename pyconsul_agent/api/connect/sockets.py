@@ -10,7 +10,7 @@ import socket
 from pathlib import Path
 
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
-from pyconsul_agent.env.real_net import bind_socket, connect_socket, family_of, set_stream_options
+from pyconsul_agent.env.real_net import address_family, bind_socket, connect_socket, set_stream_options
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
@@ -46,7 +46,7 @@ async def dial(address: Address) -> socket.socket:
 
 
 async def _connected(address: Address) -> socket.socket:
-    sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else family_of(address[0]))
+    sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else address_family(address[0]))
     try:
         sock.setblocking(False)
         if isinstance(address, str):

@@ -10,7 +10,7 @@ from pyconsul_agent.agent.cache import HEALTH_NODES, NODE_SERVICES, QUERY_EXECUT
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import Forbidden, NoPathToDatacenter, RPCError, UnknownMethod, UnknownQuery
 from pyconsul_agent.interfaces.dns import large, resolve
@@ -370,11 +370,11 @@ class Lookups:
     async def _many_rows(
         self, query: Query, rows: Sequence[CheckServiceNode], asked: RecordContext, depth: int
     ) -> Outcome:
-        rows = await paced(large.distinct(rows, asked))
-        hosts = await paced(in_slices(rows, lambda part: resolve.hosts(part, asked)))
+        rows = await run_paced(large.distinct(rows, asked))
+        hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts(part, asked)))
         chased = await self._chase(list(dict.fromkeys(hosts)), asked.type, depth)
         outcome = Outcome(
-            NOERROR, await paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
+            NOERROR, await run_paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
         )
         enough = large.enough_for_udp(query, asked)
         if not outcome.answers:

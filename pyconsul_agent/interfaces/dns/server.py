@@ -16,10 +16,10 @@ from pyconsul_agent.agent.cache import Cache
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.env import inline
-from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_of, serve_streams
+from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_address, serve_streams
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
@@ -64,7 +64,7 @@ class _PendingQuery:
         self.job: inline.Job | None = None
         self.is_late = False
 
-    def late(self) -> None:
+    def on_deadline(self) -> None:
         """Cancel the query because its deadline has passed."""
         self.is_late = True
         if self.job is not None:
@@ -184,8 +184,8 @@ class DNSServer:
         """Serve a client's TCP connection until it closes."""
         task = asyncio.current_task()
         assert task is not None
-        peer = peer_of(writer)
-        if not self._clients.take(peer[0]):
+        peer = peer_address(writer)
+        if not self._clients.try_acquire(peer[0]):
             self._log.debug("too many DNS connections", peer=peer[0])
             writer.close()
             return
@@ -212,7 +212,7 @@ class DNSServer:
                         raise EOFError
                     unread += data
             patience_s = TCP_IDLE_S
-            replies: list[inline.Pending[bytes | None]] = [inline.Pending(loop) for _ in queries]
+            replies: list[inline.PendingResult[bytes | None]] = [inline.PendingResult(loop) for _ in queries]
             # Start the queries from a callback, because jobs can only start immediately outside a task.
             loop.call_soon(self._answer_stream, queries, replies, peer)
             for pending in replies:
@@ -221,7 +221,9 @@ class DNSServer:
             async with timeout(TCP_WRITE_S):
                 await writer.drain()
 
-    def _answer_stream(self, queries: list[bytes], replies: list[inline.Pending[bytes | None]], peer: Address) -> None:
+    def _answer_stream(
+        self, queries: list[bytes], replies: list[inline.PendingResult[bytes | None]], peer: Address
+    ) -> None:
         for data, pending in zip(queries, replies, strict=True):
             query = (parse_usual_query(data) or parse_query(data)) if self._sockets else None
             self._answer(query, data, peer, pending.set, tcp=True)
@@ -282,7 +284,7 @@ class DNSServer:
             return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else failure(query)
         finally:
             self._meter.answered(self._now() - began, reverse=reverse)
-        reply = await paced(finish_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
+        reply = await run_paced(finish_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
         if self._prepared is not None and stamp is not None and (source := source_of(outcome, reply)) is not None:
             self._prepared.put(data, stamp, query, source, reverse=reverse)
         return reply

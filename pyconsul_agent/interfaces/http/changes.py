@@ -191,7 +191,7 @@ class Changes(ServerHandlers):
     async def _rendered(self, form: Form, reply: IndexedChanges, style: Style) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if rows_in(reply.changes) > FEW_ROWS:
-            await self._pacer.turn()
+            await self._pacer.wait_turn()
         last = self._last.get(how := (form, style.values, style.histories))
         if last is None or last[0] is not reply:
             last = self._last[how] = reply, form(reply, style)
@@ -271,7 +271,7 @@ class Changes(ServerHandlers):
             if reply.index < index:
                 raise RPCError(f"the leader has not applied index {index} yet")
             changes = reply.changes or ()
-            await self._pacer.turn()
+            await self._pacer.wait_turn()
             for at, change in enumerate(changes):
                 if change.index == index and _mark(change) == mark:
                     return replace(reply, changes=changes[at + 1 :])
@@ -289,7 +289,7 @@ class Changes(ServerHandlers):
         comma = b""
         while True:
             for batch in batches(reply.changes or ()):
-                await self._pacer.turn()
+                await self._pacer.wait_turn()
                 yield comma + gojson.encode([change_json(change, style) for change in batch]).rstrip()[1:-1]
                 comma = b","
             if not reply.rest:
@@ -305,10 +305,10 @@ class Changes(ServerHandlers):
         asked = replace(asked, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
             if _is_large(reply, SLICE):
-                await self._pacer.turn()
+                await self._pacer.wait_turn()
                 for piece in _event_pieces(reply, style):
                     yield piece
-                    await self._pacer.turn()
+                    await self._pacer.wait_turn()
             else:
                 yield await self._rendered(_events, reply, style)
             try:

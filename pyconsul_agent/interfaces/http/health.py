@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from pyconsul_agent.agent import cache
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
 from pyconsul_agent.interfaces.http.catalog import known_peer, service_json, service_request
@@ -129,7 +129,7 @@ class Health(CachingHandlers):
         passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
         each = _later_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE or rendering is None:
-            rows = await paced(only_passing(nodes)) if passing else nodes
+            rows = await run_paced(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=each)
         render = partial(_instances_json, nodes, passing, pretty, each)
         body = rendering.get((bool(nodes), passing, pretty), render)

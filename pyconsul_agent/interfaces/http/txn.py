@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.acl.access import TXN_READS, TXN_WRITES
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.interfaces.http.kv import validate_key
 from pyconsul_agent.interfaces.http.later_members import later_service
 from pyconsul_agent.interfaces.http.params import (
@@ -120,7 +120,7 @@ class Transactions:
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Return each result under the name of its kind, or None if the transaction failed."""
         shown = partial(_result, self._defaults.presented.empty_peer_fields)
-        return None if reply.errors else await paced(mapped(reply.results or (), shown))
+        return None if reply.errors else await run_paced(mapped(reply.results or (), shown))
 
     def _answer(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if shown["Errors"] else 200

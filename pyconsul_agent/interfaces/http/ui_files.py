@@ -140,7 +140,7 @@ def _resolved(folder: str) -> Path:
 def _source(name: str) -> str:
     from pyconsul_agent.env import package_files
 
-    return package_files.text(f"{package_files.UI}/{name}")
+    return package_files.read_text(f"{package_files.UI}/{name}")
 
 
 def _type_of(name: str) -> str:

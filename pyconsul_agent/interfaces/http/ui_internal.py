@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from pyconsul_agent.acl.access import ANYONE, VALID
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
@@ -133,7 +133,7 @@ class InternalUI(ServerHandlers):
         for state in ("critical", "warning"):
             asked = ChecksInStateRequest(**fields, state=state)
             found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
-            node_checks += await paced(mapped(found.health_checks or (), check_json))
+            node_checks += await run_paced(mapped(found.health_checks or (), check_json))
         shown = Ordered(await _summarize(request, service_health, reply.nodes or ()))
         shown.update(NodeChecks=node_checks, **rights)
         return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
@@ -157,7 +157,7 @@ class InternalUI(ServerHandlers):
         ]
         datacenter = datacenter_of(request, self._defaults)
         linked = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
-        found = await paced(summaries(rows, presented=self._defaults.presented, also=linked))
+        found = await run_paced(summaries(rows, presented=self._defaults.presented, also=linked))
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
         for each in found:
             del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
@@ -249,8 +249,8 @@ class InternalUI(ServerHandlers):
 async def _summarize(request: Request, summarize: Callable[..., Steps[T]], *lists: Sequence[object]) -> T:
     """Return `summarize(*lists)`, from the cache if the lists are unchanged. The result must not be modified."""
     if request.lists is None:
-        return await paced(summarize(*lists))
-    return await paced(request.lists.summary(request.list_key, summarize, *lists))
+        return await run_paced(summarize(*lists))
+    return await run_paced(request.lists.summary(request.list_key, summarize, *lists))
 
 
 def node_json(row: NodeInfo) -> NodeInfo:

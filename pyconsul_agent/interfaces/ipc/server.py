@@ -14,7 +14,7 @@ from typing import Any
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.authorizer import MANAGE
 from pyconsul_agent.acl.resolved import PermissionRevoked
-from pyconsul_agent.env.base import Listener, Net, peer_of, stream_protocol
+from pyconsul_agent.env.base import Listener, Net, peer_address, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
@@ -126,7 +126,7 @@ class IPCServer:
         return stream_protocol(self._serve_unix, asyncio.StreamReader(limit=READ_BYTES))
 
     async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        host, port = peer_of(writer)
+        host, port = peer_address(writer)
         await self._serve(reader, writer, f"{host}:{port}")
 
     async def _serve_unix(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -135,7 +135,7 @@ class IPCServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
         address = name.rpartition(":")[0]
-        if self._stopping or not self._shares.take(address):
+        if self._stopping or not self._shares.try_acquire(address):
             self._log.debug("Connection refused", from_=name, connections=len(self._connections))
             await _close(writer)
             return

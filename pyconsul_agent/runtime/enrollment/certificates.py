@@ -89,7 +89,7 @@ def read_peer(der: bytes) -> tuple[str, list[str]]:
         found = x509.load_der_x509_certificate(der)
         names = issuing.extension(found, x509.SubjectAlternativeName)
         return fingerprint(found.public_key()), names.get_values_for_type(x509.DNSName) if names else []
-    except issuing.MALFORMED:
+    except issuing.PARSE_ERRORS:
         raise ValueError("the certificate is malformed") from None
 
 
@@ -129,7 +129,7 @@ def proven_key(request: str, server: str) -> PublicKey:
             problem = "is not signed by its key"
         else:
             return found.public_key()
-    except issuing.MALFORMED:
+    except issuing.PARSE_ERRORS:
         problem = "is malformed"
     raise ValueError(f"the certificate request {problem}")
 
@@ -145,7 +145,7 @@ def _is_signed(certificate: x509.Certificate, authorities: Sequence[x509.Certifi
     for authority in authorities:
         try:
             certificate.verify_directly_issued_by(authority)
-        except (InvalidSignature, *issuing.MALFORMED):
+        except (InvalidSignature, *issuing.PARSE_ERRORS):
             continue
         return True
     return False

@@ -12,7 +12,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Clock, Net, open_stream
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, UnknownMethod, received_error
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
@@ -146,7 +146,7 @@ class Exchange:
         try:
             async with timeout(GREETING_TIMEOUT_S):
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
-                reader, writer = await secure((reader, writer), self._context, server_name=self._server_name)
+                reader, writer = await upgrade_to_tls((reader, writer), self._context, server_name=self._server_name)
                 greeting = await _call(reader, writer, GREET, Empty())
             yield (reader, writer), self._proven(writer, greeting, authorities, pinned)
         except TimeoutError:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.base import uuid_of
+from pyconsul_agent.env.base import format_uuid
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, vouchers
 from pyconsul_agent.runtime.enrollment.certificates import BACKDATED_S
@@ -38,7 +38,7 @@ def first_trust(datacenter: str, domain: str, founder: str, now: int, token_byte
 
 def token_secret(seed: str, purpose: str) -> str:
     """Derive the secret of an ACL token from a seed and a purpose."""
-    return uuid_of(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
+    return format_uuid(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
 
 
 def admin_secret(trust: Trust) -> str:

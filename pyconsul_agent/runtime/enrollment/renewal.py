@@ -10,7 +10,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.capabilities import PROOF_TAG
 from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, reason_of
 from pyconsul_agent.hostport import endpoint
@@ -141,7 +141,7 @@ class Renewal:
         a server that no longer exists.
         """
         while True:
-            await together(self._follow_servers(), self._until_taken_over())
+            await run_until_first_done(self._follow_servers(), self._until_taken_over())
             self.error = ""
 
     async def _until_taken_over(self) -> None:
@@ -187,7 +187,7 @@ class Renewal:
                 is_behind = newest > self._identity_store.trust.generation
                 await sleep(PAUSE_S)
 
-        await together(asked(), overtaken())
+        await run_until_first_done(asked(), overtaken())
         return replies[0] if replies else await self.ask()
 
     async def ask(self, wait_s: float = 0.0) -> GrantReply | None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.env.base import Net, open_stream, peer_of, stream_protocol
+from pyconsul_agent.env.base import Net, open_stream, peer_address, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout, timeout_at
@@ -93,11 +93,11 @@ class GossipStreams:
         return stream_protocol(self._accept, asyncio.StreamReader(limit=READ_BYTES))
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = peer_of(writer)
+        peer = peer_address(writer)
         if self._is_closed:
             writer.transport.abort()
             return
-        if not self._accepted.take(peer[0]):
+        if not self._accepted.try_acquire(peer[0]):
             self._log.error("Too many pending push/pull requests", from_=endpoint(*peer))
             writer.transport.abort()
             return

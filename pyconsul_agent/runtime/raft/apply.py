@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.raft.types import Answer
 from pyconsul_agent.record import MutableRecord
@@ -120,9 +120,9 @@ class Applier:
         self._results: dict[int, object] = {}
         self._failure: Exception | None = None
 
-    def expect(self, ticket: int, *, proposal: bool = False) -> Pending[Outcome]:
+    def expect(self, ticket: int, *, proposal: bool = False) -> PendingResult[Outcome]:
         """Return an awaitable for the ticket's Answer and, for a proposal, the state machine's result."""
-        pending: Pending[Outcome] = Pending(self._loop)
+        pending: PendingResult[Outcome] = PendingResult(self._loop)
         self.on_end(ticket, lambda answer, result: pending.set((answer, result)), proposal=proposal)
         return pending
 

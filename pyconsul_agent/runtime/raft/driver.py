@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.env.base import Clock, Worker
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
@@ -126,7 +126,7 @@ class RaftNode(RaftStatus):
         self._stored = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
         self._requests = OpenRequests()
-        self._unproven: list[Pending[Answer]] = []
+        self._unproven: list[PendingResult[Answer]] = []
         self._admission = Admission()
         self._watch = LeadershipWatch()
         self._observed = Configuration()
@@ -327,7 +327,7 @@ class RaftNode(RaftStatus):
         self._meter.verified.add()
         if not self._unproven:
             self._loop.call_soon(self._begin_round)
-        pending: Pending[Answer] = Pending(self._loop)
+        pending: PendingResult[Answer] = PendingResult(self._loop)
         self._unproven.append(pending)
         await self._applier.reached(index_of((await pending, None)))
 

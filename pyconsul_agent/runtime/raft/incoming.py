@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
 from pyconsul_agent.raft.types import Reply
@@ -100,7 +100,7 @@ class Incoming:
         peer = _Peer(peer_text)
         replies: asyncio.Queue[asyncio.Future[Reply]] = asyncio.Queue(UNANSWERED_MAX)
         try:
-            await together(self._read(reader, peer, replies), _write(writer, replies))
+            await run_until_first_done(self._read(reader, peer, replies), _write(writer, replies))
         except LOST as error:
             level = self._log.debug if isinstance(error, ConnectionLost | OSError) else self._log.warn
             level("incoming raft connection ended", peer=peer.text, error=describe(error))

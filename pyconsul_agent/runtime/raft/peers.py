@@ -18,7 +18,7 @@ from typing import Protocol
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner, together
+from pyconsul_agent.env.tasks import TaskOwner, run_until_first_done
 from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout, StorageError
 from pyconsul_agent.raft.types import Request
@@ -399,7 +399,7 @@ class Lane(MutableRecord, eq=False):
         self.peers.opened(server.id)
         try:
             async with timeout(None) as self._deadline:
-                await together(self._write(writer), self._read(reader, server))
+                await run_until_first_done(self._write(writer), self._read(reader, server))
         except LOST as error:
             self.peers.log.debug("raft connection ended", peer=server.id, error=describe(error))
             if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, AnotherServer):

@@ -14,8 +14,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import RPC_PROTOCOLS, AgentTLS
-from pyconsul_agent.env.tls_names import alternative_names, covers
-from pyconsul_agent.env.tls_stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, NotTLS, secure
+from pyconsul_agent.env.tls_names import alternative_names, dns_name_matches
+from pyconsul_agent.env.tls_stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, NotTLS, upgrade_to_tls
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
@@ -117,7 +117,7 @@ class Acceptor:
                     self._refused("failed to read byte", peer=peer, error="tls: no certificates configured")
                     writer.write(UNRECOGNIZED_NAME)
                     return None
-                return await secure(
+                return await upgrade_to_tls(
                     (reader, writer),
                     context,
                     server_side=True,
@@ -181,7 +181,7 @@ class Acceptor:
             return True
         wanted = self._tls.server_name(self._datacenter)
         names = alternative_names(shown, "DNS")
-        if any(covers(name, wanted) for name in names):
+        if any(dns_name_matches(name, wanted) for name in names):
             return True
         self._refused(
             f"AuthorizeServerConn failed certificate validation for certificate with a SAN.DNSName of {wanted}",

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from functools import partial
 from typing import Any, TypeVar
 
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 from pyconsul_agent.errors import DecodeError
@@ -43,7 +43,7 @@ class ReplyDecoder:
         try:
             if EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX and self._may_be_shared(method, request, data):
                 decode = partial(self._decode_in_slices, method, request, data)
-                reply: ReplyT = await self._replies.once((method.name, data), decode, lambda _: len(data))
+                reply: ReplyT = await self._replies.get_or_compute((method.name, data), decode, lambda _: len(data))
                 return reply
             if len(data) > LARGE_BYTES:
                 return await self._decode_in_slices(method, request, data)
@@ -56,7 +56,7 @@ class ReplyDecoder:
         runs = None if key is None else self._runs.get(key)
         if runs is None and key is not None and self._runs.admits(key):
             runs = DecodedRuns(REPLY_BYTES_MAX)
-        reply = await paced(decode_in_steps(method.reply, data, runs))
+        reply = await run_paced(decode_in_steps(method.reply, data, runs))
         if runs is not None:
             self._runs.put(key, runs, DECODED_FACTOR * min(len(data), REPLY_BYTES_MAX))
         return reply

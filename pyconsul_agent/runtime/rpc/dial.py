@@ -11,7 +11,7 @@ from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Net, open_stream
 from pyconsul_agent.env.net_errors import dial_failure, tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -57,7 +57,7 @@ class ServerDialer:
             name = self._tls.server_name(datacenter or self._datacenter) if named else None
             try:
                 async with timeout(timeout_s):
-                    streams = await secure(
+                    streams = await upgrade_to_tls(
                         streams, contexts.rpc_calls, server_name=name, reader=kind(limit=STREAM_BUFFER_BYTES)
                     )
             except TimeoutError as error:

@@ -7,12 +7,12 @@ import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, Listener, Net, peer_of, stream_protocol
+from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, Listener, Net, peer_address, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
@@ -55,8 +55,8 @@ class GRPCPort:
         """Listen on TCP, or on a host `unix:///path` with `mode` and `owner`, and return the port. Raises NetError."""
 
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            address = peer_of(writer)[0]
-            if not self._shares.take(address):
+            address = peer_address(writer)[0]
+            if not self._shares.try_acquire(address):
                 self._throttled.say(self._log.warn, "gRPC connection limit reached", peer=address)
                 writer.transport.abort()
                 return
@@ -81,7 +81,7 @@ class GRPCPort:
         await self._connections.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: ContextNow | None) -> None:
-        peer = peer_of(writer)
+        peer = peer_address(writer)
         name = f"{peer[0]}:{peer[1]}"
         try:
             server = None
@@ -91,7 +91,7 @@ class GRPCPort:
                     context, server = (self.claim and self.claim(hello)) or (tls(), None)
                     if context is None:
                         raise ConnectionError("tls: no certificates configured")
-                    reader, writer = await secure((reader, writer), context, server_side=True, received=hello)
+                    reader, writer = await upgrade_to_tls((reader, writer), context, server_side=True, received=hello)
             if server is None:
                 server = self._server = self._server or self._make_server()
             await server.serve(reader, writer, peer)

@@ -171,7 +171,7 @@ class _Connection:
         """Count a new call, or return the error that rejects it."""
         paths = (*self._server.methods, *self._server.duplex, *self._server.unary)
         if path in paths:
-            if self._server.shares.take(self._address):
+            if self._server.shares.try_acquire(self._address):
                 return None
             self._server.log.warn("gRPC call limit reached", peer=self._peer)
             return GRPCError(Status.RESOURCE_EXHAUSTED, "too many concurrent calls")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import SupportsIndex
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.wire import yamux, yamux_frames
@@ -50,7 +50,7 @@ class MuxStream:
         self._pieces: deque[bytes] = deque()
         self._finished = False
         self._error: str | None = None
-        self._changed: Pending[None] | None = None
+        self._changed: PendingResult[None] | None = None
         self.on_lost: Callable[[], object] | None = None
         """Called once when the stream or its session breaks."""
         self.tap: Callable[[bytes], None] | None = None
@@ -119,7 +119,9 @@ class MuxStream:
         self._connection.discard(self)
 
     async def _wait(self) -> None:
-        self._changed = self._changed or Pending(asyncio.get_running_loop())  # `Pending` allows only one waiter
+        self._changed = self._changed or PendingResult(
+            asyncio.get_running_loop()
+        )  # `PendingResult` allows only one waiter
         await self._changed
 
     # called by the connection

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import NamedTuple, TypeVar
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
@@ -120,7 +120,7 @@ class RPCPool:
         If `shared`, equal calls in the same loop iteration are sent as one.
         """
         session = self.open_session(server) or await self._session(server)
-        pending: Pending[bytes | RPCError] = Pending(session.loop)
+        pending: PendingResult[bytes | RPCError] = PendingResult(session.loop)
         timeout_s = timeout_s if timeout_s > 0 else self.call_timeout_s
         call = session.call(method_name, body, timeout_s, pending.set, shared=shared)
         try:

@@ -58,7 +58,7 @@ class ServedSession:
             return
         stream.on_lost = None
         self._connection.accept(stream)
-        if self.requests.streams.take(self.peer[0]):
+        if self.requests.streams.try_acquire(self.peer[0]):
             self._served[served := _ServedStream(self, stream)] = None
             served.listen()
         else:

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_of, stream_protocol
+from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_address, stream_protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
@@ -116,8 +116,8 @@ class RPCServer:
         return stream_protocol(self._on_connection, DirectReader(limit=STREAM_BUFFER_BYTES), PortProtocol)
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = peer_of(writer)
-        if not self._connections.take(peer[0]):
+        peer = peer_address(writer)
+        if not self._connections.try_acquire(peer[0]):
             self.limit_log.met(peer[0], "limits.rpc_max_conns_per_client")
             writer.transport.abort()
             return

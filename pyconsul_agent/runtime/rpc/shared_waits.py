@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.pacing import WakeQueue
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
@@ -44,9 +44,9 @@ class _Follower:
     __slots__ = ("woken",)
 
     def __init__(self) -> None:
-        self.woken: Pending[Any] = Pending(asyncio.get_running_loop())
+        self.woken: PendingResult[Any] = PendingResult(asyncio.get_running_loop())
 
-    def late(self) -> None:
+    def on_deadline(self) -> None:
         """Wake the waiting caller when its own timeout expires."""
         self.woken.set(_NoReply.READ_NOW)
 

@@ -18,7 +18,7 @@ from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import may_send_call
 from pyconsul_agent.acl.methods import KEY_LIST_POLICY, METHODS
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import fields, fill, replace
 from pyconsul_agent.runtime.raft.proposals import acting_as
@@ -113,7 +113,7 @@ class Guard:
             is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
                 is_large = rights is not MANAGE and rows_in(reply) > LARGE
-                reply, filtered = await paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
+                reply, filtered = await run_paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
             if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):
                 fill(reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(who, request))
             return reply

@@ -22,7 +22,7 @@ from pyconsul_agent.acl.policies import (
 from pyconsul_agent.acl.resolved import ANONYMOUS, PermissionCheck, ResolvedToken, effective_secret
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound
 from pyconsul_agent.runtime.token_source import TokenSource
@@ -149,7 +149,7 @@ class ServerTokens:
         # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
         # look it up again afterwards.
         while found is None and (token := self._stored(secret)) is not None:
-            await paced(self._authorizers.build_in_steps(texts_of(self._store, token, self._datacenter)))
+            await run_paced(self._authorizers.build_in_steps(texts_of(self._store, token, self._datacenter)))
             found = self.resolve_nowait(secret)
         if found is not None:
             return found

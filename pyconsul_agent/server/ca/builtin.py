@@ -72,7 +72,7 @@ class BuiltinProvider:
 
     async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
         signer, serial = await self._signer(root), await self._tables.next_serial()
-        await self._pacer.turn()  # one commit can wake many signing requests together
+        await self._pacer.wait_turn()  # one commit can wake many signing requests together
         template = issuing.Template(
             serial=serial,
             subject=issuing.common_name(leaf_name(request.identity)),

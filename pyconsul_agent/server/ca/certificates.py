@@ -109,7 +109,7 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
         raise ValueError("the root certificate has a path length of 0, so it cannot sign an intermediate CA")
     try:
         certificate.verify_directly_issued_by(parent)
-    except (InvalidSignature, *issuing.MALFORMED):
+    except (InvalidSignature, *issuing.PARSE_ERRORS):
         raise ValueError("the intermediate certificate is not signed by the active root") from None
 
 
@@ -125,7 +125,7 @@ def is_issued_under(text: str, root: CARoot) -> bool:
     for parent in _all_of(root.root_cert):
         try:
             certificate.verify_directly_issued_by(parent)
-        except (InvalidSignature, *issuing.MALFORMED):
+        except (InvalidSignature, *issuing.PARSE_ERRORS):
             continue
         return True
     return False
@@ -134,7 +134,7 @@ def is_issued_under(text: str, root: CARoot) -> bool:
 def _all_of(text: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(text.encode()) if text.strip() else []
-    except issuing.MALFORMED:
+    except issuing.PARSE_ERRORS:
         raise ValueError("a certificate in the chain is malformed") from None
 
 

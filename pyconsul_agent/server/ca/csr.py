@@ -61,7 +61,7 @@ def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralN
         csr = x509.load_pem_x509_csr(data)
         names = list(issuing.extension(csr, x509.SubjectAlternativeName) or ())
         key, signed = csr.public_key(), csr.is_signature_valid
-    except issuing.MALFORMED:
+    except issuing.PARSE_ERRORS:
         raise ValueError("CSR is malformed") from None
     if not signed:
         raise ValueError("CSR has an invalid signature")

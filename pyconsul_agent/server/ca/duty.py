@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
@@ -97,7 +97,7 @@ class CADuty:
 
     async def run(self) -> None:
         """Retry until the CA exists, then maintain it and its provider's credentials."""
-        await together(self._maintain(), self._keep_credentials())
+        await run_until_first_done(self._maintain(), self._keep_credentials())
 
     async def _keep_credentials(self) -> None:
         """Renew the provider's credentials. This runs separately, because maintenance pauses may outlast a token."""

@@ -34,7 +34,7 @@ class Signing:
 
     async def leaf(self, csr: str, who: ResolvedToken) -> IssuedCert:
         """Issue a leaf certificate for a service or an agent."""
-        await self._pacer.turn()
+        await self._pacer.wait_turn()
         config, _, provider = self._authority.active()
         try:
             request = self._admitted(read_request(csr, self._server_name), who, trust_domain(config.cluster_id))
@@ -43,7 +43,7 @@ class Signing:
         except ValueError as error:
             raise RPCError(str(error)) from None
         index = await self._tables.count_leaf(self._datacenter)
-        await self._pacer.turn()
+        await self._pacer.wait_turn()
         return issued(leaf, request.identity, root, index)
 
     async def intermediate(self, csr: str) -> str:

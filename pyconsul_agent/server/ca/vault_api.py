@@ -12,7 +12,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.pem import read_pem
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, for_calls
+from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, load_outgoing_tls
 from pyconsul_agent.errors import ConfigError, NetError, RPCError
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
@@ -159,7 +159,7 @@ class VaultAPI:
         files = TLSSettings(
             ca_file=given.ca_file, ca_path=given.ca_path, cert_file=given.cert_file, key_file=given.key_file
         )
-        return for_calls(self._env.files, files, given.tls_server_name)
+        return load_outgoing_tls(self._env.files, files, given.tls_server_name)
 
 
 def _part(name: str, path: str, text: str) -> Mapping[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError, multi_error
 from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import Blocking
@@ -118,4 +118,4 @@ class Internal(StoreFamily):
         """Count the nodes, instances and checks in each status. Consul agents call this for their web UI."""
         from pyconsul_agent.state.overview import overview
 
-        return await paced(overview(self._store))
+        return await run_paced(overview(self._store))

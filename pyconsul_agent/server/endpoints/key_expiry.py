@@ -11,7 +11,7 @@ from pyconsul_agent.capabilities import (
     require_on_all_servers,
 )
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.family import Family, serves
@@ -82,6 +82,6 @@ class ExpiringKeys(Family):
             return found
 
         keys = sorted(key for key in timers.rows if key.startswith(request.key)) if request.recurse else [request.key]
-        found = await paced(in_slices(keys, describe, LARGE))
+        found = await run_paced(in_slices(keys, describe, LARGE))
         index = self._store.index(kv.KVS, kv.TOMBSTONES)
         return self._blocking.finish(IndexedKeyExpiries(index=index, expiries=tuple(found) or None))

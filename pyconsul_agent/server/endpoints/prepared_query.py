@@ -11,7 +11,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.query import template
 from pyconsul_agent.record import replace
@@ -278,7 +278,7 @@ class PreparedQueries(StoreFamily):
             return IndexedCheckServiceNodes(nodes=tuple(rows))
 
         read = on_frozen_view(self._store, rights, query, peer=peer)(WatchSet())
-        rows = list((read if isinstance(read, IndexedCheckServiceNodes) else await paced(read)).nodes or ())
+        rows = list((read if isinstance(read, IndexedCheckServiceNodes) else await run_paced(read)).nodes or ())
         self._draw.shuffle(rows)
         return rows
 

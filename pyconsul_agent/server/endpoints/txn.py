@@ -8,7 +8,7 @@ from typing import TypeVar
 from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError, bounded
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import Record, replace
@@ -58,7 +58,7 @@ class _Checked(Record):
         """Build the reply from the outcome of running `ops`."""
         if outcome.errors:
             return form(results=None, errors=self.placed(outcome))
-        return form(results=tuple(await paced(outcome.results())), errors=None)
+        return form(results=tuple(await run_paced(outcome.results())), errors=None)
 
 
 class Txn(Family):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, StorageError, reason_of
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
@@ -100,7 +100,7 @@ class Backups:
             duties.append(self._save_regularly())
         if self._copies is not None:
             duties.append(self._copies.run())
-        await together(*duties)
+        await run_until_first_done(*duties)
 
     async def save_before_restore(self) -> str:
         """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError."""

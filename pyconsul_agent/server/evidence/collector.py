@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -38,7 +38,7 @@ class EvidenceCollector:
 
     async def run(self) -> None:
         """Run both probes until cancelled. Raft must have started."""
-        await together(self.commits.run(), self.links.run())
+        await run_until_first_done(self.commits.run(), self.links.run())
 
     def stats(self) -> RaftStats:
         """Return the response to `Status.RaftStats`."""

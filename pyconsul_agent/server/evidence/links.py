@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import Record
@@ -55,7 +55,7 @@ class LinkProbe:
                 peers = self._peers()
                 self._results = {peer.id: self._results[peer.id] for peer in peers if peer.id in self._results}
                 if due := [peer for peer in peers if self._is_due(peer)]:
-                    await all_of([self._check(peer) for peer in due])
+                    await run_all([self._check(peer) for peer in due])
                 await sleep(RETRY_INTERVAL_S)
         finally:
             await self._pool.close()

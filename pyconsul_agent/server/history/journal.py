@@ -177,7 +177,7 @@ class Journal:
         """Write the remaining rows and stop. Raft must have stopped already."""
         self._running = False
         self.write_now(sync=True)
-        await self._tasks.ended()
+        await self._tasks.wait_cancelled()
 
     # --- calls from the recorder --------------------------------------------------------------------------------------
 

@@ -156,14 +156,14 @@ class Reader:
         ):
             take(rows, after, through)
             return
-        await self._pacer.turn()
+        await self._pacer.wait_turn()
         if behind := page.behind:
             rows = [row for row in rows if row[FORM] == KEYS_DELETED and as_keys_deleted(row).keys[-1] > behind]
         for run in runs(reversed(rows) if newest else rows):
             take(run[::-1] if newest else run, after, through)
             if page.is_closed:
                 return
-            await self._pacer.turn()
+            await self._pacer.wait_turn()
 
     async def _of_segments(self, page: Page, after: int, through: int, *, newest: bool) -> int:
         """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
@@ -191,12 +191,12 @@ class Reader:
                             take(block.rows(), low, end)
                             if (size := size + len(block.packed)) >= TURN_BYTES:
                                 size = 0
-                                await self._pacer.turn()
+                                await self._pacer.wait_turn()
                 except DecodeError:
                     journal.damaged(segment)
                     break
                 reached = segment.after if newest else end
-            await self._pacer.turn()
+            await self._pacer.wait_turn()
         return reached
 
 

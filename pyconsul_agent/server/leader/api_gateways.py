@@ -6,7 +6,7 @@ import asyncio
 from itertools import groupby
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.api_gateway import Write, pending_writes
@@ -31,7 +31,7 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
         request = ConfigEntryRequest(op=write.op, datacenter=datacenter, entry=write.entry)
         await propose(proposer, CommandType.CONFIG_ENTRY, request)
 
-    writes = await paced(pending_writes(store.tables, instant(clock.wall_ns()), rule_problems))
+    writes = await run_paced(pending_writes(store.tables, instant(clock.wall_ns()), rule_problems))
     for _, group in groupby(writes, key=lambda write: kind_of(write.entry)):
         of_kind = list(group)
         for start in range(0, len(of_kind), BATCH_MAX):

@@ -9,7 +9,7 @@ from pyconsul_agent.acl.filters import HIDDEN
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import LegacyIDRefused, RPCError, UnknownEntryKind
 from pyconsul_agent.record import replace
@@ -103,7 +103,7 @@ class EntryReplication:
 
         if await self._apply_all(config_order.differences(here(), there)):
             # Commit in one batch, so that no reader sees an intermediate step.
-            writes = await paced(config_order.detour(here(), there))
+            writes = await run_paced(config_order.detour(here(), there))
             await asyncio.gather(*(self._propose(op, entry) for op, entry in writes))
         return reply.index
 

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
@@ -55,7 +55,7 @@ class UnattendedChecks:
         Failed writes are retried next time.
         """
         runners = Runners(self._store)
-        rows = await paced(external_checks(self._store, runners))
+        rows = await run_paced(external_checks(self._store, runners))
         unattended = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}
         self._unattended_since = self._since(self._unattended_since, unattended)
         self._gone_since = self._since(self._gone_since, runners.gone if runners.agents else ())

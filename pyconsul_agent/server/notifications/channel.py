@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.rate import TokenBucket
@@ -159,7 +159,7 @@ class Channel:
 
         Recording a delivery requires a commit, so messages about stalled commits are sent from a separate loop.
         """
-        await all_of([self._deliver_from(self._stored), self._deliver_from(self._in_memory)])
+        await run_all([self._deliver_from(self._stored), self._deliver_from(self._in_memory)])
 
     async def _deliver_from(self, incidents: Callable[[], Sequence[Incident]]) -> None:
         outbox = Outbox()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from pyconsul_agent import patterns
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import DeliveryError
 from pyconsul_agent.record import replace
@@ -102,7 +102,7 @@ class LastMessage:
             else:
                 accepted.append(receiver)
 
-        await all_of([post(receiver) for receiver in self._receivers()])
+        await run_all([post(receiver) for receiver in self._receivers()])
         return bool(accepted)
 
     def _markers(self) -> list[str]:

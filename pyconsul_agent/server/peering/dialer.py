@@ -13,7 +13,7 @@ from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
 from pyconsul_agent.server.peering.status import one_line
@@ -80,7 +80,7 @@ async def _first_reply(
                 # Avoid asyncio's TLS, whose transport in Python 3.11 cannot be aborted after both ends have closed it.
                 context = _context(peering)
                 plain = await open_stream(env.net, ip, int(port))
-                streams = await secure(plain, context, server_name=peering.peer_server_name)
+                streams = await upgrade_to_tls(plain, context, server_name=peering.peer_server_name)
             async with timeout(RESPONSE_TIMEOUT_S):
                 opening = duplex_call(streams, env.clock, log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
                 call = await stack.enter_async_context(opening)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.peering.gateways import exported_proxies, mesh_gateways
 from pyconsul_agent.server.peering.identity import own_bundle
 from pyconsul_agent.server.peering.instances import exported_form, without_oversized
@@ -89,7 +89,7 @@ class Exporter:
             self._stream.publish(key, NAMES.encode(Names(names=self.names)))
         else:
             rows = self._proxies_of(name) if name in self._proxies else self._instances_of(name)
-            self._publish_instances(name, await paced(_encoded(rows)))
+            self._publish_instances(name, await run_paced(_encoded(rows)))
 
     def _publish_instances(self, name: str, encoded: list[bytes]) -> None:
         kept, problem = without_oversized(encoded, name)

@@ -7,8 +7,8 @@ from itertools import islice
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.tasks import all_of
+from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.rate import TokenBucket
@@ -100,7 +100,7 @@ class Importer:
                 sizes[resource.name.lower()] = len(parts), sum(map(len, parts))
             if len(parts) > INSTANCES_MAX:
                 break
-            services[resource.name.lower()] = await paced(self._decoded(parts, resource.name))
+            services[resource.name.lower()] = await run_paced(self._decoded(parts, resource.name))
         counts, lengths = zip((0, 0), *sizes.values(), strict=True)
         if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > BYTES_MAX:
             limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {BYTES_MAX >> 20} MiB"
@@ -140,7 +140,7 @@ class Importer:
             return sizes
 
         if self._sizes is None:
-            self._sizes = await paced(measure(self._stored()))
+            self._sizes = await run_paced(measure(self._stored()))
         return self._sizes
 
     async def _list(self, names: tuple[str, ...]) -> None:
@@ -207,7 +207,7 @@ class Importer:
         remaining = iter(commands)
         while batch := list(islice(remaining, WRITES_PER_BATCH)):
             await self._throttle(len(batch))
-            await all_of([self._propose(command) for command in batch])
+            await run_all([self._propose(command) for command in batch])
 
     async def _propose(self, command: Command) -> None:
         if isinstance(command, RegisterRequest):

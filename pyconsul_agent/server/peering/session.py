@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.server.peering.exporter import Exporter
 from pyconsul_agent.server.peering.importer import Importer
@@ -64,7 +64,9 @@ class Session:
     async def run(self) -> None:
         """Run the stream until either side deletes the peering. Raises ConsulError if it fails or is stopped."""
         try:
-            await together(self._read(), self._apply(), self._write(), self._keep_time(), self._until_stopped())
+            await run_until_first_done(
+                self._read(), self._apply(), self._write(), self._keep_time(), self._until_stopped()
+            )
             if self._stream.is_terminated and not self._is_terminating:
                 await self._rows.terminate(self._peering.id)
         finally:

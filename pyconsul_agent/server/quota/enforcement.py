@@ -12,8 +12,8 @@ from typing import Any
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import QuotaExceeded, RaftError, Retryable, StorageError
 from pyconsul_agent.raft.quorum import quorum_size
@@ -158,7 +158,7 @@ class Quota:
     async def run(self) -> None:
         """Measure until cancelled. A server without a data directory has no quota."""
         if self._config.data_dir:
-            await together(self._measure(), self._describe_usage(), self._snapshot_early())
+            await run_until_first_done(self._measure(), self._describe_usage(), self._snapshot_early())
 
     async def _measure(self) -> None:
         files, estimate = self._env.files, HeadroomEstimate()
@@ -183,7 +183,7 @@ class Quota:
             if self.status() is None:
                 await sleep(POLL_S)
             else:
-                self._description = await paced(self._usage.describe(self._store.tables))
+                self._description = await run_paced(self._usage.describe(self._store.tables))
                 await sleep(DESCRIPTION_INTERVAL_S)
 
     def update_limit(self) -> None:

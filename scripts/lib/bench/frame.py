@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from pyconsul_agent.env.shortcuts import VARIABLE
+from pyconsul_agent.env.shortcuts import ENV_VAR
 from tests.support.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
 from tests.support.programs import Missing, program, real_consul
 
@@ -91,7 +91,7 @@ def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
                 found.append(Make(label, (options.python, "-m", "pyconsul_agent"), tree))
             side_by_side(found, lambda make: compile_python(options.python, make.folder))
             if options.general:
-                found.append(Make("general", ("env", f"{VARIABLE}=0", *found[0].command), ROOT))
+                found.append(Make("general", ("env", f"{ENV_VAR}=0", *found[0].command), ROOT))
             if not options.no_consul:
                 try:
                     found.append(Make(CONSUL, (real_consul(),), Path(scratch)))

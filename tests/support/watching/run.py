@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlencode
 
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node, Unmet
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.history import Violation
@@ -123,7 +123,7 @@ class WatchRun:
         self._archive = (await self._ask(self._client, "GET /v1/snapshot")).body
         self._place_watchers()
         self._world.loop.postponed_steps = self._draw.choice((0.05, 0.2, 0.4))
-        await together(self._rounds(rounds), *map(self._watch, self._watchers))
+        await run_until_first_done(self._rounds(rounds), *map(self._watch, self._watchers))
         await self._cluster.stop()
         if self._cluster.complaints:
             raise Violation(f"an agent logged a defect: {self._cluster.complaints[0]}")

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls import AgentTLS, TLSMaterial, TLSSettings, load_contexts
-from pyconsul_agent.env.tls_client import outside_context
+from pyconsul_agent.env.tls_client import system_trust_context
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
 from tests.support.addresses import own
@@ -33,9 +33,9 @@ def public_authority(tmp_path, monkeypatch):
     path = tmp_path / "system.pem"
     path.write_text(PUBLIC.pem)
     monkeypatch.setenv("SSL_CERT_FILE", str(path))
-    outside_context.cache_clear()
+    system_trust_context.cache_clear()
     yield
-    outside_context.cache_clear()
+    system_trust_context.cache_clear()
 
 
 async def http(reader, writer):

@@ -94,14 +94,14 @@ def test_it_imports_nothing_heavy():
 
 def test_an_agent_that_told_its_address_is_asked_there(tmp_path):
     address, thread = serve_once(b"HTTP/1.1 200 OK\r\n\r\n")
-    environ = {address_file.VARIABLE: str(tmp_path / "url")}
+    environ = {address_file.ENV_VAR: str(tmp_path / "url")}
     address_file.write(environ, f"http://{address}")
     assert run(environ=environ) == (0, "HTTP/1.1 200 OK\n", "")
     thread.join()
 
 
 def test_an_agent_without_http_is_healthy(tmp_path):
-    environ = {address_file.VARIABLE: str(tmp_path / "url")}
+    environ = {address_file.ENV_VAR: str(tmp_path / "url")}
     address_file.write(environ, "")
     assert run(environ=environ) == (0, "this agent has no HTTP API\n", "")
     assert address_file.url(environ) == ""

@@ -20,7 +20,7 @@ import pytest
 
 import pyconsul_agent
 from pyconsul_agent import Agent, Cluster, ConsulError, sync
-from pyconsul_agent.env.loopback import free_place
+from pyconsul_agent.env.loopback import pick_free_address
 from pyconsul_agent.errors import ConfigError
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.waiting import SLOWNESS
@@ -144,10 +144,10 @@ async def test_agents_are_collected():
 @needs_loopback_addresses
 def test_agents_listen_where_the_environment_says():
     free = {"http": 0}
-    assert free_place(free, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"}).address in ("127.21.7.1", "127.21.7.2")
+    assert pick_free_address(free, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"}).address in ("127.21.7.1", "127.21.7.2")
     for text in ("10.0.0.0/8", "127.21.7.1/32", "there"):
         with pytest.raises(ConfigError, match="PYCONSUL_LOOPBACK: "):
-            free_place(free, {"PYCONSUL_LOOPBACK": text})
+            pick_free_address(free, {"PYCONSUL_LOOPBACK": text})
 
 
 @needs_loopback_addresses
@@ -155,7 +155,7 @@ def test_a_port_that_another_program_has_on_every_address_is_not_taken():
     with socket.socket() as other:
         other.bind(("127.21.7.1", 0))
         taken = other.getsockname()[1]
-        place = free_place({"http": taken}, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"})
+        place = pick_free_address({"http": taken}, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"})
         assert place.address == "127.21.7.2" or place.ports["http"] != taken
 
 

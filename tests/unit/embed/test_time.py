@@ -11,7 +11,7 @@ import time
 import pytest
 
 from pyconsul_agent import Agent, Cluster, ConsulError
-from pyconsul_agent.env.loop_thread import TurnableLoop
+from pyconsul_agent.env.loop_thread import FastForwardLoop
 from tests.support.loops import run_async
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.waiting import SLOWNESS
@@ -128,16 +128,18 @@ async def test_two_turns_at_once(consul):
 def test_the_clock_stops_turning_when_nobody_waits_for_it():
     async def main():
         loop = asyncio.get_running_loop()
-        await asyncio.gather(loop.hasten(asyncio.sleep(1), 600), loop.hasten(asyncio.sleep(2), 600))
-        turning = asyncio.create_task(loop.turn(600))
+        await asyncio.gather(
+            loop.fast_forward_during(asyncio.sleep(1), 600), loop.fast_forward_during(asyncio.sleep(2), 600)
+        )
+        turning = asyncio.create_task(loop.fast_forward(600))
         await asyncio.sleep(0)
         turning.cancel()
         await asyncio.wait([turning])
-        ahead_s = loop.ahead_s
+        ahead_s = loop.skipped_s
         await asyncio.sleep(0.02)
-        assert loop.ahead_s == ahead_s
+        assert loop.skipped_s == ahead_s
 
-    with asyncio.Runner(loop_factory=TurnableLoop) as runner:
+    with asyncio.Runner(loop_factory=FastForwardLoop) as runner:
         runner.run(main())
 
 

@@ -11,7 +11,7 @@ class Item:
     def __init__(self, told, name, then=lambda: None):
         self.told, self.name, self.then = told, name, then
 
-    def late(self):
+    def on_deadline(self):
         self.told.append((self.name, asyncio.get_running_loop().time()))
         self.then()
 

@@ -12,7 +12,7 @@ import pytest
 
 from pyconsul_agent.env import real_net
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.descriptors import TO_ACCEPT, WANTED, has_room
+from pyconsul_agent.env.descriptors import TO_ACCEPT, WANTED_LIMIT, has_room
 from pyconsul_agent.env.host import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
@@ -96,7 +96,7 @@ def test_the_soft_limit_is_raised_as_far_as_the_hard_one_allows():
     for allowed in {2000, hard}:
         command = ["/bin/sh", "-c", limited, "sh", str(allowed), sys.executable, "-c", program]
         told = subprocess.run(command, capture_output=True, text=True, check=True)
-        assert told.stdout.split() == [str(min(allowed, WANTED)), str(allowed)]
+        assert told.stdout.split() == [str(min(allowed, WANTED_LIMIT)), str(allowed)]
 
 
 def test_a_burst_of_clients_is_accepted_in_one_turn_and_no_listening_socket_stays(monkeypatch):
@@ -104,7 +104,7 @@ def test_a_burst_of_clients_is_accepted_in_one_turn_and_no_listening_socket_stay
     accepted = []
 
     def accept():
-        accepted.append(real_net.Refusal())
+        accepted.append(real_net.RejectingProtocol())
         return accepted[-1]
 
     async def scenario():
@@ -125,6 +125,6 @@ def test_a_burst_of_clients_is_accepted_in_one_turn_and_no_listening_socket_stay
 def test_a_process_that_refuses_clients_says_so_although_each_refusal_frees_a_descriptor():
     with used(1 - TO_ACCEPT - 2 / LIMIT):
         assert has_room(TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
-        assert not RealHost().takes_clients()
+        assert not RealHost().can_accept_clients()
     with used(0.5):
-        assert RealHost().takes_clients()
+        assert RealHost().can_accept_clients()

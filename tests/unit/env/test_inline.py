@@ -51,7 +51,7 @@ def as_job_and_as_task(test):
 
 @scenario
 async def test_a_job_starts_inline_and_is_resumed_by_its_reply(loop, seen):
-    pending = inline.Pending(loop)
+    pending = inline.PendingResult(loop)
 
     async def work():
         seen.append("started")
@@ -68,7 +68,7 @@ async def test_a_job_starts_inline_and_is_resumed_by_its_reply(loop, seen):
 
 @scenario
 async def test_a_job_never_runs_inside_the_task_that_starts_or_answers_it(loop, seen):
-    pending = inline.Pending(loop)
+    pending = inline.PendingResult(loop)
 
     async def work():
         await pending
@@ -84,7 +84,7 @@ async def test_a_job_never_runs_inside_the_task_that_starts_or_answers_it(loop, 
 
 @scenario
 async def test_a_job_that_answers_another_stays_the_current_task_with_its_own_variables(loop, seen):
-    pending = inline.Pending(loop)
+    pending = inline.PendingResult(loop)
 
     async def work(name, step):
         WHO.set(name)
@@ -110,7 +110,7 @@ async def test_entering_a_timeout_gives_up_no_turn(loop, seen):
 
 @scenario
 async def test_the_error_of_a_job_goes_to_the_loop_before_and_after_its_first_wait(loop, seen):
-    pending = inline.Pending(loop)
+    pending = inline.PendingResult(loop)
     loop.set_exception_handler(lambda _, context: seen.append(str(context["exception"])))
 
     async def work(text, awaited=None):
@@ -131,7 +131,7 @@ async def test_no_job_is_given_to_create_task_which_tracers_wrap(loop, seen):
     async def work():
         with pytest.raises(TimeoutError):
             async with timeout(1):
-                await inline.Pending(loop)
+                await inline.PendingResult(loop)
         await asyncio.sleep(1)
 
     await (await in_callback(lambda: inline.start(loop, work())))
@@ -147,7 +147,7 @@ async def test_context_variables_stay_with_who_has_set_them(loop, start, seen):
         await asyncio.sleep(0)
         seen.append(WHO.get())
 
-    first, second = inline.Pending(loop), inline.Pending(loop)
+    first, second = inline.PendingResult(loop), inline.PendingResult(loop)
     both = [await start(work("a", first)), await start(work("b", second))]
     assert await in_callback(lambda: (second.set(None), first.set(None), WHO.get())[2]) == "nobody"
     await asyncio.gather(*both)
@@ -160,7 +160,7 @@ async def test_timeouts_end_their_own_block_and_the_work_goes_on(loop, start, se
         for limit in (timeout, asyncio.timeout):
             with pytest.raises(TimeoutError):
                 async with limit(0):
-                    await inline.Pending(loop)
+                    await inline.PendingResult(loop)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(asyncio.Event().wait(), 0.001)
         seen.append((await asyncio.wait_for(asyncio.sleep(0, "in time"), 60), asyncio.current_task().cancelling()))
@@ -178,7 +178,7 @@ async def test_a_task_group_cancels_its_parent_when_a_child_fails(loop, start, s
         with pytest.raises(ExceptionGroup):
             async with asyncio.TaskGroup() as group:
                 group.create_task(fails())
-                await inline.Pending(loop)
+                await inline.PendingResult(loop)
         seen.append("goes on")
 
     await (await start(work()))
@@ -200,7 +200,7 @@ async def test_two_may_await_one_future(loop, start, seen):
 
 @as_job_and_as_task
 async def test_a_second_waiter_of_one_result_is_refused_and_the_first_is_answered(loop, start, seen):
-    pending = inline.Pending(loop)
+    pending = inline.PendingResult(loop)
 
     async def waits():
         seen.append(await pending)
@@ -223,7 +223,7 @@ async def test_a_cancellation_wins_over_a_reply_of_the_same_turn_in_either_order
             seen.append("over")
 
     for order in (1, -1):
-        pending = inline.Pending(loop)
+        pending = inline.PendingResult(loop)
         running = await start(work(pending))
         await asyncio.sleep(0)
         for step in (running.cancel, functools.partial(pending.set, "too late"))[::order]:
@@ -252,7 +252,7 @@ async def test_a_cancellation_reaches_the_awaited_future_also_when_it_comes_from
 
 @as_job_and_as_task
 async def test_it_is_listed_among_all_tasks_while_it_waits(loop, start, seen):
-    pending = inline.Pending(loop)
+    pending = inline.PendingResult(loop)
 
     async def work():
         await pending

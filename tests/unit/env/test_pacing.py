@@ -10,7 +10,7 @@ async def test_a_burst_passes_in_order_and_a_few_in_each_iteration():
     pacer, done, counts = Pacer(), [], [0]
 
     async def work(number):
-        await pacer.turn()
+        await pacer.wait_turn()
         done.append(number)
 
     burst = asyncio.gather(*map(work, range(100)))

@@ -4,7 +4,7 @@ from pyconsul_agent.env.peer_quotas import FEW, PeerQuotas
 
 
 def taken(shares, address):
-    return sum(shares.take(address) for _ in range(1000))
+    return sum(shares.try_acquire(address) for _ in range(1000))
 
 
 def test_addresses_that_take_all_they_can_leave_the_reserve_to_newcomers():

@@ -6,7 +6,7 @@ import ssl
 import pytest
 from cryptography.hazmat.primitives.serialization import PrivateFormat
 
-from pyconsul_agent.env.pem import authorities, load_pair, pair
+from pyconsul_agent.env.pem import load_pair, read_ca_certificates, read_key_pair
 from tests.support.certificates import Authority, ed25519_key, p256_key, private, rsa_key
 
 CA = Authority(make_key=p256_key)
@@ -27,7 +27,7 @@ def reader(**files):
 def loaded(certificate, key):
     """Whether a context takes the pair of two files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    load_pair(context, *pair("cert", "key", reader(cert=certificate, key=key)))
+    load_pair(context, *read_key_pair("cert", "key", reader(cert=certificate, key=key)))
 
 
 # --- what is read right ---------------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ SAVED = {
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
 def test_files_are_read_however_an_editor_saved_them(save):
     loaded(save(CERTIFICATE), save(KEY))
-    assert authorities("ca", reader(ca=save(CA.pem + CERTIFICATE))) == [
+    assert read_ca_certificates("ca", reader(ca=save(CA.pem + CERTIFICATE))) == [
         ssl.PEM_cert_to_DER_cert(CA.pem), ssl.PEM_cert_to_DER_cert(CERTIFICATE)
     ]  # fmt: skip
 
@@ -105,7 +105,7 @@ REFUSED = {
 def test_a_pair_that_does_not_fit_is_refused_with_the_reason(certificate, key, text):
     files = {"key": key} | ({"cert": certificate} if certificate is not None else {})
     with pytest.raises(ValueError) as raised:
-        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), *pair("cert", "key", reader(**files)))
+        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), *read_key_pair("cert", "key", reader(**files)))
     assert text in str(raised.value)
 
 
@@ -122,14 +122,14 @@ def test_a_pair_that_does_not_fit_is_refused_with_the_reason(certificate, key, t
 )
 def test_a_ca_file_holds_certificates_only_and_is_not_shown(content, text):
     with pytest.raises(ValueError) as raised:
-        authorities("ca", reader(ca=content))
+        read_ca_certificates("ca", reader(ca=content))
     assert text in str(raised.value)
     assert len(str(raised.value)) < 100
 
 
 def test_many_blocks_without_end_are_refused_at_once():
     with pytest.raises(ValueError, match="ca is damaged"):
-        authorities("ca", reader(ca="-----BEGIN CERTIFICATE-----\n" * 300_000))
+        read_ca_certificates("ca", reader(ca="-----BEGIN CERTIFICATE-----\n" * 300_000))
 
 
 @pytest.mark.parametrize(

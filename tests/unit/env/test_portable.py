@@ -15,7 +15,7 @@ import pytest
 
 from pyconsul_agent.env import descriptors, durable, real_udp_server
 from pyconsul_agent.env.interfaces import network_of
-from pyconsul_agent.env.loopback import free_place
+from pyconsul_agent.env.loopback import pick_free_address
 
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
@@ -38,7 +38,7 @@ def test_agents_run_without_the_calls_and_addresses_of_linux(tmp_path):
 
 
 def test_agents_on_one_address_get_different_ports_before_any_listens():
-    places = [free_place({"http": 8500, "server": 8300}, {"PYCONSUL_LOOPBACK": "127.0.0.1"}) for _ in range(200)]
+    places = [pick_free_address({"http": 8500, "server": 8300}, {"PYCONSUL_LOOPBACK": "127.0.0.1"}) for _ in range(200)]
     assert {place.address for place in places} == {"127.0.0.1"}
     assert len({port for place in places for port in place.ports.values()}) == 400
 
@@ -58,7 +58,9 @@ def test_a_sockaddr_is_read_with_and_without_a_length_byte(address, netmask):
 def test_an_answer_leaves_from_the_address_in_the_header_where_no_other_is_told():
     kind = (socket.IPPROTO_IP, real_udp_server.IP_PKTINFO)
     address = bytes([10, 1, 2, 3])
-    assert real_udp_server.answer_from([(*kind, bytes(8) + address)]) == [(*kind, bytes(4) + address + bytes(4))]
+    assert real_udp_server.source_address_cmsg([(*kind, bytes(8) + address)]) == [
+        (*kind, bytes(4) + address + bytes(4))
+    ]
 
 
 def test_the_full_fsync_is_preferred_and_its_failure_is_not_hidden(monkeypatch):

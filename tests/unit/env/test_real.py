@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from pyconsul_agent.env.base import open_stream, peer_of, serve_streams
+from pyconsul_agent.env.base import open_stream, peer_address, serve_streams
 from pyconsul_agent.env.interfaces import default_route_interface
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure
 from pyconsul_agent.env.real import RealFiles, real_env
@@ -82,7 +82,7 @@ def test_a_client_has_the_address_that_it_came_from_whatever_we_listen_on(uvloop
         seen = asyncio.get_running_loop().create_future()
 
         async def handler(reader, writer):
-            seen.set_result(peer_of(writer))
+            seen.set_result(peer_address(writer))
             writer.close()
 
         listener = await serve_streams(env.net, handler, bound, 0)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env.tasks import together
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from tests.support.loops import run_sim
 
@@ -65,7 +65,7 @@ def test_the_first_failure_ends_all_and_leaves_no_cancellation_behind():
     async def scene(world):
         ended = []
         with pytest.raises(ConnectionResetError, match="gone"):
-            await together(forever(ended), failing())
+            await run_until_first_done(forever(ended), failing())
         assert ended == [True]
         assert asyncio.current_task().cancelling() == 0
 
@@ -75,7 +75,7 @@ def test_the_first_failure_ends_all_and_leaves_no_cancellation_behind():
 def test_the_first_end_ends_all():
     async def scene(world):
         ended = []
-        await together(asyncio.sleep(1), forever(ended))
+        await run_until_first_done(asyncio.sleep(1), forever(ended))
         assert ended == [True]
 
     run_sim(1, scene)
@@ -84,7 +84,7 @@ def test_the_first_end_ends_all():
 def test_whoever_is_cancelled_takes_all_along():
     async def scene(world):
         ended = []
-        task = asyncio.ensure_future(together(forever(ended), forever(ended)))
+        task = asyncio.ensure_future(run_until_first_done(forever(ended), forever(ended)))
         await asyncio.sleep(1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

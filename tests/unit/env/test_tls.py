@@ -16,7 +16,7 @@ from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.tls import CheckTLS, TLSMaterial, TLSSettings
-from pyconsul_agent.env.tls_client import client_context, outside_context
+from pyconsul_agent.env.tls_client import client_context, system_trust_context
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.watch.handler import HTTP
 from tests.support.certificates import Authority, p256_key
@@ -98,8 +98,8 @@ def test_the_command_line_trusts_as_go_does(files, anchor):
 @pytest.mark.parametrize(("anchor", "uvloop"), [("root", True), ("middle", False)])
 def test_checks_and_watches_trust_as_go_does(files, anchor, uvloop, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", getattr(files, anchor))
-    outside_context.cache_clear()
-    shake_hands(outside_context("h2"), files)
+    system_trust_context.cache_clear()
+    shake_hands(system_trust_context("h2"), files)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(files.server)
 
@@ -129,7 +129,7 @@ def test_checks_and_watches_trust_as_go_does(files, anchor, uvloop, monkeypatch)
         finally:
             await listener.close()
             await env.blocking.close()
-            outside_context.cache_clear()
+            system_trust_context.cache_clear()
 
     run_async(test(), uvloop=uvloop)
 
@@ -138,7 +138,7 @@ def test_checks_and_watches_trust_as_go_does(files, anchor, uvloop, monkeypatch)
 def test_a_proxy_leads_to_a_server_with_tls(files, uvloop, monkeypatch):
     """It sees nothing but the server's name."""
     monkeypatch.setenv("SSL_CERT_FILE", files.root)
-    outside_context.cache_clear()
+    system_trust_context.cache_clear()
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(files.server)
     seen = []
@@ -172,13 +172,13 @@ def test_a_proxy_leads_to_a_server_with_tls(files, uvloop, monkeypatch):
         finally:
             await listener.close()
             await env.blocking.close()
-            outside_context.cache_clear()
+            system_trust_context.cache_clear()
 
     run_async(test(), uvloop=uvloop)
 
 
 def test_who_is_not_to_be_verified_is_trusted(files):
-    shake_hands(outside_context("http/1.1", verify=False), files, "other.example")
+    shake_hands(system_trust_context("http/1.1", verify=False), files, "other.example")
 
 
 def material(authority, key=None):

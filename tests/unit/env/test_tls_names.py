@@ -13,7 +13,7 @@ from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.pem import certificates, load_pair
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.tls import IssuedCertificate, TLSMaterial, TLSSettings, load_contexts
-from pyconsul_agent.env.tls_client import client_context, outside_context
+from pyconsul_agent.env.tls_client import client_context, system_trust_context
 from tests.support.certificates import SERVER, Authority, p256_key
 from tests.unit.env.tls_support import certificate, connect, private
 
@@ -61,14 +61,14 @@ def test_a_common_name_alone_names_nobody(maker, tmp_path, monkeypatch):
     pem = certificate(SERVER, key, SERVER, key, x509.BasicConstraints(ca=True, path_length=None)).decode()
     (tmp_path / "ca.pem").write_text(pem)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-    outside_context.cache_clear()
+    system_trust_context.cache_clear()
     client = {
         "rpc": lambda: TLSMaterial(TLSSettings(), certificates(pem)).client(check_hostname=True),
-        "checks": lambda: outside_context("h2"),
+        "checks": lambda: system_trust_context("h2"),
         "commands": client_context,
         "python client": lambda: from_environment({}, "https://consul.test").tls,
     }[maker]()
-    outside_context.cache_clear()
+    system_trust_context.cache_clear()
     with pytest.raises(ssl.SSLCertVerificationError) as refused:
         connect(client, showing(pem, private(key).decode()), SERVER)
     assert tls_reason(refused.value) == "x509: certificate relies on legacy Common Name field, use SANs instead"

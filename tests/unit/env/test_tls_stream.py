@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.pem import load_pair
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from tests.support.certificates import Authority
 from tests.support.loops import run_async
 from tests.support.memory_net import MemoryNet, run
@@ -53,8 +53,8 @@ async def connected(net, other_net=None, host="127.0.0.1", port=0):
 async def shaken(here, there, **options):
     """Both ends after the handshake."""
     return await asyncio.gather(
-        secure(here, client_context(), server_name="localhost", **options),
-        secure(there, server_context(), server_side=True),
+        upgrade_to_tls(here, client_context(), server_name="localhost", **options),
+        upgrade_to_tls(there, server_context(), server_side=True),
     )
 
 
@@ -141,9 +141,9 @@ async def test_a_reader_that_does_not_read_stops_the_writer(here, there):
 @in_memory
 async def test_what_came_before_tls_began_is_not_lost(here, there):
     """The whole greeting has come before the server wants it."""
-    client = asyncio.ensure_future(secure(here, client_context(), server_name="localhost"))
+    client = asyncio.ensure_future(upgrade_to_tls(here, client_context(), server_name="localhost"))
     received = await there[0].read(100_000)
-    _, writer = await secure(there, server_context(), server_side=True, received=received)
+    _, writer = await upgrade_to_tls(there, server_context(), server_side=True, received=received)
     writer.write(b"hello")
     writer.close()
     reader, writer = await client
@@ -154,8 +154,8 @@ async def test_what_came_before_tls_began_is_not_lost(here, there):
 @in_memory
 async def test_both_ends_learn_that_a_certificate_is_not_for_this_name(here, there):
     ours, theirs = await asyncio.gather(
-        secure(here, client_context(), server_name="other.example"),
-        secure(there, server_context(), server_side=True),
+        upgrade_to_tls(here, client_context(), server_name="other.example"),
+        upgrade_to_tls(there, server_context(), server_side=True),
         return_exceptions=True,
     )
     assert isinstance(ours, ssl.SSLCertVerificationError)
@@ -171,7 +171,7 @@ async def test_after_a_failed_handshake_the_old_streams_hear_that_it_is_over(her
     """Whoever waits for their end would wait for ever."""
     here[1].write(b"this is no TLS")
     with pytest.raises(ConnectionError):
-        await secure(there, server_context(), server_side=True)
+        await upgrade_to_tls(there, server_context(), server_side=True)
     async with asyncio.timeout(1):
         await there[1].wait_closed()
 
@@ -180,7 +180,7 @@ async def test_after_a_failed_handshake_the_old_streams_hear_that_it_is_over(her
 async def test_a_handshake_that_is_given_up_leaves_nothing(here, there):
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(5):
-            await secure(here, client_context(), server_name="localhost")
+            await upgrade_to_tls(here, client_context(), server_name="localhost")
     with pytest.raises(ConnectionResetError):
         await there[0].read(100_000)
         await there[0].read(1)

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from tests.support.certificates import Authority
 from tests.support.memory_files import MemoryFiles
 from tests.unit.http.bench import SERVER, serve
@@ -61,7 +61,7 @@ async def ask(bench, context, request=REQUEST, host="10.0.0.2"):
     """The answer over TLS; the error's text when there is none."""
     streams = await dial(bench, host)
     try:
-        reader, writer = await secure(streams, context)
+        reader, writer = await upgrade_to_tls(streams, context)
         writer.write(request)
         return await reader.read()
     except OSError as error:
@@ -177,7 +177,7 @@ def test_connections_live_on_when_certificates_change():
     keep = REQUEST.replace(b"Connection: close\r\n", b"")
 
     async def scenario(bench):
-        reader, writer = await secure(await dial(bench), client())
+        reader, writer = await upgrade_to_tls(await dial(bench), client())
         writer.write(keep)
         before = await reader.readuntil(b"/v1/echo")
         mine.now = tls("stranger").now

@@ -10,7 +10,7 @@ import ssl
 import pytest
 
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.env.tls_stream import secure
+from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
@@ -142,7 +142,7 @@ async def said(world, outer, context, inner, method="Status.Ping"):
     writer.write(outer)
     try:
         if context is not None:
-            reader, writer = await secure((reader, writer), context)
+            reader, writer = await upgrade_to_tls((reader, writer), context)
         writer.write(inner + netrpc.encode_request(1, method, b"\x80"))
         return await reader.read(4096)
     except OSError:

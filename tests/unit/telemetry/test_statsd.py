@@ -301,7 +301,7 @@ def test_the_log_says_when_clients_are_refused_for_want_of_descriptors():
     class Full(NoHost):
         answers = iter([True, False, True])
 
-        def takes_clients(self):
+        def can_accept_clients(self):
             return next(self.answers, True)
 
     with World(seed=4) as world:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 
-from pyconsul_agent.env.inline import Pending
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.forwarded import Done
 
@@ -32,9 +32,9 @@ class AnswerBatch:
             asyncio.get_running_loop().call_soon(self._send)
         self._unsent.append((done, answer))
 
-    def its_turn(self, loop: asyncio.AbstractEventLoop) -> Pending[object]:
+    def its_turn(self, loop: asyncio.AbstractEventLoop) -> PendingResult[object]:
         """Return an awaitable that completes when the batch is written, for a job that writes its own response."""
-        turn: Pending[object] = Pending(loop)
+        turn: PendingResult[object] = PendingResult(loop)
         self.add(turn.set, b"")
         return turn
 

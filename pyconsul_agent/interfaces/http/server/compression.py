@@ -51,7 +51,7 @@ class Compressor:
                 return pack(data)
             return await self._worker(lambda: pack(data))
 
-        return await self._packed.once((pack, data), make, lambda packed: len(data) + len(packed))
+        return await self._packed.get_or_compute((pack, data), make, lambda packed: len(data) + len(packed))
 
     def clear(self) -> None:
         """Empty the cache."""

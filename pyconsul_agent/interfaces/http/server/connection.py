@@ -20,7 +20,7 @@ from collections.abc import Callable, Hashable
 from typing import Protocol, cast
 
 from pyconsul_agent.env import inline
-from pyconsul_agent.env.base import peer_of
+from pyconsul_agent.env.base import peer_address
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
@@ -150,7 +150,7 @@ class Connection(TimedProtocol):
             self._closing = True
             self._transport.abort()
             return
-        self._client = peer_of(transport)[0]
+        self._client = peer_address(transport)[0]
         self._admitted = self._server.admit(self, self._client)
         if not self._admitted:
             self._closing = True

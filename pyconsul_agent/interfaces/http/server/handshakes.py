@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
-from pyconsul_agent.env.base import Clock, peer_of
+from pyconsul_agent.env.base import Clock, peer_address
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.peer_quotas import PeerQuotas
@@ -46,9 +46,9 @@ class Handshakes:
 
     def begun(self, layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
         """Count a new handshake. Returns False if its client has too many."""
-        client = peer_of(transport)[0]
+        client = peer_address(transport)[0]
         self._clients.each_max = self._limit()
-        if not self._clients.take(client):
+        if not self._clients.try_acquire(client):
             self._fail(transport, "too many TLS handshakes are in progress")
             return False
         timer = asyncio.get_running_loop().call_later(self._timeout_s, self._late, layer)
@@ -78,11 +78,11 @@ class Handshakes:
                 layer.abort()
             return
         if isinstance(error, NotTLS) and error.data[:1].isupper():
-            layer.answer_in_clear(PLAIN_HTTP)
+            layer.send_plaintext(PLAIN_HTTP)
         self._fail(layer, tls_reason(error))
 
     def _fail(self, connection: asyncio.BaseTransport, reason: str) -> None:
-        host, port = peer_of(connection)
+        host, port = peer_address(connection)
         self._throttled.say(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
 
 

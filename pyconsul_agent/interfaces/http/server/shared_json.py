@@ -128,7 +128,7 @@ class SharedJSON:
 
     async def _stream(self, pieces: _Pieces) -> AsyncIterator[bytes]:
         for number in itertools.count():
-            await self._pacer.turn()
+            await self._pacer.wait_turn()
             if (piece := pieces.piece(number)) is None:
                 return
             yield piece

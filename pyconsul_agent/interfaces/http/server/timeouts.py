@@ -45,7 +45,7 @@ class TimedProtocol(asyncio.Protocol, ABC):
     def _timed_out(self) -> None:
         """Called when the deadline has passed."""
 
-    def late(self) -> None:
+    def on_deadline(self) -> None:
         """Called at the registered deadline. Time out, or register the real deadline if it was postponed."""
         self._instant, self._filed = 0, NEVER
         if self._now() >= self._deadline:

@@ -139,7 +139,7 @@ class HTTPServer:
 
     def admit(self, connection: Connection, client: str) -> bool:
         """Count a new connection from `client`. Returns False if the client has too many."""
-        if not self._clients.take(client):
+        if not self._clients.try_acquire(client):
             self._refused_client = client
             self.limit_log.met(client, "limits.http_max_conns_per_client", open=self._clients.total)
             return False
