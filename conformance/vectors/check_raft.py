@@ -16,7 +16,7 @@ from conformance.vectors import check_fsm as vectors_fsm
 from conformance.vectors.case import Case, Skip, data_of, holds, load, same
 from conformance.vectors.check_rpc import both_ways
 from pyconsul_agent.fsm import snapshot as records
-from pyconsul_agent.fsm.chunking import Assembler
+from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.structs import acl, acl_commands
 from pyconsul_agent.structs.acl_requests import ACLRequest
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
@@ -268,9 +268,9 @@ def chunk_info(case: Vector) -> None:
 
 def chunk_record(case: Vector) -> None:
     """Round-trip the chunks stored in a snapshot."""
-    assembler = Assembler()
+    assembler = ChunkAssembler()
     assembler.restore(msgpack.unpack(bytes.fromhex(case["hex"])))
-    same(msgpack.pack(assembler.plain()).hex(), case["hex"], "encoded")
+    same(msgpack.pack(assembler.to_snapshot_record()).hex(), case["hex"], "encoded")
 
 
 # --- snapshots ------------------------------------------------------------------------------------------------

@@ -55,11 +55,13 @@ from pyconsul_agent.structs.virtual_ip import ManualIPsResponse, ServiceVirtualI
 from pyconsul_agent.wire.msgpack import decode
 
 ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("ACL"))
-LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
+NEWER_COMMAND_TYPES = frozenset(
+    kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE
+)
 """Types added after Consul 1.10: cluster peering, resources, and numbers that only snapshots use."""
-KEPT = frozenset(kind for kind in LATER if kind.name.startswith(("PEERING", "RESOURCE")))
+KEPT = frozenset(kind for kind in NEWER_COMMAND_TYPES if kind.name.startswith(("PEERING", "RESOURCE")))
 """The command types whose rows are stored as undecoded protobuf messages (see `fsm.opaque`)."""
-NO_OPERATION = (LATER - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
+NO_OPERATION = (NEWER_COMMAND_TYPES - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
 """Known commands that are not implemented. Applying one only records that it was dropped."""
 
 
@@ -93,10 +95,10 @@ def _deregister(txn: Txn, body: bytes) -> None:
 
 
 def _kvs(txn: Txn, body: bytes) -> bool | None:
-    return decoded_kvs(decode(KVSRequest, body), txn, body)
+    return apply_decoded_kvs(decode(KVSRequest, body), txn, body)
 
 
-def decoded_kvs(request: KVSRequest, txn: Txn, body: bytes) -> bool | None:
+def apply_decoded_kvs(request: KVSRequest, txn: Txn, body: bytes) -> bool | None:
     """Apply a KV command whose body has been decoded."""
     txn.op = request.op
     result = _write_key(txn, request)
@@ -166,10 +168,10 @@ def _prepared_query(txn: Txn, body: bytes) -> None:
 
 
 def _txn(txn: Txn, body: bytes) -> transactions.Outcome | None:
-    return decoded_txn(read(txn, TxnRequest, body), txn, body)
+    return apply_decoded_txn(read(txn, TxnRequest, body), txn, body)
 
 
-def decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transactions.Outcome | None:
+def apply_decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transactions.Outcome | None:
     """Apply a transaction whose body has been decoded."""
     ops = request.ops or ()
     if not any(map(peer_of_op, ops)):
@@ -332,7 +334,7 @@ def find(kind: int) -> Handler | None:
     return handler
 
 
-DEFECTS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
+DEFECT_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 """The exceptions that a bug in a handler raises on every server alike. Memory and stack exhaustion are excluded."""
 
 
@@ -352,7 +354,7 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     except (RPCError, DecodeError) as error:
         txn.abort()
         return error
-    except DEFECTS as error:
+    except DEFECT_ERRORS as error:
         # An entry that triggers a bug must not crash every server on every start. All servers run the same code on the
         # same state, so all of them reject it.
         txn.abort()

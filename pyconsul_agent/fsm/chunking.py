@@ -25,7 +25,7 @@ class Chunk(Record):
     data: bytes
 
 
-class Assembler:
+class ChunkAssembler:
     """Collects the chunks of the current term's incomplete operations."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Assembler:
         del self._pending[info.op_num]
         return b"".join(pieces[place].data for place in range(info.num_chunks))
 
-    def plain(self) -> dict[str, Any]:
+    def to_snapshot_record(self) -> dict[str, Any]:
         """Return the pending chunks as a snapshot record: {"ChunkMap": {op: [chunk or nil]}}."""
         chunk_map: dict[int, list[Any]] = {}
         for op_num, pieces in sorted(self._pending.items()):

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
-from pyconsul_agent.fsm.chunking import Assembler
+from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import fields
 from pyconsul_agent.state import dropped_data, kv
@@ -29,7 +29,7 @@ from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info,
 
 DIGEST_BYTES = 16
 _LOG_VERIFIER = (bytes([CommandType.LOG_VERIFIER]), bytes([CommandType.LOG_VERIFIER | IGNORE_UNKNOWN]))
-DERIVED = frozenset([GATEWAY_SERVICES, MESH_TOPOLOGY])
+DERIVED_TABLES = frozenset([GATEWAY_SERVICES, MESH_TOPOLOGY])
 """Tables that are derived from other tables."""
 
 
@@ -74,7 +74,7 @@ class StateMachine:
         self._now = now
         self._warn = warn
         self._measure = measure
-        self._chunks = Assembler()
+        self._chunks = ChunkAssembler()
         self._warned: set[int] = set()
         self._findings: list[str] = []
         self._observer: Observer | None = None
@@ -121,7 +121,7 @@ class StateMachine:
         body, proposed = data[1:], self.proposed.requests
         known = proposed.pop(body, None) if proposed else None
         if kind == CommandType.TXN and type(known) is TxnRequest:
-            handler = partial(commands.decoded_txn, known)
+            handler = partial(commands.apply_decoded_txn, known)
         elif kind == CommandType.KVS:
             try:
                 request = known if type(known) is KVSRequest else decode(KVSRequest, body)
@@ -134,7 +134,7 @@ class StateMachine:
                 if self._measure is not None:
                     self._measure(kind, "set", "", self._now() - began)
                 return None
-            handler = partial(commands.decoded_kvs, request)
+            handler = partial(commands.apply_decoded_kvs, request)
         txn = self.store.begin(index, began)
         result = commands.run(txn, handler, body)
         if self._measure is not None:
@@ -156,7 +156,7 @@ class StateMachine:
         if self._observer is not None:
             self._observer.snapshotting()
         image = self.store.snapshot()
-        chunks = self._chunks.plain()
+        chunks = self._chunks.to_snapshot_record()
         return lambda: stream.write(image, chunks)
 
     def restore(self, pieces: Iterable[bytes]) -> Callable[[], None]:
@@ -180,7 +180,7 @@ class StateMachine:
 
         def switch() -> None:
             self.store.restore(Store())
-            self._chunks = Assembler()
+            self._chunks = ChunkAssembler()
 
         return switch
 
@@ -188,7 +188,7 @@ class StateMachine:
         """Return a hash of all non-derived rows, independent of how the state was reached. Slow: for tests only."""
         total = hashlib.blake2b(digest_size=DIGEST_BYTES)
         for table in self.store.tables.all():
-            if table.name in DERIVED:  # a restore recomputes these with different indexes
+            if table.name in DERIVED_TABLES:  # a restore recomputes these with different indexes
                 continue
             for key in table.keys():  # noqa: SIM118  (a table is not a dict)
                 total.update(b"%s %d " % (table.name.encode(), len(key)))

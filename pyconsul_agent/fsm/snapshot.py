@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.fsm.chunking import Assembler
+from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
@@ -55,7 +55,7 @@ OPAQUE_FIRST = (CommandType.KIND_SERVICE_NAMES,)
 OPAQUE_LAST = tuple(kind for kind in CommandType if kind >= CommandType.PEERING_WRITE)
 OPAQUE = frozenset(OPAQUE_FIRST + OPAQUE_LAST)
 
-RARE = frozenset(
+RARE_RECORD_TYPES = frozenset(
     [
         CommandType.ACL_TOKEN_SET,
         CommandType.ACL_POLICY_SET,
@@ -183,7 +183,7 @@ def _registrations(image: Image, prefix: str = "") -> Iterator[RegisterRequest]:
 # --- reading --------------------------------------------------------------------------------------------------
 
 
-def read(stream: Iterable[bytes]) -> tuple[Store, Assembler]:
+def read(stream: Iterable[bytes]) -> tuple[Store, ChunkAssembler]:
     """Build a state from the stream, in any order of records. Raises DecodeError."""
     records = records_of(stream, header=True, cut_short="snapshot ends in the middle of a record")
     header = next(records, None)
@@ -191,7 +191,7 @@ def read(stream: Iterable[bytes]) -> tuple[Store, Assembler]:
         raise DecodeError("snapshot has no header")
     loader = _Loader(header[1].get(b"LastIndex", 0))
     for kind, value, _ in records:
-        loader.take(kind, value)
+        loader.load_record(kind, value)
     loader.finish()
     return loader.store, loader.assembler
 
@@ -202,21 +202,21 @@ class _Loader:
     def __init__(self, last_index: int) -> None:
         self.store = Store()
         self.tables = self.store.tables
-        self.assembler = Assembler()
+        self.assembler = ChunkAssembler()
         self.last_index = last_index
         self._kept: Counter[int] = Counter()
         self._lost: set[str] = set()
         self._entries: list[ConfigEntry] = []
 
-    def take(self, kind: int, value: Any) -> None:
+    def load_record(self, kind: int, value: Any) -> None:
         """Add one record."""
         reader = _READERS.get(kind)
         if reader is not None:
             reader(self, value)
-        elif kind in RARE:
+        elif kind in RARE_RECORD_TYPES:
             from pyconsul_agent.fsm import snapshot_rows
 
-            snapshot_rows.take(self.tables, kind, value, self._build)
+            snapshot_rows.load_record(self.tables, kind, value, self._build)
         elif kind in OPAQUE:
             self._keep(kind, value)
         else:

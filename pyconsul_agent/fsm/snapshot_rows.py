@@ -15,8 +15,11 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARoot
 
 
-def take(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any], Any]) -> None:
-    """Add one record of a type in `snapshot.RARE`, using `build` to convert it to a struct. Raises DecodeError."""
+def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any], Any]) -> None:
+    """Add one record of a type in `snapshot.RARE_RECORD_TYPES`, using `build` to convert it to a struct.
+
+    Raises DecodeError.
+    """
     match kind:
         case CommandType.ACL:
             _token(tables, acl.token_of(build(ACL, value)))

@@ -225,7 +225,7 @@ MUTANTS = (
     Mutant("entries_for_a_copy_of_the_data_directory", "server/directory.py", "(info for info in found if address_of(info) == server.address), found[0])", "iter(found))", "server"),
     Mutant("place_for_a_copy_of_the_data_directory", "server/leader/reconcile.py", "        if holder != member.name:\n            raise ConsulError", "        if False:\n            raise ConsulError", "server"),
     # --- the state machine and its sessions ---------------------------------------------------------------------
-    Mutant("defect_of_a_command_stops_all_servers", "fsm/apply.py", "    except DEFECTS as error:", "    except () as error:", "state"),
+    Mutant("defect_of_a_command_stops_all_servers", "fsm/apply.py", "    except DEFECT_ERRORS as error:", "    except () as error:", "state"),
     Mutant("state_stays_after_a_blank", "fsm/machine.py", "            self.store.restore(Store())\n", "", "state"),
     Mutant("cas_ignores_its_index", "state/kv.py", "return existing is not None and existing.modify_index == index", "return existing is not None", "state"),
     Mutant("lock_taken_from_its_holder", "state/kv.py", "    else:\n        return None\n    return put(txn, replace(entry, lock_index=count)", "    else:\n        count = existing.lock_index + 1\n    return put(txn, replace(entry, lock_index=count)", "state"),

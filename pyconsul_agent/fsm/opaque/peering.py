@@ -50,7 +50,7 @@ SECRETS = MessageTable(
 )
 
 
-def standing_peerings(store: Store) -> tuple[str, ...]:
+def active_peerings(store: Store) -> tuple[str, ...]:
     """Return the names of the peerings that have not been terminated or marked for deletion."""
     peerings = (RawMessage(row.data) for row in PEERINGS.all(store.tables))
     return tuple(peering.text(NAME) for peering in peerings if not _has_ended(peering))

@@ -85,12 +85,12 @@ class Peerings(StoreFamily):
 
 def _exports(store: Store, watch: WatchSet, *, with_chains: bool) -> tuple[int, dict[str, set[str]]]:
     """Return the index and the services exported to each existing peering."""
-    from pyconsul_agent.fsm.opaque.peering import standing_peerings
+    from pyconsul_agent.fsm.opaque.peering import active_peerings
     from pyconsul_agent.state.mesh_exports import exports
 
     watch.row(INDEX_TABLE, raw(PEERING_INDEX))
     if not store.index(PEERING_INDEX):
         return 0, {}
     index, by_peer = exports(store, watch, with_chains=with_chains)
-    standing = {name.lower() for name in standing_peerings(store)}
+    standing = {name.lower() for name in active_peerings(store)}
     return max(index, store.index(PEERING_INDEX)), {peer: names for peer, names in by_peer.items() if peer in standing}

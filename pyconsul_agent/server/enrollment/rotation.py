@@ -10,7 +10,7 @@ from pyconsul_agent.capabilities import (
 )
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
-from pyconsul_agent.fsm.opaque.peering import standing_peerings
+from pyconsul_agent.fsm.opaque.peering import active_peerings
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
@@ -153,7 +153,7 @@ class Rotation(Family):
                 await self._roll.refuse_unknown(trust, request.subject)
         is_thorough = self._rows.trust().removal == SERVER
         revoked = tuple(each for each in good if self._rows.join_token(each) is None)
-        peerings = standing_peerings(self._store) if is_thorough else ()
+        peerings = active_peerings(self._store) if is_thorough else ()
         progress = self._progress(with_tokens=is_thorough)
         return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked, exposed_peerings=peerings)
 

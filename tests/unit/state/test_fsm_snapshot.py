@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.fsm.chunking import Assembler
+from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info
 from pyconsul_agent.wire.snapshot_records import records_of
@@ -98,7 +98,7 @@ def test_a_restore_wakes_every_watcher():
 
 
 def test_pieces_of_an_older_term_are_dropped():
-    assembler = Assembler()
+    assembler = ChunkAssembler()
     assert assembler.add(ChunkInfo(1, 0, 2), 3, b"a") is None
     assert assembler.add(ChunkInfo(1, 1, 2), 4, b"b") is None
     assert assembler.add(ChunkInfo(1, 0, 2), 4, b"a") == b"ab"

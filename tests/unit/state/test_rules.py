@@ -179,7 +179,7 @@ def test_t_apply_raises(monkeypatch, defect):
     entry = DirEntry(key=b"k", flags=1)  # without flags it would need no handler
     good = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=entry))
     with monkeypatch.context() as patched:
-        patched.setattr(commands, "decoded_kvs", handler)
+        patched.setattr(commands, "apply_decoded_kvs", handler)
         result = machine.apply(LogEntry(index=1, type=0, data=good))
     assert isinstance(result, RPCError) and type(defect).__name__ in str(result)
     assert logged == [f"entry 1, type 2: {result}"], "a follower's operator reads it too"
@@ -192,7 +192,7 @@ def test_a_lack_of_memory_is_not_taken_for_a_refusal(monkeypatch):
     def handler(request, txn, body):
         raise MemoryError
 
-    monkeypatch.setattr(commands, "decoded_kvs", handler)
+    monkeypatch.setattr(commands, "apply_decoded_kvs", handler)
     with pytest.raises(MemoryError):
         StateMachine(Store(), lambda: 0.0).apply(LogEntry(index=1, type=0, data=b"\x02\x80"))
 
