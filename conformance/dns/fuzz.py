@@ -214,7 +214,7 @@ class Always:
     def watch_catalog(self, changed):
         self.changed = changed
 
-    def is_told_of(self, secret):
+    def is_notified_of(self, secret):
         return True
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.errors import ConfigError, RPCError
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 
 KEY = "config_entries.bootstrap"
@@ -26,7 +26,7 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     entries = []
     for place, row in enumerate(rows):
         try:
-            entries.append(judged(entry_of(_single(row))))
+            entries.append(judged(decode_entry(_single(row))))
         except (ValueError, RPCError) as error:
             raise ConfigError(f"{KEY}[{place}]: {error}") from None
     return tuple(entries)

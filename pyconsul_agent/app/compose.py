@@ -50,7 +50,7 @@ from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, file_c
 from pyconsul_agent.errors import ConfigError, ConsulError, Removed, StartAgain, StorageError
 from pyconsul_agent.interfaces.http.agent import AgentActions, AgentEndpoints
 from pyconsul_agent.interfaces.http.server.connection import Recorder
-from pyconsul_agent.interfaces.http.server.gate import Gate
+from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.runtime.gossip.listeners import Listeners
@@ -209,7 +209,7 @@ class Agent:
             env.clock.monotonic,
         )
         refusals = factories.make_refusals(env, self._metrics, log)
-        gate = Gate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
+        gate = ACLGate(node.tokens, tokens, refusals, node, options.datacenter) if options.acl.enabled else None
         self._outside = factories.make_outside(options, env, gate)
         self._pipeline = factories.make_pipeline(options, env, node, table, self._outside, gate, self._metrics, log)
         quick = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
@@ -320,7 +320,7 @@ class Agent:
             await self._ipc.start([(host, options.ports.rpc) for host in options.resolved.rpc])
         if options.ports.grpc > 0 or options.ports.grpc_tls > 0:
             self.options = await xds.open_ports(self._grpc, options, self._tls, self._log)
-            self._self_endpoints.show(factories.make_identity(self.options, self.node_id, self.state))
+            self._self_endpoints.set_identity(factories.make_identity(self.options, self.node_id, self.state))
 
     def _contexts(self, options: Options) -> Contexts:
         """Load the TLS contexts from the current files. Raises ConfigError."""
@@ -470,12 +470,12 @@ class Agent:
         self._certificates.log_findings()
         self.state.set_discard_output(fresh.discard_check_output)
         self.state.set_meta(node_info(options, self.node_id).meta)
-        self._self_endpoints.show(factories.make_identity(options, self.node_id, self.state))
+        self._self_endpoints.set_identity(factories.make_identity(options, self.node_id, self.state))
         self._http.set_connections_per_client(fresh.limits.http_max_conns_per_client)
         apply_node_limits(self.delegate, fresh)
         self._cache.set_rate_limit(fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst)
         self._metrics.registry.set_filter(fresh.telemetry.prefix_filter)
-        self._outside.show(factories.make_ui(options, self._env))
+        self._outside.set_ui(factories.make_ui(options, self._env))
         self._pipeline.set_response_headers(fresh.http_config.response_headers)
         self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
@@ -522,7 +522,7 @@ class Agent:
 
     def _tokens_changed(self) -> None:
         """Refresh everything that depends on the agent's tokens, since a new token may have different permissions."""
-        self._pipeline.forget_answers()
+        self._pipeline.invalidate_responses()
         self._dns.reload(dns_config(self.options, self._own_tokens))
         self._sync.tokens_changed()
 

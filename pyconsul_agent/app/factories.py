@@ -50,7 +50,7 @@ from pyconsul_agent.interfaces.http.agent import Identity
 from pyconsul_agent.interfaces.http.connect_ca import LeafSource
 from pyconsul_agent.interfaces.http.non_api_paths import NonAPIPaths
 from pyconsul_agent.interfaces.http.profiles import Profiles
-from pyconsul_agent.interfaces.http.server.gate import Gate
+from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
@@ -345,7 +345,7 @@ def make_pipeline(
     node: Node,
     routes: list[Route],
     outside: NonAPIPaths,
-    gate: Gate | None,
+    gate: ACLGate | None,
     metrics: Metrics,
     log: Log,
 ) -> Pipeline:
@@ -375,7 +375,7 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
     return UIFiles(wanted.content_path, since=since, settings=settings, folder=wanted.dir)
 
 
-def make_outside(options: Options, env: Env, gate: Gate | None) -> NonAPIPaths:
+def make_outside(options: Options, env: Env, gate: ACLGate | None) -> NonAPIPaths:
     """Create the handler for paths outside the API: the web interface and profiles, if enabled."""
     profiles = Profiles() if options.enable_debug or gate is not None else None
     return NonAPIPaths(make_ui(options, env), profiles, gate, presented=options.presented)

@@ -31,14 +31,14 @@ from pyconsul_agent.interfaces.http.intention import Intentions
 from pyconsul_agent.interfaces.http.keyring import Keyring
 from pyconsul_agent.interfaces.http.kv import KV
 from pyconsul_agent.interfaces.http.metrics import MetricsEndpoints
+from pyconsul_agent.interfaces.http.node_operations import NodeOperationEndpoints
 from pyconsul_agent.interfaces.http.notifications import Notifications
 from pyconsul_agent.interfaces.http.operator import USAGE, Operator
-from pyconsul_agent.interfaces.http.orders import NodeOrders
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import PeeringEndpoints
 from pyconsul_agent.interfaces.http.query import PreparedQueries
 from pyconsul_agent.interfaces.http.server.key_writes import WritePath
-from pyconsul_agent.interfaces.http.server.routes import Family, Handler, Route
+from pyconsul_agent.interfaces.http.server.routes import Handler, Route, RouteGroup
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
 from pyconsul_agent.interfaces.http.session import Sessions
 from pyconsul_agent.interfaces.http.snapshot import Snapshot
@@ -68,7 +68,7 @@ def routes(
 ) -> list[Route]:
     """Return all routes. `own` holds the endpoints about the agent itself, whose responses change on reload."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
-    families: Sequence[Family] = (
+    families: Sequence[RouteGroup] = (
         Status(delegate, defaults, findings),
         KV(delegate, defaults, value_bytes_max=options.limits.kv_max_value_size),
         Changes(delegate, defaults),
@@ -86,7 +86,7 @@ def routes(
         Coordinates(delegate, defaults, enabled=not options.disable_coordinates),
         EventEndpoints(delegate, events, uuid, defaults),
         Operator(delegate, defaults),
-        NodeOrders(delegate, defaults),
+        NodeOperationEndpoints(delegate, defaults),
         Notifications(delegate, defaults, tokens),
         PeeringEndpoints(delegate, defaults),
         Keyring(delegate, defaults),
@@ -132,7 +132,7 @@ def _enrolled_ui(
     findings: CurrentFindings,
     uuid: Callable[[], str],
     monotonic: Callable[[], float],
-) -> Sequence[Family]:
+) -> Sequence[RouteGroup]:
     from pyconsul_agent.interfaces.http.ui_enrolled import EnrolledUI
 
     async def certificate_ends() -> dict[str, int]:
@@ -144,16 +144,16 @@ def _enrolled_ui(
 
 def _acls(
     options: Options, delegate: ServerNode | ClientNode, defaults: Defaults, token_file: TokenFile
-) -> Sequence[Family]:
+) -> Sequence[RouteGroup]:
     if not options.acl.enabled:
         return (ACLsOff(),)
     # Imported lazily: only agents with ACLs need this code, and loading it slows startup noticeably.
-    from pyconsul_agent.interfaces.http.acl.families import families
+    from pyconsul_agent.interfaces.http.acl.route_groups import acl_route_groups
 
-    return families(delegate, defaults, token_file)
+    return acl_route_groups(delegate, defaults, token_file)
 
 
-def _enrollment(options: Options, delegate: ServerNode | ClientNode, defaults: Defaults) -> Sequence[Family]:
+def _enrollment(options: Options, delegate: ServerNode | ClientNode, defaults: Defaults) -> Sequence[RouteGroup]:
     if options.enrolled is None:
         return ()
     from pyconsul_agent.interfaces.http.enrollment import EnrollmentEndpoints

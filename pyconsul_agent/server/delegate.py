@@ -183,7 +183,7 @@ class ServerDelegate(LanMember):
             return None
         return 0.0 if self._raft.is_leader else self._raft.last_contact_s
 
-    def is_told_of(self, secret: str) -> bool:
+    def is_notified_of(self, secret: str) -> bool:
         """Return whether `watch_catalog` reports every change to the data that this token can read."""
         return self.tokens.is_lasting(secret)
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.capabilities import VersionGate
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.interfaces.xds import REVIEW_S
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
@@ -348,7 +348,10 @@ def test_a_restriction_that_a_later_consul_has_stored_closes_its_route_or_port()
         await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80), listener("b", 81)), http_route("r", to("web")))
         await api.ok(REGISTER, EDGE)
         policy = {"JWT": {"Providers": [{"Name": "okta"}]}}
-        edge, route = entry_of(gateway(listener("a", 80), listener("b", 81))), entry_of(http_route("r", to("web")))
+        edge, route = (
+            decode_entry(gateway(listener("a", 80), listener("b", 81))),
+            decode_entry(http_route("r", to("web"))),
+        )
         edge = replace(edge, listeners=(edge.listeners[0], replace(edge.listeners[1], unknown={"Override": policy})))
         route = replace(route, rules=(replace(route.rules[0], filters=HTTPFilters(unknown=policy)),))
         for entry in (edge, route):
@@ -397,7 +400,7 @@ def test_a_route_that_envoy_would_reject_is_refused():
 )
 def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part):
     gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
-    refusal = gate.refusal(*needed_row(entry_of(entry)))
+    refusal = gate.refusal(*needed_row(decode_entry(entry)))
     assert refusal == (f"{part} is not supported by server c, which is Consul 1.16.4" if part else None)
 
 

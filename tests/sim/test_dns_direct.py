@@ -106,7 +106,9 @@ def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypa
     draw, soa = random.Random(f"{place} {secured}"), resolve.soa
     monkeypatch.setattr(resolve, "soa", lambda zone, config, now: soa(zone, config, 1))
     for module in (direct, lookup):
-        monkeypatch.setattr(module, "order", lambda _, *counts: reply_cache.order(random.Random(5), *counts))
+        monkeypatch.setattr(
+            module, "random_indexes", lambda _, *counts: reply_cache.random_indexes(random.Random(5), *counts)
+        )
 
     async def scenario(site):
         tokens = [await site.api.token(SOME)] * 5 + ["", "unknown"] if secured else [""]

@@ -7,7 +7,7 @@ import pytest
 from conformance.dns.replies import packet
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.plan import Absent, Branch, NodeLookup, ServiceLookup, plan
+from pyconsul_agent.interfaces.dns.plan import EmptyNonTerminal, NodeLookup, NoSuchName, ServiceLookup, plan
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.version import DEFAULT, REFERENCE
 from pyconsul_agent.wire import dns
@@ -34,9 +34,9 @@ def test_names_that_mean_something_to_consul_keep_their_meaning(presented):
         "_web._v1.nearest.dc1": ServiceLookup("web", "v1", "dc1", place="nearest"),
         "a.b.web.tagged.dc2": ServiceLookup("web", "a.b", "dc2", place="tagged"),
         "a.web.tagged.local.dc": ServiceLookup("web", "a", "local", place="tagged"),
-        "local": Branch("dc1"),
-        "web.tagged": Branch("dc1"),
-        **dict.fromkeys(("web.local.dc2", "web.nearest.a.b", "local.a.b.dc"), Absent()),
+        "local": EmptyNonTerminal("dc1"),
+        "web.tagged": EmptyNonTerminal("dc1"),
+        **dict.fromkeys(("web.local.dc2", "web.nearest.a.b", "local.a.b.dc"), NoSuchName()),
     }
     config = DNSConfig(presented=presented)
     assert {name: plan(f"{name}.consul.", dns.SRV, config) for name in names} == names

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.structs.config_effect import later_part
 from tests.sim.single import send, with_agents
@@ -56,7 +56,7 @@ def test_an_explicit_reference_version_refuses_them_as_that_release_does():
 )
 def test_the_empty_blocks_that_nomad_sends_need_no_later_server(service, part):
     listener = {"Port": 80, "Services": [{"Name": "api", **service}]}
-    assert later_part(entry_of({"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})) == part
+    assert later_part(decode_entry({"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})) == part
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_the_empty_blocks_that_nomad_sends_need_no_later_server(service, part):
 )
 def test_an_entry_that_consul_refuses_is_refused(kind, fields, words):
     with pytest.raises(RPCError, match=words):
-        checked(entry_of({"Kind": kind, "Name": "a", **fields}))
+        checked(decode_entry({"Kind": kind, "Name": "a", **fields}))

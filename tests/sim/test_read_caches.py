@@ -71,7 +71,7 @@ class ConstantRandom(random.Random):
 def without_caches(node):
     """Bypass the caches of all agents, without changing their contents."""
     bypassed = [(ReadCache, name, None) for name in ("get", "put", "admits", "is_repeated")]
-    bypassed += [(Shortcuts, "try_handle", forwarded.DECLINED), (DNSShortcuts, "take", False)]
+    bypassed += [(Shortcuts, "try_handle", forwarded.DECLINED), (DNSShortcuts, "try_handle", False)]
     with ExitStack() as patches:
         for owner, name, result in bypassed:
             patches.enter_context(patch.object(owner, name, lambda *_, result=result: result))

@@ -9,9 +9,9 @@ from collections import Counter
 import pytest
 
 from pyconsul_agent.interfaces.dns.server import DNSServer
-from pyconsul_agent.interfaces.http.server.answer_batch import ANSWERS_MAX
 from pyconsul_agent.interfaces.http.server.connection import Connection
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
+from pyconsul_agent.interfaces.http.server.response_batch import ANSWERS_MAX
 from pyconsul_agent.runtime.rpc.session import BATCH_CALLS_MAX
 from pyconsul_agent.server import read_shortcuts
 from pyconsul_agent.server.dispatch import Dispatcher

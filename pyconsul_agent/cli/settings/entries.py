@@ -26,7 +26,7 @@ from pyconsul_agent.cli.settings.directory import CONFIG, Directory, File
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, ENTRY, UPDATE, Change, Conflict, Plan, Step, json_file
 from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError
-from pyconsul_agent.interfaces.http.config import entry_json, entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry, entry_json
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.store import Store
@@ -108,7 +108,7 @@ def has_hidden_key(stored: Document) -> bool:
 
 def _parsed(document: Document) -> ConfigEntry | None:
     try:
-        return entry_of(to_exported_form(document))
+        return decode_entry(to_exported_form(document))
     except ValueError:
         return None
 
@@ -123,7 +123,7 @@ def is_same(document: Document, stored: Document) -> bool:
 def _comparable(document: Document) -> bytes:
     """Return an entry with its defaults filled in, or unchanged if this version cannot read it."""
     try:
-        entry = config_entry.content(checked(entry_of(to_exported_form(document))))
+        entry = config_entry.content(checked(decode_entry(to_exported_form(document))))
     except (ValueError, RPCError):
         return json_file(to_exported_form(document))
     return json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
@@ -166,7 +166,7 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
         return None
     document = to_exported_form(document)
     try:
-        entry = checked(entry_of(document))
+        entry = checked(decode_entry(document))
     except (ValueError, RPCError) as error:
         plan.errors.append(file.error(error))
         return None
@@ -203,7 +203,7 @@ def _check_rights(api: API, writes: Sequence[_Write], stored: dict[Identity, Doc
     for write in writes:
         kind, name = write.document["Kind"], write.document["Name"]
         known = stored.get(identity(write.document))
-        entry = write.entry or entry_of({"Kind": kind, "Name": name})
+        entry = write.entry or decode_entry({"Kind": kind, "Name": name})
         method = CONFIG_ENTRY_APPLY if write.entry else CONFIG_ENTRY_DELETE
         try:
             enforce(METHODS[method.name], authorizer, ConfigEntryRequest(entry=entry))
@@ -229,7 +229,7 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
     store = Store()
     for document in stored:
         with suppress(ValueError), store.begin(1) as txn:  # skip entries from a later version
-            config_entry.insert(txn, entry_of(to_exported_form(document)))
+            config_entry.insert(txn, decode_entry(to_exported_form(document)))
     ordered: list[_Write] = []
     while True:
         refused = []

@@ -16,9 +16,9 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.finish import Instances, finish_udp
+from pyconsul_agent.interfaces.dns.finish import Instances, pack_udp_outcome
 from pyconsul_agent.interfaces.dns.plan import NodeLookup, ServiceLookup
-from pyconsul_agent.interfaces.dns.reply_cache import FixedReply, Source, order
+from pyconsul_agent.interfaces.dns.reply_cache import FixedReply, Source, random_indexes
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node
@@ -31,7 +31,7 @@ Answer = tuple[bytes, Source | None]
 _USUAL_TYPES = frozenset({A, AAAA, SRV})
 
 
-class Rows(Protocol):
+class CatalogReader(Protocol):
     """A server's catalog, filtered by a token's ACLs.
 
     A read returns None if this server cannot serve it immediately.
@@ -63,7 +63,7 @@ class DirectAnswers:
         self._config = config
         self._clock = clock
         self._draw = draw
-        self._node_parents = node_parents(config)
+        self._node_parents = node_suffixes(config)
         self._service_parents = _parents("service", ServiceLookup("x", "", config.datacenter), config)
 
     def plan(self, name: str, type_: int) -> plans.Plan:
@@ -92,29 +92,31 @@ class DirectAnswers:
         built = resolve.node_answer(node, query.name or ".", query.type, config.datacenter, config, {})
         if built.answers and built.answers[0].type == CNAME:
             return None
-        reply = finish_udp(query, NOERROR, built, (), config)
+        reply = pack_udp_outcome(query, NOERROR, built, (), config)
         return reply, FixedReply(reply[2:], None)
 
     def service(self, query: Query, service: str, instances: Iterable[CheckServiceNode]) -> Answer | None:
         """Build the reply to a service query from its instances, which must be in catalog order."""
         config = self._config
         whole = [row for row in instances if row.node is not None and row.service is not None]
-        rows = resolve.healthy(whole, only_passing=config.only_passing)
+        rows = resolve.healthy_instances(whole, only_passing=config.only_passing)
         if not rows:
             return self.negative(query, NXDOMAIN)
-        ttl, naming = resolve.service_ttl(service, config), plans.under(self._zone(query), config)
+        ttl, naming = resolve.service_ttl(service, config), plans.config_for_zone(self._zone(query), config)
         asked = RecordContext(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
-        if resolve.hosts(rows, asked):
+        if resolve.hosts_to_resolve(rows, asked):
             return None
-        built = resolve.service_answer([rows[place] for place in order(self._draw, len(rows), len(rows))], asked, {})
+        built = resolve.service_answer(
+            [rows[place] for place in random_indexes(self._draw, len(rows), len(rows))], asked, {}
+        )
         if not built.answers:
             return self.negative(query, NOERROR)
-        return finish_udp(query, NOERROR, built, (), config), Instances(rows, asked)
+        return pack_udp_outcome(query, NOERROR, built, (), config), Instances(rows, asked)
 
     def negative(self, query: Query, rcode: int) -> Answer:
         """Build a reply that contains only the SOA record."""
         soa = resolve.soa(self._zone(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
-        reply, numbers = finish_udp(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
+        reply, numbers = pack_udp_outcome(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
         assert isinstance(numbers, bytes), "an SOA record must end with its numeric fields"
         return reply, FixedReply(reply[2:], numbers)
 
@@ -123,7 +125,7 @@ class DirectAnswers:
         return plans.zone_of((query.name or ".").lower(), config) if config.alt_domain else config.domain
 
 
-def node_parents(config: DNSConfig) -> frozenset[str]:
+def node_suffixes(config: DNSConfig) -> frozenset[str]:
     """Return the domain suffixes for which `<label>.<suffix>` is a node lookup in this datacenter."""
     return _parents("node", NodeLookup("x", config.datacenter), config)
 

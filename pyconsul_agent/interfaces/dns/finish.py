@@ -33,7 +33,7 @@ from pyconsul_agent.wire.dns import (
 )
 from pyconsul_agent.wire.dns_trim import trim_tcp_in_steps, trim_udp_in_steps, untrimmed_bytes_max
 
-COPIED = RD | CD
+COPIED_FLAGS = RD | CD
 ANSWER_BYTES_MIN = 16
 """The size of a compressed A record."""
 _WITHOUT_SCOPE = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
@@ -81,16 +81,18 @@ class Instances:
     def reply(self, query: Query, places: Sequence[int]) -> bytes:
         """Build the UDP reply from the instances at the indexes `places`. Raises CannotPack."""
         rows = [self.rows[place] for place in places]
-        return finish_udp(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
+        return pack_udp_outcome(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
 
 
-def finish(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> bytes:
+def pack_outcome(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> bytes:
     """Pack an outcome into a reply that fits its transport. Raises CannotPack."""
-    return whole(finish_in_steps(query, outcome, config, tcp=tcp, may_trim=may_trim))
+    return whole(pack_outcome_in_steps(query, outcome, config, tcp=tcp, may_trim=may_trim))
 
 
-def finish_in_steps(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> Steps[bytes]:
-    """Pack an outcome like `finish`, but pause after each large batch of records."""
+def pack_outcome_in_steps(
+    query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool
+) -> Steps[bytes]:
+    """Pack an outcome like `pack_outcome`, but pause after each large batch of records."""
     flags = own_flags(config) | _copied(query) | outcome.rcode
     message = Message(query.id, flags, _question(query), outcome.answers, outcome.authority, outcome.additional)
     if query.edns is not None:
@@ -111,8 +113,10 @@ def finish_in_steps(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: b
     return pack(message, compress=compress)
 
 
-def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequence[Record], config: DNSConfig) -> bytes:
-    """Pack a UDP reply like `finish`, with a fast path for ordinary queries that need no truncation.
+def pack_udp_outcome(
+    query: Query, rcode: int, built: AnswerRecords, authority: Sequence[Record], config: DNSConfig
+) -> bytes:
+    """Pack a UDP reply like `pack_outcome`, with a fast path for ordinary queries that need no truncation.
 
     Raises CannotPack.
     """
@@ -125,15 +129,15 @@ def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequen
             return reply
     outcome = Outcome(rcode, built)
     outcome.authority = list(authority)
-    return finish(query, outcome, config, tcp=False, may_trim=True)
+    return pack_outcome(query, outcome, config, tcp=False, may_trim=True)
 
 
-def refusal(query: Query) -> bytes:
+def refused_reply(query: Query) -> bytes:
     """Build a REFUSED reply, as for a name outside all zones when no recursors are configured."""
     return pack(Message(query.id, QR | _copied(query) | REFUSED, _question(query), additional=opt_section(query)))
 
 
-def failure(query: Query) -> bytes:
+def servfail_reply(query: Query) -> bytes:
     """Build a SERVFAIL reply as a recursive server would: not authoritative, recursion available."""
     flags = QR | RA | _copied(query) | SERVFAIL
     return pack(Message(query.id, flags, _question(query), additional=opt_section(query)))
@@ -155,7 +159,7 @@ def own_flags(config: DNSConfig) -> int:
 def _copied(query: Query) -> int:
     """Return the query flags that are copied into the reply."""
     opcode = query.flags & OPCODE
-    return opcode if opcode else query.flags & COPIED
+    return opcode if opcode else query.flags & COPIED_FLAGS
 
 
 def _question(query: Query) -> tuple[str, int, int] | None:

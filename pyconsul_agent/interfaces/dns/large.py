@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.interfaces.dns import resolve
-from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, Chased, RecordContext
+from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext, ResolvedHosts
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import SLICE, Steps, in_slices
 from pyconsul_agent.wire.dns import SRV, UDP_BYTES, Query
@@ -18,7 +18,7 @@ RECORD_BYTES_MIN = 16
 """The size of an A record with a compressed name."""
 
 
-def distinct(rows: Sequence[CheckServiceNode], asked: RecordContext) -> Steps[list[CheckServiceNode]]:
+def distinct_instances(rows: Sequence[CheckServiceNode], asked: RecordContext) -> Steps[list[CheckServiceNode]]:
     """Return the instances that each add a distinct answer, in order.
 
     If there are none, return the first instance that has a host name.
@@ -40,13 +40,15 @@ def instances_needed(asked: RecordContext) -> int:
     return limit if 0 < limit <= TCP_ANSWERS_MAX else TCP_ANSWERS_MAX + 1
 
 
-def enough_for_udp(query: Query, asked: RecordContext) -> int:
+def instances_needed_for_udp(query: Query, asked: RecordContext) -> int:
     """Return how many distinct instances fill the UDP reply to this query, like `instances_needed`."""
     size = query.edns.udp_size if query.edns is not None else 0
     return min(instances_needed(asked), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
 
 
-def service_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased) -> Steps[AnswerRecords]:
+def service_answer(
+    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts
+) -> Steps[AnswerRecords]:
     """Build the records of distinct instances like `resolve.service_answer`, one slice at a time."""
     built, ranks = AnswerRecords([], []), dict[str, int]()
     for start in range(0, len(rows), SLICE):

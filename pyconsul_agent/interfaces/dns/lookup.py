@@ -17,7 +17,7 @@ from pyconsul_agent.interfaces.dns import large, resolve
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
-from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, order
+from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, random_indexes
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.record import fill, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
@@ -50,7 +50,7 @@ from pyconsul_agent.wire.dns import AAAA, ANY, IN, NOERROR, NOTIMP, NXDOMAIN, SE
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
-CACHED: dict[str, CacheType[Any, Any]] = {
+CACHE_TYPES: dict[str, CacheType[Any, Any]] = {
     kind.method.name: kind for kind in (HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE)
 }
 """The results that `use_cache` reads from the cache, by RPC method. Reverse lookups never use the cache."""
@@ -130,7 +130,7 @@ class Lookups:
             plans.NodeLookup: self._node,
             plans.QueryLookup: self._query,
             plans.VirtualLookup: self._virtual,
-            plans.Branch: self._branch,
+            plans.EmptyNonTerminal: self._branch,
             plans.PeerLookup: self._at_peer,
         }
 
@@ -143,7 +143,7 @@ class Lookups:
                 return await self._apex(query, plan, depth)
             if isinstance(plan, plans.Unsupported):
                 return Outcome(NOTIMP)
-            if isinstance(plan, plans.Literal):
+            if isinstance(plan, plans.AddressLiteral):
                 return Outcome(NOERROR, AnswerRecords(list(plan.records), list(plan.additional)))
             handler = self._handlers.get(type(plan))
             if handler is None:
@@ -209,7 +209,7 @@ class Lookups:
     async def _cached(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
         """Return the result from the agent's cache, fetching it on a miss, or None if the cache does not apply."""
         config = self.config
-        kind = CACHED.get(method.name)
+        kind = CACHE_TYPES.get(method.name)
         if kind is None or self._cache is None:
             return None
         datacenter = getattr(request, "datacenter", "")
@@ -253,13 +253,13 @@ class Lookups:
             rows.sort(key=lambda row: not self._is_own(row))
         if plan.port:
             rows = resolve.at_port(rows, plan.port)
-        return resolve.healthy(rows, only_passing=config.only_passing)
+        return resolve.healthy_instances(rows, only_passing=config.only_passing)
 
     def _is_own(self, row: CheckServiceNode) -> bool:
         return row.node is not None and row.node.node.lower() == self.config.node_name.lower()
 
     def _shuffled(self, rows: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
-        return [rows[place] for place in order(self._random, len(rows), len(rows))]
+        return [rows[place] for place in random_indexes(self._random, len(rows), len(rows))]
 
     # --- kinds of names -------------------------------------------------------------------------------------------
 
@@ -322,7 +322,7 @@ class Lookups:
         except RPCError as error:
             raise self._failed(CATALOG_LIST_DATACENTERS.name, error) from error
 
-    async def _branch(self, query: Query, plan: plans.Branch, peer: str, depth: int) -> Outcome:
+    async def _branch(self, query: Query, plan: plans.EmptyNonTerminal, peer: str, depth: int) -> Outcome:
         """Return an empty NOERROR reply for a name that only has names below it.
 
         compat: Consul returns NXDOMAIN for such a name, which also denies every name below it.
@@ -339,7 +339,7 @@ class Lookups:
             return False
         if isinstance(plan, plans.ServiceLookup | plans.NodeLookup):
             return plan.datacenter == self.config.datacenter
-        return isinstance(plan, plans.Absent)
+        return isinstance(plan, plans.NoSuchName)
 
     async def _rows(
         self,
@@ -354,11 +354,11 @@ class Lookups:
         """Build the instances' records: NXDOMAIN if there are no instances, or the SOA if none has the queried type."""
         if not rows:
             raise Failed(NXDOMAIN, by_catalog=True)
-        config = plans.under(self._zone(query), self.config) if self.config.alt_domain else self.config
+        config = plans.config_for_zone(self._zone(query), self.config) if self.config.alt_domain else self.config
         asked = RecordContext(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
         if len(rows) > LARGE:
             return await self._many_rows(query, rows, asked, depth)
-        hosts = resolve.hosts(rows, asked)
+        hosts = resolve.hosts_to_resolve(rows, asked)
         outcome = Outcome(NOERROR, resolve.service_answer(rows, asked, await self._chase(hosts, asked.type, depth)))
         if not outcome.answers:
             self._add_soa(outcome, query)
@@ -370,13 +370,13 @@ class Lookups:
     async def _many_rows(
         self, query: Query, rows: Sequence[CheckServiceNode], asked: RecordContext, depth: int
     ) -> Outcome:
-        rows = await run_paced(large.distinct(rows, asked))
-        hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts(part, asked)))
+        rows = await run_paced(large.distinct_instances(rows, asked))
+        hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts_to_resolve(part, asked)))
         chased = await self._chase(list(dict.fromkeys(hosts)), asked.type, depth)
         outcome = Outcome(
             NOERROR, await run_paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
         )
-        enough = large.enough_for_udp(query, asked)
+        enough = large.instances_needed_for_udp(query, asked)
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = True
@@ -470,7 +470,7 @@ class Lookups:
 
     async def _name_servers(self, zone: str, depth: int) -> AnswerRecords:
         """Return the NS records of a zone and their glue. Raises Failed."""
-        config = plans.under(zone, self.config)
+        config = plans.config_for_zone(zone, self.config)
         rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
         nodes = resolve.name_servers(self._shuffled(rows))
         found = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
@@ -500,7 +500,7 @@ class Lookups:
         node: Node
         for node in reply.nodes or ():
             if resolve.same_address(node.address, address) and (
-                record := resolve.pointer(query.name or ".", node.node, "node", config.datacenter, config)
+                record := resolve.ptr_record(query.name or ".", node.node, "node", config.datacenter, config)
             ):
                 return record
         return None
@@ -511,7 +511,7 @@ class Lookups:
         reply = await self._call(CATALOG_SERVICE_NODES, request)
         for row in reply.service_nodes or ():
             if resolve.same_address(row.service_address, address) and (
-                record := resolve.pointer(query.name or ".", row.service_name, "service", config.datacenter, config)
+                record := resolve.ptr_record(query.name or ".", row.service_name, "service", config.datacenter, config)
             ):
                 return record
         return None

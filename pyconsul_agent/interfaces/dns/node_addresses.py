@@ -14,8 +14,8 @@ from struct import Struct
 from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.direct import node_parents
-from pyconsul_agent.interfaces.dns.finish import COPIED, own_flags
+from pyconsul_agent.interfaces.dns.direct import node_suffixes
+from pyconsul_agent.interfaces.dns.finish import COPIED_FLAGS, own_flags
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.wire.dns import TXT, USUAL_HEADER, CannotPack, owned_record, text_data
 
@@ -40,9 +40,9 @@ class NodeAddresses:
         self._config = config
         self._flags = own_flags(config)
         is_usual = config.udp_answer_limit > 0 and not config.disable_compression and not config.use_cache
-        self._parents = _packed(node_parents(config) if is_usual else ())
+        self._parents = _packed(node_suffixes(config) if is_usual else ())
 
-    def question(self, data: bytes) -> AddressQuestion | None:
+    def parse_question(self, data: bytes) -> AddressQuestion | None:
         """Parse a datagram as a query for a node's address. Return None if it is anything else."""
         found = _QUERY.fullmatch(data)
         if found is None:
@@ -75,7 +75,7 @@ class NodeAddresses:
         if opt is not None:
             additional += 1
             records += opt + _OPT_END
-        flags = self._flags | (data[2] << 8 | data[3]) & COPIED
+        flags = self._flags | (data[2] << 8 | data[3]) & COPIED_FLAGS
         return _AFTER_ID.pack(flags, 1, answers, 0, additional) + question + records
 
 

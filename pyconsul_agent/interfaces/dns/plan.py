@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A, Record
 
 KINDS = frozenset({"service", "connect", "ingress", "node", "query", "addr"})
-LATER_KINDS = KINDS | {"virtual"}
+KINDS_WITH_VIRTUAL = KINDS | {"virtual"}
 LOCAL, NEAREST, TAGGED = PLACES = ("local", "nearest", "tagged")
 """The lookup kinds that pyconsul adds.
 
@@ -50,17 +50,17 @@ class Unsupported(BaseRecord):
     """A zone transfer request, which is not supported."""
 
 
-class Absent(BaseRecord):
+class NoSuchName(BaseRecord):
     """The name is in the agent's zone but matches no known form."""
 
 
-class Branch(BaseRecord):
+class EmptyNonTerminal(BaseRecord):
     """A name without records that has names below it (RFC 8020), if `datacenter` exists."""
 
     datacenter: str
 
 
-class Literal(BaseRecord):
+class AddressLiteral(BaseRecord):
     """An address encoded in the name itself. If `records` is empty, the reply has no answers."""
 
     records: tuple[Record, ...]
@@ -120,17 +120,17 @@ Plan = (
     | Reverse
     | Apex
     | Unsupported
-    | Absent
-    | Literal
+    | NoSuchName
+    | AddressLiteral
     | NodeLookup
     | ServiceLookup
     | QueryLookup
     | VirtualLookup
     | PeerLookup
-    | Branch
+    | EmptyNonTerminal
 )
 
-_ABSENT = Absent()
+_ABSENT = NoSuchName()
 
 
 def plan(name: str, type_: int, config: DNSConfig) -> Plan:
@@ -149,15 +149,15 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
         return Unsupported()
     if body.endswith("peer") and config.presented.dns_later_names and (of_peer := _at_peer(body, type_, config)):
         return of_peer
-    plan = _by_kind(body, type_, under(zone, config))
+    plan = _by_kind(body, type_, config_for_zone(zone, config))
     if plan is _ABSENT:
         plan = _by_place(_labels(body), config)
     if plan is _ABSENT and body.startswith("_") and isinstance(for_srv := _by_kind(body, SRV, config), ServiceLookup):
-        return Branch(for_srv.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
+        return EmptyNonTerminal(for_srv.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
     if plan is _ABSENT or body.startswith("_tcp."):
         return _branch(_labels(body), config) or plan
-    if isinstance(plan, Literal) and config.presented.dns_typed_addresses and type_ != ANY:
-        return plan if all(record.type == type_ for record in plan.records) else Literal((), plan.records)
+    if isinstance(plan, AddressLiteral) and config.presented.dns_typed_addresses and type_ != ANY:
+        return plan if all(record.type == type_ for record in plan.records) else AddressLiteral((), plan.records)
     return plan
 
 
@@ -166,7 +166,7 @@ def is_by_distance(plan: Plan) -> bool:
     return isinstance(plan, ServiceLookup) and plan.place == NEAREST
 
 
-def under(zone: str, config: DNSConfig) -> DNSConfig:
+def config_for_zone(zone: str, config: DNSConfig) -> DNSConfig:
     """Return the configuration used to build names in replies to a query in `zone`."""
     if zone == config.domain or not config.presented.dns_answers_in_asked_domain:
         return config
@@ -203,7 +203,7 @@ def _labels(body: str) -> list[str]:
 
 def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
     labels, later = _labels(body), config.presented.dns_later_names
-    kinds = LATER_KINDS if later else KINDS
+    kinds = KINDS_WITH_VIRTUAL if later else KINDS
     datacenter = _take_qualifier(labels, "dc") if later else ""
     port = _take_qualifier(labels, "port") if config.presented.named_ports else ""
     for at in range(len(labels) - 1, -1, -1):
@@ -240,12 +240,14 @@ def _at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     """Parse `<name>.<peer>.peer` or one of its parent names into a plan. Return None for any other name."""
     *labels, last = _labels(body)
     inner = labels[:-1]
-    names_datacenter = bool(inner) and labels[-1] in LATER_KINDS and inner[-1] not in LATER_KINDS  # web.service.peer
+    names_datacenter = (
+        bool(inner) and labels[-1] in KINDS_WITH_VIRTUAL and inner[-1] not in KINDS_WITH_VIRTUAL
+    )  # web.service.peer
     if last != "peer" or names_datacenter or inner[1:] == ["addr"]:
         return None
     if inner in ([], ["service"], ["_tcp", "service"], ["_tcp"], ["node"], ["virtual"]):
-        return Branch(config.datacenter)
-    if inner[-1] not in LATER_KINDS and not inner[-1].startswith("_"):
+        return EmptyNonTerminal(config.datacenter)
+    if inner[-1] not in KINDS_WITH_VIRTUAL and not inner[-1].startswith("_"):
         return _ABSENT
     lookup = _by_kind(".".join(inner), type_, config)
     return PeerLookup(labels[-1], lookup) if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup) else _ABSENT
@@ -262,22 +264,22 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
         return _ABSENT
     lookup = replace(_service(labels[:-1], datacenter, ""), place=labels[-1])
     if lookup.place == TAGGED:
-        return lookup if lookup.tag else Branch(datacenter)
+        return lookup if lookup.tag else EmptyNonTerminal(datacenter)
     return lookup if datacenter == config.datacenter else _ABSENT
 
 
-def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
+def _branch(labels: list[str], config: DNSConfig) -> EmptyNonTerminal | None:
     """Parse a partial name, `[_tcp.][<kind>][.<dc>[.dc]]`, which lacks the service, node or query label."""
     later = config.presented.dns_later_names
     if config.presented.named_ports:
         labels = _without_port(labels)
     if labels[:1] == ["_tcp"]:
         labels = labels[1:]
-    if labels and (labels[0] in (LATER_KINDS if later else KINDS) or labels[0] in PLACES):
+    if labels and (labels[0] in (KINDS_WITH_VIRTUAL if later else KINDS) or labels[0] in PLACES):
         labels = labels[1:]
     if later and labels[-1:] == ["dc"]:
         labels = labels[:-1]
-    return None if len(labels) > 1 else Branch("".join(labels) or config.datacenter)
+    return None if len(labels) > 1 else EmptyNonTerminal("".join(labels) or config.datacenter)
 
 
 def _without_port(labels: list[str]) -> list[str]:
@@ -288,7 +290,7 @@ def _without_port(labels: list[str]) -> list[str]:
 
 def _take_qualifier(labels: list[str], word: str) -> str:
     """Remove a final `<value>.<word>` and return the value. In `web.service.dc` the word itself is a datacenter."""
-    if labels[-1:] != [word] or not any(label in LATER_KINDS or label.startswith("_") for label in labels[1:-2]):
+    if labels[-1:] != [word] or not any(label in KINDS_WITH_VIRTUAL or label.startswith("_") for label in labels[1:-2]):
         return ""
     labels.pop()
     return labels.pop()
@@ -307,10 +309,10 @@ def _literal(parts: list[str], body: str, config: DNSConfig) -> Plan:
     digits = parts[0]
     type_ = {4: A, 16: AAAA}.get(len(digits) // 2)
     if type_ is None:
-        return Literal(())
+        return AddressLiteral(())
     if len(digits) % 2 or not re.fullmatch("[0-9a-f]+", digits):
         return _ABSENT
-    return Literal((Record(f"{body}.{config.domain}", type_, config.node_ttl_s, (bytes.fromhex(digits),)),))
+    return AddressLiteral((Record(f"{body}.{config.domain}", type_, config.node_ttl_s, (bytes.fromhex(digits),)),))
 
 
 def reverse_address(name: str) -> str | None:

@@ -38,7 +38,7 @@ from pyconsul_agent.wire.dns import (
 
 DNS_PORT = 53
 LENGTH_BYTES = 2
-LOOP = "the recursor is this agent itself"
+LOOP_ERROR = "the recursor is this agent itself"
 
 
 class Recursor:
@@ -64,7 +64,7 @@ class Recursor:
         there is none.
         """
         if (asked := self._in_flight.get((data[:2], client[1]))) is not None:
-            self._health.failed(asked, LOOP)
+            self._health.record_failure(asked, LOOP_ERROR)
             return None
         question = (query.name or ".", query.type, query.cls)
         size = max(UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
@@ -112,12 +112,12 @@ class Recursor:
             else:
                 reply = await self._over_udp(server, id_ + body, question, size)
         except (NetError, OSError, EOFError, DecodeError, TimeoutError) as error:
-            self._health.failed(server, "timeout" if isinstance(error, TimeoutError) else str(error))
+            self._health.record_failure(server, "timeout" if isinstance(error, TimeoutError) else str(error))
             return None
         if reply.rcode in (NOERROR, NXDOMAIN):
-            self._health.responded(server)
+            self._health.record_success(server)
         elif reply.rcode == REFUSED:
-            self._health.failed(server, "the recursor refused the query")
+            self._health.record_failure(server, "the recursor refused the query")
         else:  # a recursor that works also returns SERVFAIL, for a broken domain
             self._health.log_failure(server, f"response code {reply.rcode}")
         return reply

@@ -32,13 +32,13 @@ class RecursorHealth:
         self._warnings = OnceLog(now, log.warn, "recursor failed")
         self._failures: dict[Address, Failures] = {}
 
-    def responded(self, recursor: Address) -> None:
+    def record_success(self, recursor: Address) -> None:
         """Record a usable response."""
         failures = self._failures.pop(recursor, None)
         if failures is not None and failures.count >= FAILURES_REPORTED:
             self._log.info("recursor is responding again", recursor=_text(recursor))
 
-    def failed(self, recursor: Address, error: str) -> None:
+    def record_failure(self, recursor: Address, error: str) -> None:
         """Record a failure of the recursor itself, as opposed to a failure to resolve one name."""
         before = self._failures.get(recursor)
         self._failures[recursor] = Failures(before.count + 1 if before else 1, self._now(), error)

@@ -7,7 +7,7 @@ The rules:
 * Only replies from this process's own catalog are cached, since other servers do not report changes.
 * The SOA serial is the current time, and is filled in for each reply.
 * A cached reply is identical to the one from the general path (`lookup`). Instances are shuffled for each reply. Both
-  paths use `order` for this, so the same random numbers produce the same bytes.
+  paths use `random_indexes` for this, so the same random numbers produce the same bytes.
 
 How a reply is assembled depends on the instances:
 
@@ -35,7 +35,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, finish_udp
+from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_udp_outcome
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.telemetry.net_meters import STALE_S, CacheHits, DNSMeter
 from pyconsul_agent.wire.dns import (
@@ -72,7 +72,7 @@ ENTRY_BYTES, ROW_BYTES, PIECE_BYTES, RECORD_BYTES = 1024, 160, 48, 256
 """The approximate memory overhead of an entry, of each instance in it, of each piece of a reply, and of a record."""
 
 
-def order(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
+def random_indexes(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
     """Return the first `wanted` of `count` indexes in random order. A larger `wanted` only appends indexes."""
     if count <= 1:
         return range(min(count, wanted))
@@ -87,7 +87,7 @@ def order(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
     return places[:wanted]
 
 
-class Stamp:
+class ValidityStamp:
     """A validity marker, taken before a catalog read. The data that was read is current while the stamp is valid."""
 
     __slots__ = ("valid",)
@@ -111,7 +111,7 @@ class LocalCatalog(Protocol):
     def watch_coordinates(self, changed: Callable[[], None]) -> None:
         """Call `changed` when network coordinates change, like `watch_catalog`."""
 
-    def is_told_of(self, secret: str) -> bool:
+    def is_notified_of(self, secret: str) -> bool:
         """Return True if `watch_catalog` reports every change to what this token may see."""
 
 
@@ -142,7 +142,7 @@ def _prebuilt(instances: Instances, query: Query, grown: Callable[[int], None]) 
     def build(places: Sequence[int]) -> bytes:
         answers = dict.fromkeys([record for place in places for record in parts[place].answers])
         additional = [record for place in places for record in parts[place].additional]
-        return finish_udp(query, NOERROR, resolve.AnswerRecords(list(answers), additional), (), asked.config)
+        return pack_udp_outcome(query, NOERROR, resolve.AnswerRecords(list(answers), additional), (), asked.config)
 
     return build
 
@@ -190,7 +190,7 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
     grown((len(pieces[0]) + PIECE_BYTES) * count)
     join = b"".join
     if len(sample) == count:
-        return lambda: head + join([pieces[place] for place in order(draw, count, kept)]) + tail
+        return lambda: head + join([pieces[place] for place in random_indexes(draw, count, kept)]) + tail
     pieces += [b""] * (count - len(sample))
 
     def made(place: int) -> bytes:
@@ -198,7 +198,7 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
         return pieces[place]
 
     def reply() -> bytes:
-        return head + join([pieces[place] or made(place) for place in order(draw, count, kept)]) + tail
+        return head + join([pieces[place] or made(place) for place in random_indexes(draw, count, kept)]) + tail
 
     return reply
 
@@ -218,7 +218,7 @@ def _shortened(build: Build, instances: Instances, query: Query, draw: random.Ra
 
     def reply() -> bytes:
         # Pass one more instance than is kept, because exceeding the limit determines how sizes are calculated.
-        return build(order(draw, count, limit + 1))[2:]
+        return build(random_indexes(draw, count, limit + 1))[2:]
 
     return reply
 
@@ -228,11 +228,11 @@ def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Ca
     if query.name is not None and query.type in (A, AAAA) and (sampled := _sampled(instances, query, draw, grown)):
         return sampled
     if enough := instances.enough:
-        return lambda: instances.reply(query, order(draw, count, enough))[2:]
+        return lambda: instances.reply(query, random_indexes(draw, count, enough))[2:]
     build = (_prebuilt(instances, query, grown) if count <= PREBUILT_MAX else None) or partial(instances.reply, query)
     if count <= PERMUTED_MAX:
         return _permuted(build, count, draw, grown)
-    return _shortened(build, instances, query, draw) or (lambda: build(order(draw, count, count))[2:])
+    return _shortened(build, instances, query, draw) or (lambda: build(random_indexes(draw, count, count))[2:])
 
 
 class FixedReply:
@@ -260,12 +260,14 @@ Source = Instances | FixedReply | Reply
 """What further replies to a question are built from."""
 
 
-def source_of(outcome: Outcome, reply: bytes) -> Instances | FixedReply | None:
+def reply_source(outcome: Outcome, reply: bytes) -> Instances | FixedReply | None:
     """Return the data needed to build further replies to the same question, or None if there is none."""
     return FixedReply(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
 
 
-def prepare(source: Source, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]) -> Reply:
+def prepare_reply(
+    source: Source, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
+) -> Reply:
     """Return a reply builder, which calls `grown` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
         return _strategy(source, query, draw, grown)
@@ -281,7 +283,7 @@ def prepare(source: Source, query: Query, draw: random.Random, clock: Clock, gro
 class _Entry:
     __slots__ = ("bytes", "hits", "query", "reply", "source", "stamp", "used")
 
-    def __init__(self, stamp: Stamp, query: Query, source: Source, hits: CacheHits) -> None:
+    def __init__(self, stamp: ValidityStamp, query: Query, source: Source, hits: CacheHits) -> None:
         self.hits = hits
         self.stamp = stamp
         self.query = query
@@ -300,8 +302,8 @@ class PreparedReplies:
         self._age_s = local.catalog_age_s
         self._draw = draw
         self._clock = clock
-        self._stamp = Stamp()
-        self._distance_stamp = Stamp()
+        self._stamp = ValidityStamp()
+        self._distance_stamp = ValidityStamp()
         self._by_distance: dict[bytes, None] = {}
         """The keys of the entries that depend on network coordinates."""
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
@@ -323,12 +325,12 @@ class PreparedReplies:
         """Return the approximate memory usage."""
         return self._bytes
 
-    def stamp(self, *, by_distance: bool = False) -> Stamp | None:
+    def stamp(self, *, by_distance: bool = False) -> ValidityStamp | None:
         """Return the stamp to take before reading the catalog for an entry, or None if the reply must not be cached."""
         stamp = self._distance_stamp if by_distance else self._stamp
-        return stamp if self._is_fresh() and self._local.is_told_of(self._secret) else None
+        return stamp if self._is_fresh() and self._local.is_notified_of(self._secret) else None
 
-    def use(self, config: DNSConfig) -> None:
+    def set_config(self, config: DNSConfig) -> None:
         """Switch to a new configuration. If it requires every read to go to the leader, the cache serves nothing."""
         self._max_stale_s = config.max_stale_s if config.allow_stale else -1.0
         self._secret = config.token
@@ -337,7 +339,7 @@ class PreparedReplies:
     def clear(self) -> None:
         """Drop all entries, because the catalog or the configuration has changed."""
         self._stamp.valid = False
-        self._stamp = Stamp()
+        self._stamp = ValidityStamp()
         self._asked_once.clear()
         self._forget_distances()
         if self._entries:
@@ -347,7 +349,7 @@ class PreparedReplies:
     def _forget_distances(self) -> None:
         """Drop only the replies that depend on coordinates, which change every few seconds."""
         self._distance_stamp.valid = False
-        self._distance_stamp = Stamp()
+        self._distance_stamp = ValidityStamp()
         for key in self._by_distance:
             self._bytes -= self._entries.pop(key).bytes
         self._by_distance.clear()
@@ -355,7 +357,9 @@ class PreparedReplies:
     def is_current(self) -> bool:
         """Return True if a reply built in this event loop iteration may be cached and does not count as stale."""
         age = self._age_s()
-        return age is not None and age <= STALE_S and age <= self._max_stale_s and self._local.is_told_of(self._secret)
+        return (
+            age is not None and age <= STALE_S and age <= self._max_stale_s and self._local.is_notified_of(self._secret)
+        )
 
     def _is_fresh(self) -> bool:
         age = self._age_s()
@@ -397,10 +401,10 @@ class PreparedReplies:
                 self._bytes += size
                 self._make_room()
 
-        entry.reply = prepare(entry.source, entry.query, self._draw, self._clock, grown)
+        entry.reply = prepare_reply(entry.source, entry.query, self._draw, self._clock, grown)
         return entry.reply
 
-    def put(self, data: bytes, stamp: Stamp, query: Query, source: Source, *, reverse: bool = False) -> None:
+    def put(self, data: bytes, stamp: ValidityStamp, query: Query, source: Source, *, reverse: bool = False) -> None:
         """Cache the data needed to build replies to this datagram."""
         key = data[2:]
         if not stamp.valid or len(data) > QUESTION_BYTES_MAX or key in self._entries:

@@ -54,7 +54,7 @@ _IPV4 = patterns.pattern(r"\.".join(["(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[
 _SRV = Struct("!3H")
 _SOA = Struct("!5I")
 
-Chased = Mapping[str, Sequence[Record]]
+ResolvedHosts = Mapping[str, Sequence[Record]]
 """A mapping from a host name with a trailing dot to the records it resolves to."""
 
 
@@ -143,7 +143,7 @@ def node_host(node: Node, type_: int, datacenter: str, config: DNSConfig) -> str
 
 
 def node_records(
-    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: Chased
+    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: ResolvedHosts
 ) -> list[Record]:
     """Return a node's address records, or a CNAME followed by the records it resolves to."""
     address = node_address(node, type_, datacenter, config)
@@ -175,7 +175,7 @@ def meta_text(key: str, value: str) -> str:
 
 
 def node_answer(
-    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: Chased
+    node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: ResolvedHosts
 ) -> AnswerRecords:
     """Build the records for a node query whose type is in NODE_TYPES."""
     addresses = node_records(node, owner, type_, datacenter, config, chased) if type_ != TXT else []
@@ -189,7 +189,7 @@ def node_answer(
 # --- services -------------------------------------------------------------------------------------------------------
 
 
-def healthy(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
+def healthy_instances(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
     """Return the instances with no critical check or, with `only_passing`, those whose checks all pass."""
     kept: list[CheckServiceNode] = []
     for row in rows:
@@ -294,13 +294,13 @@ def _node_name(node: Node, asked: RecordContext) -> str:
     return f"{node.node}.node.{asked.datacenter}.{asked.config.domain}"
 
 
-def hosts(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
+def hosts_to_resolve(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
     """Return the distinct host names to resolve before these instances' records can be built. See `_Place`."""
     places = (_place(row, asked) for row in rows)
     return list(dict.fromkeys(place.target for place in places if place.packed is None))
 
 
-def _beyond(host: str, asked: RecordContext, chased: Chased) -> list[Record]:
+def _beyond(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
     """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
     found = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
     return found if asked.has_edns else found[:CHASED_WITHOUT_EDNS_MAX]
@@ -317,7 +317,7 @@ def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
 
 
 def service_answer(
-    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased, ranks: dict[str, int] | None = None
+    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts, ranks: dict[str, int] | None = None
 ) -> AnswerRecords:
     """Build the records for a service query from healthy instances, in the given order.
 
@@ -328,7 +328,7 @@ def service_answer(
     return _address_answer(rows, asked, chased)
 
 
-def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased) -> AnswerRecords:
+def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts) -> AnswerRecords:
     answers: list[Record] = []
     alias: list[Record] = []
     seen: set[Record] = set()
@@ -352,7 +352,7 @@ def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chas
 
 
 def _srv_answer(
-    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased, ranks: dict[str, int]
+    rows: Sequence[CheckServiceNode], asked: RecordContext, chased: ResolvedHosts, ranks: dict[str, int]
 ) -> AnswerRecords:
     built = AnswerRecords([], [])
     seen: set[tuple[str, str, int]] = set()
@@ -401,7 +401,7 @@ def name_servers(rows: Iterable[CheckServiceNode]) -> list[Node]:
     return nodes[:NAME_SERVERS_MAX]
 
 
-def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: Chased) -> AnswerRecords:
+def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: ResolvedHosts) -> AnswerRecords:
     """Return the NS records of `zone` and their glue."""
     built = AnswerRecords([], [])
     for node in nodes:
@@ -411,7 +411,7 @@ def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, cha
     return built
 
 
-def pointer(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record | None:
+def ptr_record(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record | None:
     """Return the PTR record for a reverse name, or None if `name` cannot be encoded in DNS."""
     target = f"{name}.{kind}.{datacenter}.{config.domain}"
     return Record(owner, PTR, config.node_ttl_s, (target,)) if is_name(target) else None

@@ -25,12 +25,12 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.direct import Rows
-from pyconsul_agent.interfaces.dns.finish import failure, finish_in_steps, refusal
+from pyconsul_agent.interfaces.dns.direct import CatalogReader
+from pyconsul_agent.interfaces.dns.finish import pack_outcome_in_steps, refused_reply, servfail_reply
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.interfaces.dns.recursor_health import RecursorHealth
-from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedReplies, source_of
+from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedReplies, reply_source
 from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts, Send
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
@@ -51,7 +51,7 @@ TCP_CLIENTS_PER_ADDRESS_MAX = 100
 TCP_BUFFER_BYTES = 64 * 1024 + 2
 
 
-Replied = Callable[[bytes | None], None]
+ReplyCallback = Callable[[bytes | None], None]
 """A callback that receives the reply, or None if there is no reply."""
 
 
@@ -92,7 +92,7 @@ class DNSServer:
         cache: Cache | None = None,
         meter: DNSMeter | None = None,
         reads: ReadFastPath | None = None,
-        rows: Rows | None = None,
+        rows: CatalogReader | None = None,
     ) -> None:
         self._net = net
         self._config = config
@@ -130,9 +130,9 @@ class DNSServer:
         """Apply a new configuration, starting with the next query."""
         self._config = self._lookups.config = self._recursor.config = config
         if self._prepared is not None:
-            self._prepared.use(config)
+            self._prepared.set_config(config)
         if self._plain is not None:
-            self._plain.use(config)
+            self._plain.set_config(config)
 
     async def start(self, addresses: list[tuple[str, int]]) -> None:
         """Listen on UDP and TCP. Raises NetError if an address cannot be bound; `stop` cleans up a partial start."""
@@ -166,7 +166,7 @@ class DNSServer:
         """Handle one datagram without blocking."""
         plain = self._plain if self._has_room else None
         query = parse_usual_query(data) or parse_query(data)
-        if plain is None or not isinstance(query, Query) or not plain.take(query, data, from_, send):
+        if plain is None or not isinstance(query, Query) or not plain.try_handle(query, data, from_, send):
             self._answer(query, data, from_, partial(_unless_none, send), tcp=False)
 
     @property
@@ -230,17 +230,19 @@ class DNSServer:
 
     # --- answering ------------------------------------------------------------------------------------------------
 
-    def _answer(self, query: Query | bytes | None, data: bytes, peer: Address, replied: Replied, *, tcp: bool) -> None:
+    def _answer(
+        self, query: Query | bytes | None, data: bytes, peer: Address, replied: ReplyCallback, *, tcp: bool
+    ) -> None:
         if not isinstance(query, Query):
             replied(query)
         elif not self._has_room:
-            replied(failure(query))
+            replied(servfail_reply(query))
         else:
             self._in_work[work := _PendingQuery()] = None
             work.job = inline.start(asyncio.get_running_loop(), self._in_time(work, query, data, peer, replied, tcp))
 
     async def _in_time(
-        self, work: _PendingQuery, query: Query, data: bytes, peer: Address, replied: Replied, tcp: bool
+        self, work: _PendingQuery, query: Query, data: bytes, peer: Address, replied: ReplyCallback, tcp: bool
     ) -> None:
         """Deliver the reply before the deadline, or SERVFAIL if the deadline passes."""
         reply = None
@@ -251,10 +253,10 @@ class DNSServer:
             if not work.is_late:
                 raise
             self._log.warn("DNS query took too long", peer=peer[0], name=query.name)
-            reply = failure(query)
+            reply = servfail_reply(query)
         except CannotPack as error:
             self._log.warn("DNS reply cannot be packed", peer=peer[0], name=query.name, error=str(error))
-            reply = failure(query)
+            reply = servfail_reply(query)
         except Exception as error:  # last-resort handler for this query
             self._log.error("DNS query failed", error=f"{type(error).__name__}: {error}")
         finally:
@@ -265,10 +267,10 @@ class DNSServer:
     async def _reply(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes | None:
         """Build the reply to a query. Raises CannotPack."""
         if query.name is None:
-            return refusal(query)
+            return refused_reply(query)
         plan = plans.plan(query.name.lower(), query.type, self._config)
         if isinstance(plan, plans.Refuse):
-            return refusal(query)
+            return refused_reply(query)
         if isinstance(plan, plans.Recurse):
             return await self._recursed(query, data, peer, tcp=tcp)
         by_distance = plans.is_by_distance(plan)
@@ -281,11 +283,11 @@ class DNSServer:
         except Unanswered as unanswered:
             theirs = await self._recursed(query, data, peer, tcp=tcp)
             # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
-            return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else failure(query)
+            return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else servfail_reply(query)
         finally:
             self._meter.answered(self._now() - began, reverse=reverse)
-        reply = await run_paced(finish_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
-        if self._prepared is not None and stamp is not None and (source := source_of(outcome, reply)) is not None:
+        reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
+        if self._prepared is not None and stamp is not None and (source := reply_source(outcome, reply)) is not None:
             self._prepared.put(data, stamp, query, source, reverse=reverse)
         return reply
 
@@ -293,8 +295,8 @@ class DNSServer:
         """Return the recursors' reply, or REFUSED if the client may not use recursion."""
         if self._config.recursors and not may_recurse(peer[0], self._config):
             self._log.debug("recursion refused", peer=peer[0], name=query.name)
-            return refusal(query)
-        return await self._recursor.forward(data, query, peer, tcp=tcp) or failure(query)
+            return refused_reply(query)
+        return await self._recursor.forward(data, query, peer, tcp=tcp) or servfail_reply(query)
 
 
 def may_recurse(host: str, config: DNSConfig) -> bool:

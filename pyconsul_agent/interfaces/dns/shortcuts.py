@@ -19,8 +19,8 @@ from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.direct import Answer, DirectAnswers, Rows
-from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, finish
+from pyconsul_agent.interfaces.dns.direct import Answer, CatalogReader, DirectAnswers
+from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_outcome
 from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.interfaces.dns.node_addresses import NodeAddresses
 from pyconsul_agent.interfaces.dns.reply_cache import (
@@ -30,8 +30,8 @@ from pyconsul_agent.interfaces.dns.reply_cache import (
     PreparedReplies,
     Reply,
     Source,
-    prepare,
-    source_of,
+    prepare_reply,
+    reply_source,
 )
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeServices
@@ -97,7 +97,7 @@ class DNSShortcuts:
     def __init__(
         self,
         reads: ReadFastPath,
-        rows: Rows | None,
+        rows: CatalogReader | None,
         config: DNSConfig,
         clock: Clock,
         draw: random.Random,
@@ -116,9 +116,9 @@ class DNSShortcuts:
         self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.stale)
         self._known = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
         self.in_work = 0
-        self.use(config)
+        self.set_config(config)
 
-    def use(self, config: DNSConfig) -> None:
+    def set_config(self, config: DNSConfig) -> None:
         """Switch to a new configuration."""
         self._config = self._lookups.config = config
         self._direct = DirectAnswers(config, self._clock, self._draw)
@@ -130,7 +130,7 @@ class DNSShortcuts:
         """Release the prepared replies."""
         self._known.clear()
 
-    def take(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
+    def try_handle(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
         """Answer or forward a query. Return False if the fast path cannot handle it."""
         config, began = self._config, self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX:
@@ -166,7 +166,7 @@ class DNSShortcuts:
 
     def own_address(self, data: bytes) -> bytes | None:
         """Return the reply from this server's catalog, provided that `prepared` may cache it."""
-        asked, rows, prepared = self._addresses.question(data), self._rows, self._prepared
+        asked, rows, prepared = self._addresses.parse_question(data), self._rows, self._prepared
         if asked is None or rows is None or prepared is None:
             return None
         began = self._clock.monotonic()
@@ -184,7 +184,7 @@ class DNSShortcuts:
         """Answer a query from this agent's own data if possible. Raises NotPlain or CannotPack."""
         config, direct, rows = self._config, self._direct, self._rows
         if not isinstance(plan, Lookup):
-            return direct.negative(query, NXDOMAIN) if isinstance(plan, plans.Absent) else None
+            return direct.negative(query, NXDOMAIN) if isinstance(plan, plans.NoSuchName) else None
         if rows is None or not direct.covers(plan, query.type) or self._reads.last_contact() > self._fresh_max:
             read = self._read(query, plan)
             reply = self._reads.answer(read.method, read.request)
@@ -228,8 +228,8 @@ class DNSShortcuts:
         if getattr(reply, "last_contact", 0) > duration(self._config.max_stale_s):
             return None
         outcome = read.result(reply)
-        packed = finish(query, outcome, self._config, tcp=False, may_trim=True)
-        return packed, source_of(outcome, packed)
+        packed = pack_outcome(query, outcome, self._config, tcp=False, may_trim=True)
+        return packed, reply_source(outcome, packed)
 
     # --- forwarded ------------------------------------------------------------------------------------------------
 
@@ -306,7 +306,7 @@ class DNSShortcuts:
         if not (self._known.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
             return None
         grown = partial(self._grow, (lookup.plan, lookup.is_direct))  # the lookup itself would form a reference cycle
-        reply = lookup.replies[question] = prepare(source, query, self._draw, self._clock, grown)
+        reply = lookup.replies[question] = prepare_reply(source, query, self._draw, self._clock, grown)
         rows = len(source.rows) if isinstance(source, Instances) else 0
         grown(ENTRY_BYTES + (INSTANCE_BYTES * rows if rows > PREBUILT_MAX else 0))
         return reply

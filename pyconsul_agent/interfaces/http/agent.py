@@ -10,7 +10,7 @@ from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.agent_view import AgentMember, member_json
-from pyconsul_agent.interfaces.http.filters import filtered
+from pyconsul_agent.interfaces.http.filters import filter_rows
 from pyconsul_agent.interfaces.http.handlers import Handlers
 from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
@@ -65,7 +65,7 @@ class AgentEndpoints(Handlers):
         self._delegate = delegate
         self._actions = actions
 
-    def show(self, identity: Identity) -> None:
+    def set_identity(self, identity: Identity) -> None:
         """Replace the reported identity after a configuration reload."""
         self._identity = identity
 
@@ -146,7 +146,7 @@ class AgentEndpoints(Handlers):
         ordered = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)
         with_release = bool(request.query.get("release"))
         rows = [member_json(member, with_release=with_release) for member in ordered]
-        response = self._json(filtered(request, AgentMember, rows), request)
+        response = self._json(filter_rows(request, AgentMember, rows), request)
         response.headers.update(filtered_headers(request, self._defaults, len(members), total))
         return response
 

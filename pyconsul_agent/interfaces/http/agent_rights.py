@@ -139,6 +139,6 @@ def require_known_check(request: Request, state: LocalState, node: str, identity
     require_check(request.rights, state, node, known.service_id)
 
 
-def sees_local_check(rights: Authorizer, check: HealthCheck) -> bool:
+def can_see_local_check(rights: Authorizer, check: HealthCheck) -> bool:
     """Return True if the caller may read the check's service or, for a node check, its node."""
     return rights.service_read(check.service_name) if check.service_name else rights.node_read(check.node)

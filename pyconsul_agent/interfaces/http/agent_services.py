@@ -15,6 +15,7 @@ from pyconsul_agent.agent.registry import NotTTL, Registry, complete_service
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import multi_error, reason_of
 from pyconsul_agent.interfaces.http.agent_rights import (
+    can_see_local_check,
     on_node,
     require_check,
     require_check_definition,
@@ -22,26 +23,25 @@ from pyconsul_agent.interfaces.http.agent_rights import (
     require_known_service,
     require_registration,
     require_service_write,
-    sees_local_check,
 )
 from pyconsul_agent.interfaces.http.agent_view import (
     HEALTH_STATUS,
-    aggregate,
+    aggregate_status,
     check_json,
     content_hash,
     health_check_json,
     service_json,
 )
 from pyconsul_agent.interfaces.http.filters import filtered_checks, filtered_services
-from pyconsul_agent.interfaces.http.handlers import Handlers, decoded, name_in_path
+from pyconsul_agent.interfaces.http.handlers import Handlers, decode_body, name_in_path
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     filtered_headers,
     read_fields,
-    refuse_later_fields,
     refuse_namespaces,
+    reject_unsupported_fields,
 )
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, secret_of
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, request_secret
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
@@ -174,8 +174,8 @@ class AgentServices(Handlers):
     async def register(self, request: Request) -> Response:
         """Register a service with its checks."""
         refuse_namespaces(request)
-        body = decoded(request, ServiceDefinition)
-        refuse_later_fields(body, self._defaults)
+        body = decode_body(request, ServiceDefinition)
+        reject_unsupported_fields(body, self._defaults)
         reworded = self._defaults.presented.reworded_registration_errors
         for fault in faults(body, reworded=reworded):
             if fault.about in FAULTS:
@@ -189,7 +189,7 @@ class AgentServices(Handlers):
             _refuse_native_without_port(body)
         service, checks = service_of(body), checks_of(body)
         replace_checks = _flag(request, "replace-existing-checks")
-        token = secret_of(request.query, request.headers)
+        token = request_secret(request.query, request.headers)
         if request.who is not UNRESTRICTED:
             await self._require_registration(request.rights, service, checks, token)
         await self._run(lambda: self._registry.add_service(service, checks, token=token, replace_checks=replace_checks))
@@ -229,7 +229,7 @@ class AgentServices(Handlers):
     async def node_maintenance(self, request: Request) -> Response:
         """Put this node in or out of maintenance."""
         enable = _enable(request)
-        reason, token = request.query.get("reason"), secret_of(request.query, request.headers)
+        reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
         await self._durably(lambda: self._registry.set_node_maintenance(enable, reason, token))
         return Response()
 
@@ -237,7 +237,7 @@ class AgentServices(Handlers):
         """Put a service in or out of maintenance."""
         identity = name_in_path(request, "/v1/agent/service/maintenance/", "Missing service ID")
         enable = _enable(request)
-        reason, token = request.query.get("reason"), secret_of(request.query, request.headers)
+        reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
         self._require_service(request, identity)
         try:
             await self._durably(lambda: self._registry.set_service_maintenance(identity, enable, reason, token))
@@ -254,21 +254,21 @@ class AgentServices(Handlers):
         if max(rights.services.highest, rights.nodes.highest) < READ:
             return self._none_of(state.checks.values(), request, filtered_checks)
         every = state.live_checks()
-        live = [each for each in every.values() if sees_local_check(rights, each)]
+        live = [each for each in every.values() if can_see_local_check(rights, each)]
         shown = {check.check_id: check_json(check) for check in filtered_checks(request, live)}
         return self._json(shown, request, headers=filtered_headers(request, self._defaults, len(live), len(every)))
 
     async def register_check(self, request: Request) -> Response:
         """Register a node check or a service check."""
         refuse_namespaces(request)
-        body = decoded(request, CheckDefinition)
+        body = decode_body(request, CheckDefinition)
         if not body.name:
             raise HTTPError(400, "Missing check name")
         if body.status and body.status not in STATUSES:
             raise HTTPError(400, "Bad check status")
         if self._defaults.presented.rejects_negative_failures:
             _refuse_negative_failures([body.check_type()])
-        check, token = body.check_type(), secret_of(request.query, request.headers)
+        check, token = body.check_type(), request_secret(request.query, request.headers)
         state, node = self._registry.state, self._defaults.node_name
         require_check(request.rights, state, node, body.service_id)
         if self._defaults.presented.unknown_id_is_404 and body.service_id and state.service(body.service_id) is None:
@@ -375,7 +375,7 @@ class AgentServices(Handlers):
         mine = state.checks_of(service.id)
         node = state.check(NODE_MAINTENANCE)
         checks: Sequence[HealthCheck] = [*mine, node] if node is not None else mine
-        status = aggregate(checks)
+        status = aggregate_status(checks)
         shown = Ordered(
             AggregatedStatus=status,
             Service=service_json(service, self._defaults.datacenter),

@@ -172,7 +172,7 @@ def health_check_json(check: HealthCheck, *, extended: bool = False) -> Ordered:
     )
 
 
-def aggregate(checks: Sequence[HealthCheck]) -> str:
+def aggregate_status(checks: Sequence[HealthCheck]) -> str:
     """Return the worst status of the checks. Maintenance takes precedence over all others."""
     worst = "passing"
     for check in checks:

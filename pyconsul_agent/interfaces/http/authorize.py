@@ -8,8 +8,8 @@ from pyconsul_agent.acl.access import VALID
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.cache import Cache, CacheType
-from pyconsul_agent.interfaces.http.handlers import decoded
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, token_of
+from pyconsul_agent.interfaces.http.handlers import decode_body
+from pyconsul_agent.interfaces.http.params import Defaults, request_datacenter, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.base import GoStruct, wire
@@ -43,15 +43,15 @@ class Authorization:
 
     async def authorize(self, request: Request) -> Response:
         """Check whether the holder of an identity may connect to a service of this agent."""
-        body = decoded(request, ConnectAuthorizeRequest, prefixed=True)
+        body = decode_body(request, ConnectAuthorizeRequest, prefixed=True)
         if not body.target:
             raise bad_request("Target service must be specified")
         require_allowed(request.rights.service_write(body.target), "service:write", body.target)
         source = _service_of(body.client_cert_uri)
         target = IntentionMatchEntry(namespace="default", name=body.target)
         asked = IntentionQueryRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            token=token_of(request, self._defaults),
+            datacenter=request_datacenter(request, self._defaults),
+            token=request_token(request, self._defaults),
             match=IntentionQueryMatch(type="destination", entries=(target,)),
         )
         found = await self._cache.get(MATCHES, asked)

@@ -8,25 +8,25 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent import cache
+from pyconsul_agent.interfaces.http.empty_fields import full_service_json, full_service_node_json
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
-from pyconsul_agent.interfaces.http.later_members import later_service, later_service_node
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_read,
     meta_headers,
-    node_meta_of,
-    peer_of,
+    parse_node_meta,
+    parse_source,
     read_fields,
     refuse_bad_expectations,
-    refuse_later_fields,
     refuse_namespaces,
+    reject_unsupported_fields,
+    request_peer,
+    request_token,
     require_of_servers,
-    source_of,
-    token_of,
 )
-from pyconsul_agent.interfaces.http.reads import place_of, read, read_cached, translated
+from pyconsul_agent.interfaces.http.reads import read, read_cached, translate_addresses, translation_datacenter
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.catalog import NodeService
@@ -53,8 +53,8 @@ from pyconsul_agent.structs.requests import (
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import UnknownField, decode, parse
 
-NODE_READ = by_servers("node:read")
-SERVICE_READ = by_servers("service:read")
+NODE_READ = checked_by_servers("node:read")
+SERVICE_READ = checked_by_servers("service:read")
 MERGE = "merge-central-config"
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
@@ -75,21 +75,21 @@ def service_request(
     refuse_namespaces(request)
     tags = request.query.all("tag") if with_tags else []
     return ServiceSpecificRequest(
-        node_meta_filters=node_meta_of(request),
-        source=source_of(request, defaults),
+        node_meta_filters=parse_node_meta(request),
+        source=parse_source(request, defaults),
         service_name=name_in_path(request, prefix, "Missing service name"),
         service_tags=tuple(tags) if tags else None,
         tag_filter=bool(tags),
         connect=connect,
         merge_central_config=MERGE in request.query,
-        peer_name=peer_of(request, defaults),
+        peer_name=request_peer(request, defaults),
         **fields,
     )
 
 
 def known_peer(request: Request, defaults: Defaults) -> str:
     """Return the value of `?peer=`. Raises HTTPError if a server would ignore it and return local data instead."""
-    peer = peer_of(request, defaults)
+    peer = request_peer(request, defaults)
     if peer:
         require_of_servers("peer_parameter", "peer", defaults)
     return peer
@@ -100,8 +100,10 @@ class Catalog(CachingHandlers):
 
     def routes(self) -> list[Route]:
         return [
-            Route("/v1/catalog/register", (("PUT", self.register),), by_servers("node:write, service:write")),
-            Route("/v1/catalog/deregister", (("PUT", self.deregister),), by_servers("node:write, service:write")),
+            Route("/v1/catalog/register", (("PUT", self.register),), checked_by_servers("node:write, service:write")),
+            Route(
+                "/v1/catalog/deregister", (("PUT", self.deregister),), checked_by_servers("node:write, service:write")
+            ),
             Route("/v1/catalog/datacenters", (("GET", self.datacenters),), ANYONE),
             Route("/v1/catalog/nodes", (("GET", self.nodes),), NODE_READ, blocking=True, plain_read=True),
             Route("/v1/catalog/services", (("GET", self.services),), SERVICE_READ, blocking=True, plain_read=True),
@@ -121,7 +123,7 @@ class Catalog(CachingHandlers):
     async def register(self, request: Request) -> Response:
         """Write a node, a service and checks into the catalog, without an agent."""
         body = self._body(RegisterRequest, request)
-        refuse_later_fields(body, self._defaults)
+        reject_unsupported_fields(body, self._defaults)
         refuse_bad_expectations((body.check, *(body.checks or ())), body.datacenter, self._defaults)
         if HealthCheck() in (body.checks or ()):
             raise HTTPError(400, "Request decode failed: a check is null")  # compat: Consul crashes on this
@@ -150,7 +152,7 @@ class Catalog(CachingHandlers):
         return replace(
             body,
             datacenter=body.datacenter or self._defaults.datacenter,
-            token=token_of(request, self._defaults),
+            token=request_token(request, self._defaults),
         )
 
     async def datacenters(self, request: Request) -> Response:
@@ -176,7 +178,9 @@ class Catalog(CachingHandlers):
     async def nodes(self, request: Request) -> Response:
         """List all nodes."""
         asked = self._datacenter_request(request)
-        reply = translated(await read(self._caller, CATALOG_LIST_NODES, asked), place_of(asked), self._defaults)
+        reply = translate_addresses(
+            await read(self._caller, CATALOG_LIST_NODES, asked), translation_datacenter(asked), self._defaults
+        )
         return self._answer(request, reply.nodes or (), reply, asked)
 
     async def services(self, request: Request) -> Response:
@@ -205,9 +209,9 @@ class Catalog(CachingHandlers):
             row
             if row.service_tags is not None and row.service_meta is not None
             else replace(row, service_tags=row.service_tags or (), service_meta=row.service_meta or {})
-            for row in translated(reply, place_of(asked), self._defaults).service_nodes or ()
+            for row in translate_addresses(reply, translation_datacenter(asked), self._defaults).service_nodes or ()
         ]
-        each = later_service_node if self._defaults.presented.empty_peer_fields else None
+        each = full_service_node_json if self._defaults.presented.empty_peer_fields else None
         if asked.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
             rows = [row for row in rows if row.peer_name]
         response = self._answer(request, rows, reply, asked, headers, each)
@@ -217,7 +221,9 @@ class Catalog(CachingHandlers):
     async def node(self, request: Request) -> Response:
         """Read a node with its services by ID; null if the node is unknown."""
         asked = self._node_request(request, "/v1/catalog/node/")
-        reply = translated(await read(self._caller, CATALOG_NODE_SERVICES, asked), place_of(asked), self._defaults)
+        reply = translate_addresses(
+            await read(self._caller, CATALOG_NODE_SERVICES, asked), translation_datacenter(asked), self._defaults
+        )
         found = reply.node_services
         if found is None or found.node is None:
             return self._answer(request, None, reply, asked)
@@ -227,7 +233,9 @@ class Catalog(CachingHandlers):
     async def node_services(self, request: Request) -> Response:
         """Read a node with its services as a list."""
         asked = self._node_request(request, "/v1/catalog/node-services/")
-        reply = translated(await read(self._caller, CATALOG_NODE_SERVICE_LIST, asked), place_of(asked), self._defaults)
+        reply = translate_addresses(
+            await read(self._caller, CATALOG_NODE_SERVICE_LIST, asked), translation_datacenter(asked), self._defaults
+        )
         found = reply.node_services
         services = None if found.services is None else [self._service(service) for service in found.services]
         if services is None and found.node is not None and reply.results_filtered_by_acls:
@@ -246,7 +254,7 @@ class Catalog(CachingHandlers):
 
     def _service(self, service: NodeService) -> object:
         return (
-            later_service(service_json(service))
+            full_service_json(service_json(service))
             if self._defaults.presented.empty_peer_fields
             else service_json(service)
         )
@@ -254,8 +262,8 @@ class Catalog(CachingHandlers):
     def _datacenter_request(self, request: Request) -> DCSpecificRequest:
         fields = self._read_fields(request, discovery=True)
         return DCSpecificRequest(
-            node_meta_filters=node_meta_of(request),
-            source=source_of(request, self._defaults),
+            node_meta_filters=parse_node_meta(request),
+            source=parse_source(request, self._defaults),
             peer_name=known_peer(request, self._defaults),
             **fields,
         )

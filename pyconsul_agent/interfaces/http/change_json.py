@@ -16,7 +16,7 @@ from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotime import format_time
 
 
-class Style(NamedTuple):
+class RenderOptions(NamedTuple):
     """Options for rendering changes: whether to include values and history IDs, and which Consul version to match."""
 
     values: bool
@@ -33,7 +33,7 @@ def _text(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def change_json(change: Change, style: Style) -> Ordered:
+def change_json(change: Change, style: RenderOptions) -> Ordered:
     """Return the JSON form of one change."""
     shown = Ordered(
         Index=change.index,
@@ -78,7 +78,7 @@ def _add_catalog(shown: Ordered, change: Change) -> None:
         shown["Output"] = change.output
 
 
-def _add_config_entry(shown: Ordered, change: Change, style: Style) -> None:
+def _add_config_entry(shown: Ordered, change: Change, style: RenderOptions) -> None:
     def entry(body: bytes) -> Any:
         found = msgpack.decode(ConfigEntryResponse, body).entry
         return None if found is None else entry_json(found, style.presented)

@@ -12,13 +12,13 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
-from pyconsul_agent.interfaces.http.change_json import Style, change_json, plan_json
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
-from pyconsul_agent.interfaces.http.params import Defaults, limit_of, meta_headers, read_fields, refuse_namespaces
+from pyconsul_agent.interfaces.http.change_json import RenderOptions, change_json, plan_json
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, parse_limit, read_fields, refuse_namespaces
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, bad_request, json_response
-from pyconsul_agent.interfaces.http.server.pipeline import status_of
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.pipeline import status_for_error
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoStruct, duration, wire
 from pyconsul_agent.structs.history import (
@@ -64,7 +64,7 @@ EARLIER_SERVER = "the server that responded runs an older release, whose journal
 SELECTORS = ("key", "prefix", "service", "node", "type", "name", "op", "actor", "since", "until", "before", "history")
 SECONDS_MAX = 2**33
 
-Form = Callable[[IndexedChanges, Style], bytes]
+Form = Callable[[IndexedChanges, RenderOptions], bytes]
 """A function that renders a journal reply as bytes."""
 
 
@@ -85,16 +85,18 @@ class Changes(ServerHandlers):
         self._last: dict[tuple[Form, bool, bool], tuple[IndexedChanges, bytes]] = {}
 
     def routes(self) -> list[Route]:
-        access = by_servers("for each row, permission to read its subject; acl:read for actors")
+        access = checked_by_servers("for each row, permission to read its subject; acl:read for actors")
         return [
             Route("/v1/changes", (("GET", self.get),), access, blocking=True),
-            Route("/v1/changes/forget", (("PUT", self.forget),), by_servers("key:write")),
+            Route("/v1/changes/forget", (("PUT", self.forget),), checked_by_servers("key:write")),
             Route(
                 "/v1/changes/kept",
-                (("GET", self.kept), ("PUT", self.keep)),
-                by_servers("operator:read, operator:write"),
+                (("GET", self.get_kept_prefixes), ("PUT", self.set_kept_prefixes)),
+                checked_by_servers("operator:read, operator:write"),
             ),
-            Route("/v1/changes/rollback", (("PUT", self.rollback),), by_servers("key:write on the whole prefix")),
+            Route(
+                "/v1/changes/rollback", (("PUT", self.rollback),), checked_by_servers("key:write on the whole prefix")
+            ),
         ]
 
     async def rollback(self, request: Request) -> Response:
@@ -138,7 +140,7 @@ class Changes(ServerHandlers):
             raise HTTPError(501, "nothing was erased: the leader runs Consul or an older pyconsul") from None
         return self._json(Ordered(Index=reply.index, Pending=reply.pending or ()), request)
 
-    async def kept(self, request: Request) -> Response:
+    async def get_kept_prefixes(self, request: Request) -> Response:
         """List the key prefixes whose values are recorded in the journal."""
         asked = DCSpecificRequest(**self._read_fields(request))
         try:
@@ -147,10 +149,10 @@ class Changes(ServerHandlers):
             raise HTTPError(501, OLD_LEADER) from None
         return self._json(_kept_json(reply), request)
 
-    async def keep(self, request: Request) -> Response:
+    async def set_kept_prefixes(self, request: Request) -> Response:
         """Set the key prefixes whose values are recorded in the journal, on all servers."""
         _refuse_others(request)
-        body = decoded(request, KeepBody)
+        body = decode_body(request, KeepBody)
         if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
             raise bad_request("the body must have either Prefixes or Reset")
         prefixes = tuple(map(_raw, body.prefixes or ()))
@@ -165,13 +167,13 @@ class Changes(ServerHandlers):
         """List the changes to keys, the catalog, config entries and ACLs after an index."""
         streams = EVENT_STREAM in request.headers.get("accept", "").lower()
         asked = self._asked(request, streams)
-        style = Style(asked.values, "history" in request.query, self._defaults.presented)
+        style = RenderOptions(asked.values, "history" in request.query, self._defaults.presented)
         if streams and (last_id := request.headers.get("last-event-id")):
             position, _, history = last_id.partition("@")
             try:
                 reply = await self._resumed(replace(asked, history=history), *_position(position))
             except ConsulError as error:
-                if status_of(error) == HTTPStatus.FORBIDDEN:
+                if status_for_error(error) == HTTPStatus.FORBIDDEN:
                     raise
                 # A browser reconnects when a stream ends, but never after an error status. So report the error as an
                 # event.
@@ -188,7 +190,7 @@ class Changes(ServerHandlers):
             return Response(200, b"", JSON, headers, self._document(asked, reply, style), finite=True)
         return Response(200, await self._rendered(form, reply, style), JSON, headers)
 
-    async def _rendered(self, form: Form, reply: IndexedChanges, style: Style) -> bytes:
+    async def _rendered(self, form: Form, reply: IndexedChanges, style: RenderOptions) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if rows_in(reply.changes) > FEW_ROWS:
             await self._pacer.wait_turn()
@@ -232,7 +234,7 @@ class Changes(ServerHandlers):
             prefix=prefix,
             service=query.get("service"),
             node=query.get("node"),
-            limit=limit_of(request, LIMIT_MAX),
+            limit=parse_limit(request, LIMIT_MAX),
             newest=_is_on(request, "newest"),
             values=_is_on(request, "values"),
             before=before,
@@ -280,7 +282,9 @@ class Changes(ServerHandlers):
             reply = await self._rest(asked, reply)
         return reply
 
-    async def _document(self, asked: ChangesRequest, reply: IndexedChanges, style: Style) -> AsyncIterator[bytes]:
+    async def _document(
+        self, asked: ChangesRequest, reply: IndexedChanges, style: RenderOptions
+    ) -> AsyncIterator[bytes]:
         """Stream a large response, fetching each part when the client is ready for it.
 
         After an error, the closing brackets are missing, so a client cannot mistake the response for a complete one.
@@ -299,7 +303,7 @@ class Changes(ServerHandlers):
                 raise RPCError(reply.gone)
         yield b"]}"
 
-    async def _stream(self, asked: ChangesRequest, reply: IndexedChanges, style: Style) -> AsyncIterator[bytes]:
+    async def _stream(self, asked: ChangesRequest, reply: IndexedChanges, style: RenderOptions) -> AsyncIterator[bytes]:
         """Yield one server-sent event for each change, with an ID from which the stream can be resumed."""
         wait = min(asked.max_query_time, HEARTBEAT) if asked.max_query_time > 0 else HEARTBEAT
         asked = replace(asked, follows=True, newest=False, max_query_time=wait)
@@ -427,20 +431,20 @@ def _head(reply: IndexedChanges) -> Ordered:
     )
 
 
-def _page(reply: IndexedChanges, style: Style, *, pretty: bool = False) -> bytes:
+def _page(reply: IndexedChanges, style: RenderOptions, *, pretty: bool = False) -> bytes:
     shown = Ordered(_head(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
     return gojson.encode(shown, pretty=pretty)
 
 
-def _pretty_page(reply: IndexedChanges, style: Style) -> bytes:
+def _pretty_page(reply: IndexedChanges, style: RenderOptions) -> bytes:
     return _page(reply, style, pretty=True)
 
 
-def _events(reply: IndexedChanges, style: Style) -> bytes:
+def _events(reply: IndexedChanges, style: RenderOptions) -> bytes:
     return b"".join(_event_pieces(reply, style))
 
 
-def _event_pieces(reply: IndexedChanges, style: Style) -> Iterator[bytes]:
+def _event_pieces(reply: IndexedChanges, style: RenderOptions) -> Iterator[bytes]:
     """Yield the events of a reply, followed by its index unless the last event already has that ID."""
     changes = reply.changes or ()
     history = b"@" + reply.history.encode() if style.histories and reply.history else b""
@@ -453,7 +457,7 @@ def _event_pieces(reply: IndexedChanges, style: Style) -> Iterator[bytes]:
         yield b"id: %d%s\n\n" % (reply.index, history)
 
 
-def _event(change: Change, style: Style, history: bytes, *, ends: bool) -> bytes:
+def _event(change: Change, style: RenderOptions, history: bytes, *, ends: bool) -> bytes:
     """Render one event. `ends` says whether the change is the last of its commit."""
     inside = b"" if ends else b"-" + _mark(change)
     return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _line(change_json(change, style)))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_agent.errors import multi_error
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parsed
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
 from pyconsul_agent.interfaces.http.params import meta_headers, refuse_namespaces, require_of_servers
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, text_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.config_entry import MeshConfigEntry, ProxyConfigEntry, ServiceConfigEntry
@@ -70,7 +70,7 @@ def _is_hidden(kind: str, presented: Presented) -> bool:
     return bool(needs) and not getattr(presented, needs)
 
 
-def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
+def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     """Decode a config entry from plain JSON values. Raises ValueError with Consul's messages."""
     if not isinstance(value, dict):
         mapstructure.decode(MeshConfigEntry, value)  # raises an error that names the expected type
@@ -160,23 +160,23 @@ class ConfigEntries(ServerHandlers):
 
     def routes(self) -> list[Route]:
         single = (("GET", self.read), ("DELETE", self.delete))
-        write = by_servers("service:write, intention:write, mesh:write")
+        write = checked_by_servers("service:write, intention:write, mesh:write")
         return [
             Route("/v1/config", (("PUT", self.apply),), write, body_bytes_max=BODY_BYTES_MAX),
-            Route(PREFIX, single, by_servers(f"service:read, {write.says}"), blocking=True),
+            Route(PREFIX, single, checked_by_servers(f"service:read, {write.says}"), blocking=True),
         ]
 
     async def apply(self, request: Request) -> Response:
         """Store an entry; with `cas`, only if it is unchanged."""
         refuse_namespaces(request)
         try:
-            entry = entry_of(parse(request.body), self._defaults.presented)
+            entry = decode_entry(parse(request.body), self._defaults.presented)
         except ValueError as error:
             raise bad_request(f"Request decoding failed: {error}") from None
         self._require_stored(entry)
         op = "upsert"
         if text := request.query.get("cas"):
-            entry = replace(entry, modify_index=parsed(parse_uint, text, 500))
+            entry = replace(entry, modify_index=parse_parameter(parse_uint, text, 500))
             op = "upsert-cas"
         asked = ConfigEntryRequest(op=op, entry=entry, **self._write_fields(request))
         done = await self._caller.call(CONFIG_ENTRY_APPLY, asked)
@@ -233,7 +233,7 @@ class ConfigEntries(ServerHandlers):
         entry: ConfigEntry = MeshConfigEntry() if form is MeshConfigEntry else _named(form, name)
         if cas := self._defaults.presented.config_delete_cas and request.query.get("cas"):
             require_of_servers("config_delete_cas", "deleting with cas", self._defaults)
-            entry = replace(entry, modify_index=parsed(parse_uint, cas, 500))
+            entry = replace(entry, modify_index=parse_parameter(parse_uint, cas, 500))
         asked = ConfigEntryRequest(op="delete-cas" if cas else "delete", entry=entry, **self._write_fields(request))
         reply = await self._caller.call(CONFIG_ENTRY_DELETE, asked)
         return self._json(reply.deleted if cas else {}, request)

@@ -9,7 +9,7 @@ from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import ReadFields, datacenter_read, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import fields as fields_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryChainRequest
@@ -24,8 +24,8 @@ from pyconsul_agent.wire.go import mapstructure
 from pyconsul_agent.wire.go.gojson import Ordered, render
 from pyconsul_agent.wire.go.gojson_reader import parse
 
-SERVICE_READ = by_servers("service:read")
-OPERATOR_READ = by_servers("operator:read")
+SERVICE_READ = checked_by_servers("service:read")
+OPERATOR_READ = checked_by_servers("operator:read")
 CHAIN = "/v1/discovery-chain/"
 FEDERATION = "/v1/internal/federation-state/"
 GATEWAY_MODES = ("", "none", "local", "remote")

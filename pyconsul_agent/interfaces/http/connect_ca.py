@@ -9,17 +9,17 @@ from pyconsul_agent.acl.access import ANYONE, VALID
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.agent.cache import CA_ROOTS, Cache, CacheResult
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decoded
+from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decode_body
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_of,
     datacenter_read,
     meta_headers,
-    token_of,
+    request_datacenter,
+    request_token,
 )
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CARequest, IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.methods import CONNECT_CA_CONFIGURATION_GET, CONNECT_CA_CONFIGURATION_SET, CONNECT_CA_ROOTS
@@ -49,7 +49,7 @@ class CAEndpoints(CachingHandlers):
         configuration = (("GET", self.configuration), ("PUT", self.set_configuration))
         return [
             Route("/v1/connect/ca/roots", (("GET", self.roots),), ANYONE, blocking=True),
-            Route("/v1/connect/ca/configuration", configuration, by_servers("operator:write")),
+            Route("/v1/connect/ca/configuration", configuration, checked_by_servers("operator:write")),
             Route("/v1/agent/connect/ca/roots", (("GET", self.agent_roots),), ANYONE, blocking=True),
             Route(LEAF, (("GET", self.leaf),), VALID.with_endpoint_check("service:write"), blocking=True),
         ]
@@ -83,8 +83,8 @@ class CAEndpoints(CachingHandlers):
 
     async def set_configuration(self, request: Request) -> Response:
         """Replace the configuration of the CA; a new key rotates the root."""
-        config = decoded(request, CAConfiguration, prefixed=True)
-        datacenter, token = datacenter_of(request, self._defaults), token_of(request, self._defaults)
+        config = decode_body(request, CAConfiguration, prefixed=True)
+        datacenter, token = request_datacenter(request, self._defaults), request_token(request, self._defaults)
         await self._caller.call(
             CONNECT_CA_CONFIGURATION_SET, CARequest(datacenter=datacenter, token=token, config=config)
         )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.methods import (
@@ -20,7 +20,7 @@ from pyconsul_agent.structs.methods import (
 )
 from pyconsul_agent.structs.requests import CoordinateUpdateRequest, NodeSpecificRequest
 
-NODE_READ = by_servers("node:read")
+NODE_READ = checked_by_servers("node:read")
 
 
 class Coordinates(ServerHandlers):
@@ -35,7 +35,7 @@ class Coordinates(ServerHandlers):
             Route("/v1/coordinate/datacenters", (("GET", self.datacenters),), ANYONE),
             Route("/v1/coordinate/nodes", (("GET", self.nodes),), NODE_READ, blocking=True),
             Route("/v1/coordinate/node/", (("GET", self.node),), NODE_READ, blocking=True),
-            Route("/v1/coordinate/update", (("PUT", self.update),), by_servers("node:write")),
+            Route("/v1/coordinate/update", (("PUT", self.update),), checked_by_servers("node:write")),
         ]
 
     def _refuse_if_disabled(self) -> None:
@@ -79,7 +79,7 @@ class Coordinates(ServerHandlers):
     async def update(self, request: Request) -> Response:
         """Update a node's coordinate; it becomes visible after the leader's next batch."""
         self._refuse_if_disabled()
-        body = decoded(request, CoordinateUpdateRequest)
+        body = decode_body(request, CoordinateUpdateRequest)
         if body.coord is None:
             raise HTTPError(400, "Request decode failed: Coord is missing")
         asked = replace(body, **self._write_fields(request))

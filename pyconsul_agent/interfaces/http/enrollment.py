@@ -8,10 +8,10 @@ from typing import Any
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import Disconnected, UnknownMethod
-from pyconsul_agent.interfaces.http.handlers import decoded
-from pyconsul_agent.interfaces.http.params import Defaults, token_of
+from pyconsul_agent.interfaces.http.handlers import decode_body
+from pyconsul_agent.interfaces.http.params import Defaults, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY
@@ -30,7 +30,7 @@ class EnrollmentEndpoints:
         self._defaults = defaults
 
     def routes(self) -> list[Route]:
-        access = by_servers("acl:write")
+        access = checked_by_servers("acl:write")
         return [
             Route(f"{PREFIX}backup-key", (("GET", self.backup_key), ("PUT", self.set_backup_key)), access),
             Route(f"{PREFIX}credentials", (("POST", self.issue),), access),
@@ -106,7 +106,7 @@ class EnrollmentEndpoints:
 
     async def _answer(self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest) -> Response:
         try:
-            reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
+            reply = await self._delegate.call(method, replace(asked, token=request_token(request, self._defaults)))
         except UnknownMethod:
             problem = "a server runs an older release that lacks this operation: upgrade all servers"
             raise bad_request(problem, ErrorCode.UNSUPPORTED) from None
@@ -114,4 +114,4 @@ class EnrollmentEndpoints:
 
 
 def _body(request: Request) -> OperatorRequest:
-    return decoded(request, OperatorRequest, prefixed=True)
+    return decode_body(request, OperatorRequest, prefixed=True)

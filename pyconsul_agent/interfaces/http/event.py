@@ -14,7 +14,7 @@ from pyconsul_agent.errors import Forbidden, RPCError
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, filtered_headers, read_fields
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.methods import INTERNAL_EVENT_FIRE
 from pyconsul_agent.structs.requests import EventFireRequest
@@ -39,7 +39,7 @@ class EventEndpoints(ServerHandlers):
 
     def routes(self) -> list[Route]:
         return [
-            Route(FIRE, (("PUT", self.fire),), by_servers("event:write"), decodes_body=False),
+            Route(FIRE, (("PUT", self.fire),), checked_by_servers("event:write"), decodes_body=False),
             Route("/v1/event/list", (("GET", self.list),), VALID.with_endpoint_check("event:read"), blocking=True),
         ]
 

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.health import HealthCheck
 
 RowT = TypeVar("RowT")
 
-PREFIX = "Failed to create boolean expression evaluator: "
+ERROR_PREFIX = "Failed to create boolean expression evaluator: "
 DEFAULT_WEIGHTS = Weights(passing=1, warning=1)
 """The weights shown for a service that has none."""
 
@@ -22,10 +22,10 @@ def filtered_services(request: Request, services: Collection[NodeService]) -> Co
     if not request.query.get("filter"):
         return services
     weighted = [each if each.weights else replace(each, weights=DEFAULT_WEIGHTS) for each in services]
-    return filtered(request, NodeService, weighted)
+    return filter_rows(request, NodeService, weighted)
 
 
-def filtered(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]:
+def filter_rows(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]:
     """Return the rows that match the request's filter. Raises HTTPError."""
     text = request.query.get("filter")
     if not text:
@@ -35,7 +35,7 @@ def filtered(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]
     try:
         kept = compile_filter(text, form)
     except ValueError as error:
-        raise HTTPError(500, f"{PREFIX}{error}") from None
+        raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     try:
         return kept.keep(rows)
     except ValueError as error:
@@ -56,6 +56,6 @@ def filtered_checks(request: Request, checks: Collection[HealthCheck]) -> Collec
         parse_filter(text)
         return compile_filter(text, HealthCheck).keep(checks) if checks else checks
     except SyntaxProblem as error:
-        raise HTTPError(500, f"{PREFIX}{error}") from None
+        raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     except ValueError as error:
         raise HTTPError(500, str(error)) from None

@@ -11,17 +11,17 @@ from pyconsul_agent.interfaces.http.params import (
     Defaults,
     ReadFields,
     WriteFields,
-    datacenter_of,
     read_fields,
     refuse_namespaces,
-    token_of,
+    request_datacenter,
+    request_token,
 )
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 T = TypeVar("T")
 
-UNDECODED = "Request decode failed"
+DECODE_ERROR_PREFIX = "Request decode failed"
 
 
 class Handlers:
@@ -50,7 +50,10 @@ class ServerHandlers(Handlers):
         return fields
 
     def _write_fields(self, request: Request) -> WriteFields:
-        return {"datacenter": datacenter_of(request, self._defaults), "token": token_of(request, self._defaults)}
+        return {
+            "datacenter": request_datacenter(request, self._defaults),
+            "token": request_token(request, self._defaults),
+        }
 
 
 class CachingHandlers(ServerHandlers):
@@ -68,7 +71,7 @@ def name_in_path(request: Request, prefix: str, missing: str, status: int = 400,
     raise HTTPError(status, missing, prefixed=prefixed)
 
 
-def decoded(request: Request, form: type[T], failed: str = UNDECODED, *, prefixed: bool = False) -> T:
+def decode_body(request: Request, form: type[T], failed: str = DECODE_ERROR_PREFIX, *, prefixed: bool = False) -> T:
     """Decode the JSON body into a struct. Raises HTTPError 400, with `failed` before the reason."""
     try:
         return decode(form, parse(request.body))
@@ -76,7 +79,7 @@ def decoded(request: Request, form: type[T], failed: str = UNDECODED, *, prefixe
         raise HTTPError(400, f"{failed}: {error}", prefixed=prefixed) from None
 
 
-def parsed(read: Callable[[str], T], text: str, status: int, failed: str = "", *, prefixed: bool = False) -> T:
+def parse_parameter(read: Callable[[str], T], text: str, status: int, failed: str = "", *, prefixed: bool = False) -> T:
     """Parse a parameter's value with `read`. Raises HTTPError, with `failed` before the reason."""
     try:
         return read(text)

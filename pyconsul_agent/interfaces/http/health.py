@@ -10,12 +10,12 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
 from pyconsul_agent.interfaces.http.catalog import known_peer, service_json, service_request
+from pyconsul_agent.interfaces.http.empty_fields import full_instance_json
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
-from pyconsul_agent.interfaces.http.later_members import later_instance
-from pyconsul_agent.interfaces.http.params import meta_headers, node_meta_of, source_of
-from pyconsul_agent.interfaces.http.reads import place_of, read, translated
+from pyconsul_agent.interfaces.http.params import meta_headers, parse_node_meta, parse_source
+from pyconsul_agent.interfaces.http.reads import read, translate_addresses, translation_datacenter
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, json_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import CheckServiceNode, of_peer
@@ -37,8 +37,8 @@ from pyconsul_agent.structs.slices import LARGE, Steps, mapped, whole
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
-NODE_READ = by_servers("node:read")
-SERVICE_READ = by_servers("service:read")
+NODE_READ = checked_by_servers("node:read")
+SERVICE_READ = checked_by_servers("service:read")
 NO_EXTERNAL_CHECKS = (
     "the server that responded does not know which agents run checks: it runs Consul or an older pyconsul"
 )
@@ -89,8 +89,8 @@ class Health(CachingHandlers):
         fields = self._read_fields(request, discovery=True)
         state = name_in_path(request, "/v1/health/state/", "Missing check state")
         asked = ChecksInStateRequest(
-            node_meta_filters=node_meta_of(request),
-            source=source_of(request, self._defaults),
+            node_meta_filters=parse_node_meta(request),
+            source=parse_source(request, self._defaults),
             state=state,
             peer_name=known_peer(request, self._defaults),
             **fields,
@@ -121,7 +121,7 @@ class Health(CachingHandlers):
         else:
             reply = await read(self._caller, HEALTH_SERVICE_NODES, asked, error_headers=False)
             rendering, more, is_current = None, {}, None
-        reply = translated(reply, place_of(asked), self._defaults)
+        reply = translate_addresses(reply, translation_datacenter(asked), self._defaults)
         if streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING)
         headers = {**meta_headers(reply, asked), **more}
@@ -160,7 +160,7 @@ def _instance_json(node: CheckServiceNode) -> CheckServiceNode:
 
 
 def _later_instance_json(node: CheckServiceNode) -> object:
-    return later_instance(_instance_json(node))
+    return full_instance_json(_instance_json(node))
 
 
 def _passing(request: Request, headers: dict[str, str]) -> bool:

@@ -7,7 +7,7 @@ from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces, require_of_servers
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.intention import Intention, later_header_field
 from pyconsul_agent.structs.intention_requests import (
@@ -41,14 +41,14 @@ class Intentions(ServerHandlers):
     """Manages intentions, and matches and checks them against services."""
 
     def routes(self) -> list[Route]:
-        exact = (("GET", self.exact), ("PUT", self.put_exact), ("DELETE", self.delete_exact))
-        single = (("GET", self.single), ("PUT", self.put), ("DELETE", self.delete))
+        exact = (("GET", self.read_exact), ("PUT", self.put_exact), ("DELETE", self.delete_exact))
+        single = (("GET", self.read_by_id), ("PUT", self.put), ("DELETE", self.delete))
         every = (("GET", self.list), ("POST", self.create))
-        access = by_servers("intention:read, intention:write")
+        access = checked_by_servers("intention:read, intention:write")
         return [
             Route("/v1/connect/intentions", every, access, blocking=True),
-            Route(PREFIX + "match", (("GET", self.match),), by_servers("intention:read"), blocking=True),
-            Route(PREFIX + "check", (("GET", self.check),), by_servers("intention:read")),
+            Route(PREFIX + "match", (("GET", self.match),), checked_by_servers("intention:read"), blocking=True),
+            Route(PREFIX + "check", (("GET", self.check),), checked_by_servers("intention:read")),
             Route(PREFIX + "exact", exact, access),
             Route(PREFIX, single, access),
         ]
@@ -102,7 +102,7 @@ class Intentions(ServerHandlers):
         reply = await self._caller.call(INTENTION_CHECK, asked)
         return self._json(reply, request)
 
-    async def exact(self, request: Request) -> Response:
+    async def read_exact(self, request: Request) -> Response:
         """Read an intention by source and destination."""
         fields = self._read_fields(request)
         source, destination = _pair(request, self._defaults)
@@ -114,7 +114,7 @@ class Intentions(ServerHandlers):
         )
         return self._one(request, await self._get(asked))
 
-    async def single(self, request: Request) -> Response:
+    async def read_by_id(self, request: Request) -> Response:
         """Read an intention by ID."""
         fields = self._read_fields(request)
         identity = name_in_path(request, PREFIX, NOT_FOUND, 404)

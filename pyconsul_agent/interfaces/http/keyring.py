@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import RPCError, multi_error
-from pyconsul_agent.interfaces.http.handlers import decoded
-from pyconsul_agent.interfaces.http.params import Defaults, token_of
+from pyconsul_agent.interfaces.http.handlers import decode_body
+from pyconsul_agent.interfaces.http.params import Defaults, request_token
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, json_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.methods import INTERNAL_KEYRING_OPERATION
 from pyconsul_agent.structs.operator import KeyringResponse
@@ -36,7 +36,7 @@ class Keyring:
 
     def routes(self) -> list[Route]:
         handlers = (("GET", self.list), ("POST", self.install), ("PUT", self.use), ("DELETE", self.remove))
-        return [Route("/v1/operator/keyring", handlers, by_servers("keyring:read, keyring:write"))]
+        return [Route("/v1/operator/keyring", handlers, checked_by_servers("keyring:read, keyring:write"))]
 
     async def list(self, request: Request) -> Response:
         """List the keys of every pool, with the number of members that have each."""
@@ -59,14 +59,14 @@ class Keyring:
         return Response()
 
     async def _operate(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
-        key = "" if operation == "list" else decoded(request, _Body, prefixed=True).key
+        key = "" if operation == "list" else decode_body(request, _Body, prefixed=True).key
         asked = KeyringRequest(
             operation=operation,
             key=key,
             datacenter=self._defaults.datacenter,
             relay_factor=_relay_factor(request),
             local_only=_local_only(request, operation),
-            token=token_of(request, self._defaults),
+            token=request_token(request, self._defaults),
         )
         if not (self._delegate.is_server or self._defaults.presented.keyring_at_clients):
             raise RPCError("keyring operations must run against a server node")

@@ -11,19 +11,19 @@ from urllib.parse import unquote_to_bytes
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import UnknownMethod, Unsupported
-from pyconsul_agent.interfaces.http.handlers import parsed
+from pyconsul_agent.interfaces.http.handlers import parse_parameter
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_of,
-    limit_of,
     meta_headers,
+    parse_limit,
     read_fields,
     refuse_namespaces,
-    token_of,
+    request_datacenter,
+    request_token,
 )
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.interfaces.http.session import UUID
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, converted
@@ -77,7 +77,7 @@ class KV:
             Route(
                 PREFIX,
                 methods,
-                by_servers("key:read, key:write"),
+                checked_by_servers("key:read, key:write"),
                 blocking=True,
                 plain_read=True,
                 body_bytes_max=self._value_bytes_max,
@@ -87,7 +87,7 @@ class KV:
             Route(
                 EXPIRY_PREFIX,
                 (("GET", self.expiries), ("PUT", self.put_expiring)),
-                by_servers("key:read, key:write"),
+                checked_by_servers("key:read, key:write"),
                 body_bytes_max=self._value_bytes_max,
                 keeps_slashes=False,
                 decodes_body=False,
@@ -149,7 +149,7 @@ class KV:
             asked,
             names_only="keys" in request.query,
             seperator=_separator(request),
-            limit=limit_of(request, PAGE_MAX),
+            limit=parse_limit(request, PAGE_MAX),
             after=request.query.get("after").encode("utf-8", "surrogateescape"),
         )
         reply = await read_page(self._caller, asked)
@@ -171,9 +171,9 @@ class KV:
         if query.pairs:
             _refuse_conflicts(request, "cas", "acquire", "release")
             if "flags" in query:
-                flags = parsed(parse_uint, query.get("flags"), 500)
+                flags = parse_parameter(parse_uint, query.get("flags"), 500)
             if "cas" in query:
-                operation, index = "cas", parsed(parse_uint, query.get("cas"), 500)
+                operation, index = "cas", parse_parameter(parse_uint, query.get("cas"), 500)
             if "acquire" in query:
                 operation, session = "lock", query.get("acquire")
             if "release" in query:
@@ -194,11 +194,11 @@ class KV:
 
     async def _apply_expiring(self, request: Request, operation: str, entry: DirEntry) -> Response:
         asked = KVSRequest(
-            datacenter=datacenter_of(request, self._defaults),
+            datacenter=request_datacenter(request, self._defaults),
             op=operation,
             dir_ent=entry,
             expire_after=_expire_after(request),
-            token=token_of(request, self._defaults),
+            token=request_token(request, self._defaults),
         )
         try:
             changed = await self._caller.call(KVS_APPLY_EXPIRING, asked)
@@ -222,17 +222,17 @@ class KV:
         elif not key:
             raise HTTPError(400, "Missing key name")
         if "cas" in request.query:
-            operation, index = "delete-cas", parsed(parse_uint, request.query.get("cas"), 500)
+            operation, index = "delete-cas", parse_parameter(parse_uint, request.query.get("cas"), 500)
         return await self._apply(request, operation, DirEntry(key=key, modify_index=index))
 
     async def _apply(self, request: Request, operation: str, entry: DirEntry) -> Response:
         changed = await self._caller.call(
             KVS_APPLY,
             KVSRequest(
-                datacenter=datacenter_of(request, self._defaults),
+                datacenter=request_datacenter(request, self._defaults),
                 op=operation,
                 dir_ent=entry,
-                token=token_of(request, self._defaults),
+                token=request_token(request, self._defaults),
             ),
         )
         answer = changed if operation in ("cas", "lock", "unlock", "delete-cas") else True

@@ -10,7 +10,7 @@ from urllib.parse import quote
 from pyconsul_agent.acl.access import needs
 from pyconsul_agent.acl.resolved import ACLS_OFF
 from pyconsul_agent.interfaces.http.profiles import Profiles
-from pyconsul_agent.interfaces.http.server.gate import Gate
+from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
 from pyconsul_agent.interfaces.http.ui_files import HTML, UIFiles
 from pyconsul_agent.version import REFERENCE, Presented
@@ -19,7 +19,9 @@ ROBOTS = b"# http://www.robotstxt.org\nUser-agent: *\nDisallow: /\n"
 UI_OFF = (
     "The web interface is off on this agent. To turn it on, start it with -ui or set ui_config { enabled = true }.\n"
 )
-LATER_ROOT = "Consul Agent: UI disabled. To enable, set ui_config.enabled=true in the agent configuration and restart."
+UI_DISABLED_TEXT = (
+    "Consul Agent: UI disabled. To enable, set ui_config.enabled=true in the agent configuration and restart."
+)
 UNKNOWN_ROUTE = "Invalid URL path: not a recognized HTTP API endpoint\n"
 UNKNOWN_PATH = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n"
 PROFILES = needs("operator:read")
@@ -33,7 +35,7 @@ class NonAPIPaths:
         self,
         ui: UIFiles | None,
         profiles: Profiles | None = None,
-        gate: Gate | None = None,
+        gate: ACLGate | None = None,
         *,
         presented: Presented = REFERENCE,
     ) -> None:
@@ -43,7 +45,7 @@ class NonAPIPaths:
         self._profiles = profiles
         self._gate = gate
 
-    def show(self, ui: UIFiles | None) -> None:
+    def set_ui(self, ui: UIFiles | None) -> None:
         """Enable, replace or disable the web interface after a configuration reload."""
         self._ui = ui
 
@@ -59,7 +61,7 @@ class NonAPIPaths:
             return await self._debug(request)
         ui = self._ui
         if ui is None and self._presented.explains_unknown_paths:
-            return text_response(LATER_ROOT) if path == "/" else None
+            return text_response(UI_DISABLED_TEXT) if path == "/" else None
         if ui is None:
             if path == "/":
                 return Response(200, b"Consul Agent", TEXT)

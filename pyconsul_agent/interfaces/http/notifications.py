@@ -12,7 +12,7 @@ from pyconsul_agent.interfaces.http.agent_rights import on_node
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.methods import NOTIFICATION_TEST, PROBLEM_DISMISS, PROBLEM_LIST
 from pyconsul_agent.structs.notifications import DismissRequest, NotificationTestRequest
 from pyconsul_agent.structs.requests import NodeSpecificRequest
@@ -29,9 +29,9 @@ class Notifications(ServerHandlers):
         self._tokens = tokens
 
     def routes(self) -> list[Route]:
-        dismissing = by_servers("service:write, or operator:write for `servers`")
+        dismissing = checked_by_servers("service:write, or operator:write for `servers`")
         return [
-            Route("/v1/operator/notifications/test", (("POST", self.test),), by_servers("operator:write")),
+            Route("/v1/operator/notifications/test", (("POST", self.test),), checked_by_servers("operator:write")),
             Route("/v1/operator/notifications/dismiss", (("PUT", self.dismiss),), dismissing),
             Route("/v1/status/problems", (("GET", self.problems),), on_node("agent:read", self._defaults.node_name)),
         ]

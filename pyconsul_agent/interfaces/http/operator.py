@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parsed
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_read,
@@ -13,7 +13,7 @@ from pyconsul_agent.interfaces.http.params import (
 )
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import (
@@ -37,7 +37,7 @@ from pyconsul_agent.wire.go.gojson import Ordered, Rendered, render
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_uint
 
-OPERATOR_READ = by_servers("operator:read")
+OPERATOR_READ = checked_by_servers("operator:read")
 USAGE = "/v1/operator/usage"
 TOO_MANY_REQUESTS = 429
 
@@ -53,10 +53,16 @@ class Operator(ServerHandlers):
         autopilot = (("GET", self.autopilot), ("PUT", self.set_autopilot))
         return [
             Route("/v1/operator/raft/configuration", (("GET", self.raft),), OPERATOR_READ),
-            Route("/v1/operator/raft/peer", (("DELETE", self.remove_peer),), by_servers("operator:write")),
-            Route("/v1/operator/raft/transfer-leader", (("POST", self.transfer_leader),), by_servers("operator:write")),
+            Route("/v1/operator/raft/peer", (("DELETE", self.remove_peer),), checked_by_servers("operator:write")),
+            Route(
+                "/v1/operator/raft/transfer-leader",
+                (("POST", self.transfer_leader),),
+                checked_by_servers("operator:write"),
+            ),
             Route(USAGE, (("GET", self.usage),), OPERATOR_READ, blocking=True),
-            Route("/v1/operator/autopilot/configuration", autopilot, by_servers("operator:read, operator:write")),
+            Route(
+                "/v1/operator/autopilot/configuration", autopilot, checked_by_servers("operator:read, operator:write")
+            ),
             Route("/v1/operator/autopilot/health", (("GET", self.health),), OPERATOR_READ),
             Route("/v1/operator/autopilot/state", (("GET", self.state),), OPERATOR_READ),
         ]
@@ -104,7 +110,7 @@ class Operator(ServerHandlers):
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
         conditional, failed = "cas" in request.query, "Error parsing cas value: "
-        index = parsed(parse_uint, request.query.get("cas"), 400, failed, prefixed=True) if conditional else 0
+        index = parse_parameter(parse_uint, request.query.get("cas"), 400, failed, prefixed=True) if conditional else 0
         try:
             config = decode(AutopilotConfig, parse(request.body))
             for name, value in (("MaxTrailingLogs", config.max_trailing_logs), ("MinQuorum", config.min_quorum)):

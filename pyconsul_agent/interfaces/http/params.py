@@ -8,7 +8,7 @@ from typing import TypedDict
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.capabilities import Server, VersionGate
 from pyconsul_agent.interfaces.http.server.head import milliseconds
-from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, secret_of
+from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, bad_request, request_secret
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import HealthCheck
@@ -77,12 +77,12 @@ class Defaults(Record):
         return VersionGate(self.presented, self.servers)
 
 
-def token_of(request: Request, defaults: Defaults) -> str:
+def request_token(request: Request, defaults: Defaults) -> str:
     """Return the caller's token, or else the agent's default token."""
-    return secret_of(request.query, request.headers) or defaults.tokens.default
+    return request_secret(request.query, request.headers) or defaults.tokens.default
 
 
-def datacenter_of(request: Request, defaults: Defaults) -> str:
+def request_datacenter(request: Request, defaults: Defaults) -> str:
     """Return the datacenter from `?datacenter=` (in later versions), then `?dc=`, or else this agent's own."""
     query = request.query
     if not query.pairs:
@@ -92,12 +92,12 @@ def datacenter_of(request: Request, defaults: Defaults) -> str:
     )
 
 
-def peer_of(request: Request, defaults: Defaults) -> str:
+def request_peer(request: Request, defaults: Defaults) -> str:
     """Return the name of the cluster peer that the request selects, or an empty string."""
     return request.query.get("peer") if defaults.presented.peer_parameter else ""
 
 
-def refuse_later_fields(body: object, defaults: Defaults) -> None:
+def reject_unsupported_fields(body: object, defaults: Defaults) -> None:
     """Raise HTTPError if a registration has a field that cannot be stored."""
     if problem := unavailable(
         body, defaults.gate, THRESHOLDS if defaults.presented.is_default else THRESHOLDS + IGNORED
@@ -133,8 +133,8 @@ def refuse_namespaces(request: Request) -> None:
 def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False) -> ReadFields:
     """Parse the options of a read. `discovery` endpoints honor `discovery_max_stale`. Raises HTTPError."""
     fields = ReadFields(
-        datacenter=datacenter_of(request, defaults),
-        token=token_of(request, defaults),
+        datacenter=request_datacenter(request, defaults),
+        token=request_token(request, defaults),
         min_query_index=0,
         max_query_time=Duration(0),
         allow_stale=False,
@@ -229,7 +229,7 @@ def _wait(request: Request, defaults: Defaults, fields: ReadFields) -> None:
             fields["max_query_time"] = limited
 
 
-def limit_of(request: Request, most: int) -> int:
+def parse_limit(request: Request, most: int) -> int:
     """Return the page size from `?limit=`, or 0 if it is absent. Raises HTTPError."""
     if "limit" not in request.query:
         return 0
@@ -239,7 +239,7 @@ def limit_of(request: Request, most: int) -> int:
     return int(text)
 
 
-def source_of(request: Request, defaults: Defaults) -> QuerySource:
+def parse_source(request: Request, defaults: Defaults) -> QuerySource:
     """Return the `?near=` node, which is used to sort results by distance. `_agent` means this node."""
     near = request.query.get("near")
     if not near:
@@ -247,7 +247,7 @@ def source_of(request: Request, defaults: Defaults) -> QuerySource:
     return QuerySource(datacenter=defaults.datacenter, node=defaults.node_name if near == "_agent" else near)
 
 
-def node_meta_of(request: Request) -> dict[str, str] | None:
+def parse_node_meta(request: Request) -> dict[str, str] | None:
     """Return the filters from all `?node-meta=key:value` parameters, or None if there are none."""
     values = request.query.all("node-meta")
     if not values:

@@ -13,7 +13,7 @@ from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import GoStruct, converted, seconds, wire
@@ -33,7 +33,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 T = TypeVar("T")
 
-READ, WRITE = by_servers("peering:read"), by_servers("peering:write")
+READ, WRITE = checked_by_servers("peering:read"), checked_by_servers("peering:write")
 OLD_SERVERS = "Cluster peering needs servers that run Consul 1.14 or later, or a pyconsul newer than 0.3.0."
 
 
@@ -61,11 +61,11 @@ class PeeringEndpoints(ServerHandlers):
             Route(
                 "/v1/peering/",
                 (("GET", self.read), ("DELETE", self.delete)),
-                by_servers("peering:read, peering:write"),
+                checked_by_servers("peering:read, peering:write"),
                 blocking=True,
             ),
-            Route("/v1/peerings", (("GET", self.every),), READ, blocking=True),
-            Route("/v1/exported-services", (("GET", self.exports),), by_servers("mesh:read"), blocking=True),
+            Route("/v1/peerings", (("GET", self.list_peerings),), READ, blocking=True),
+            Route("/v1/exported-services", (("GET", self.exports),), checked_by_servers("mesh:read"), blocking=True),
         ]
 
     async def generate_token(self, request: Request) -> Response:
@@ -102,7 +102,7 @@ class PeeringEndpoints(ServerHandlers):
                 return self._json(_shown(peering), request, meta_headers(reply))
         raise HTTPError(404, f"Peering not found for {quote(name)}", headers=meta_headers(reply))
 
-    async def every(self, request: Request) -> Response:
+    async def list_peerings(self, request: Request) -> Response:
         """List all peerings with their state."""
         reply = await self._peerings(request)
         return self._json([_shown(peering) for peering in reply.peerings], request, meta_headers(reply))

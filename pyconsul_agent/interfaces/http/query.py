@@ -6,19 +6,26 @@ import ipaddress
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.errors import UnknownQuery
-from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decoded, parsed
-from pyconsul_agent.interfaces.http.later_members import later_instance, later_query
+from pyconsul_agent.interfaces.http.empty_fields import full_instance_json, full_query_json
+from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decode_body, parse_parameter
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_read,
     effective_consistency,
     meta_headers,
+    parse_source,
     read_fields,
-    source_of,
 )
-from pyconsul_agent.interfaces.http.reads import ReplyT, RequestT, place_of, read, read_cached, translated
+from pyconsul_agent.interfaces.http.reads import (
+    ReplyT,
+    RequestT,
+    read,
+    read_cached,
+    translate_addresses,
+    translation_datacenter,
+)
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, text_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.methods import (
     PREPARED_QUERY_APPLY,
@@ -53,10 +60,16 @@ class PreparedQueries(CachingHandlers):
             Route(
                 "/v1/query",
                 (("GET", self.list), ("POST", self.create)),
-                by_servers("query:read, query:write"),
+                checked_by_servers("query:read, query:write"),
                 blocking=True,
             ),
-            Route(PREFIX, one, by_servers("query:read, query:write"), blocking=True, any_method=self.specific),
+            Route(
+                PREFIX,
+                one,
+                checked_by_servers("query:read, query:write"),
+                blocking=True,
+                any_method=self.dispatch_by_id,
+            ),
         ]
 
     async def list(self, request: Request) -> Response:
@@ -67,10 +80,10 @@ class PreparedQueries(CachingHandlers):
 
     async def create(self, request: Request) -> Response:
         """Store a query; the response is its ID."""
-        reply = await self._apply(request, "create", decoded(request, PreparedQuery))
+        reply = await self._apply(request, "create", decode_body(request, PreparedQuery))
         return self._json(Ordered(ID=reply), request)
 
-    async def specific(self, request: Request) -> Response:
+    async def dispatch_by_id(self, request: Request) -> Response:
         """Dispatch a request under the prefix. The allowed methods depend on the path's suffix."""
         action = next((end for end in (EXECUTE, EXPLAIN) if request.path.endswith(end)), "")
         handlers = {
@@ -96,7 +109,7 @@ class PreparedQueries(CachingHandlers):
 
     async def update(self, request: Request) -> Response:
         """Replace a query."""
-        await self._apply(request, "update", replace(decoded(request, PreparedQuery), id=_identity(request)))
+        await self._apply(request, "update", replace(decode_body(request, PreparedQuery), id=_identity(request)))
         return Response()
 
     async def delete(self, request: Request) -> Response:
@@ -108,15 +121,15 @@ class PreparedQueries(CachingHandlers):
         """Execute a query and return the instances it finds."""
         asked = self._execution(request, EXECUTE)
         if connect := request.query.get("connect"):
-            asked = replace(asked, connect=parsed(parse_bool, connect, 500, "Error parsing 'connect' value: "))
+            asked = replace(asked, connect=parse_parameter(parse_bool, connect, 500, "Error parsing 'connect' value: "))
         try:
             reply, headers, _ = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, asked)
         except HTTPError as error:
             raise self._not_found(error) from None
-        nodes = translated(reply, place_of(reply), self._defaults).nodes or ()
+        nodes = translate_addresses(reply, translation_datacenter(reply), self._defaults).nodes or ()
         shown = Ordered(
             Service=reply.service,
-            Nodes=[later_instance(each) for each in nodes] if self._defaults.presented.empty_peer_fields else nodes,
+            Nodes=[full_instance_json(each) for each in nodes] if self._defaults.presented.empty_peer_fields else nodes,
             DNS=reply.dns,
             Datacenter=reply.datacenter,
             **({"PeerName": reply.peer_name} if self._defaults.presented.empty_peer_fields or reply.peer_name else {}),
@@ -138,12 +151,12 @@ class PreparedQueries(CachingHandlers):
     def _execution(self, request: Request, end: str) -> PreparedQueryExecuteRequest:
         fields = read_fields(request, self._defaults)
         text = request.query.get("limit")
-        limit = parsed(parse_int, text, 500, "Bad limit: ") if text else 0
+        limit = parse_parameter(parse_int, text, 500, "Bad limit: ") if text else 0
         defaults, datacenter = self._defaults, fields["datacenter"]
         return PreparedQueryExecuteRequest(
             query_id_or_name=_identity(request).removesuffix(end),
             limit=limit,
-            source=replace(source_of(request, defaults), datacenter=datacenter, ip=client_address(request)),
+            source=replace(parse_source(request, defaults), datacenter=datacenter, ip=client_address(request)),
             agent=QuerySource(datacenter=defaults.datacenter, node=defaults.node_name),
             **fields,
         )
@@ -160,7 +173,7 @@ class PreparedQueries(CachingHandlers):
         return HTTPError(404, error.text, headers=headers) if isinstance(error.__cause__, UnknownQuery) else error
 
     def _query(self, query: PreparedQuery) -> object:
-        return later_query(query) if self._defaults.presented.empty_peer_fields else query
+        return full_query_json(query) if self._defaults.presented.empty_peer_fields else query
 
     async def _apply(self, request: Request, operation: str, query: PreparedQuery) -> str:
         asked = PreparedQueryRequest(op=operation, query=query, **self._write_fields(request))

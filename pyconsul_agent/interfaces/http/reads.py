@@ -14,7 +14,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError
-from pyconsul_agent.interfaces.http.server.pipeline import status_of
+from pyconsul_agent.interfaces.http.server.pipeline import status_for_error
 from pyconsul_agent.query.addresses import with_wan_addresses
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
@@ -60,15 +60,18 @@ async def read_cached(
     return found.value, found.headers, found.is_current
 
 
-def translated(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
+def translate_addresses(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
     """Return a reply from `datacenter` with addresses that this agent's clients can reach (`translate_wan_addrs`)."""
     return with_wan_addresses(reply) if defaults.translates_addresses and datacenter != defaults.datacenter else reply
 
 
-def place_of(asked: Any) -> str:
-    """Return the datacenter to pass to `translated`. A cluster peer always counts as remote, whatever its name."""
+def translation_datacenter(asked: Any) -> str:
+    """Return the datacenter to pass to `translate_addresses`.
+
+    A cluster peer always counts as remote, whatever its name.
+    """
     return f"{asked.peer_name}.peer" if asked.peer_name else str(asked.datacenter)
 
 
 def _failure(error: ConsulError) -> HTTPError:
-    return HTTPError(status_of(error), str(error), headers=meta_headers(QueryMeta()))
+    return HTTPError(status_for_error(error), str(error), headers=meta_headers(QueryMeta()))

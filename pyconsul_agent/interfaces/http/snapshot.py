@@ -5,9 +5,9 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from pyconsul_agent.agent.delegate import Snapshotter
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_of, meta_headers, token_of
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, request_datacenter, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.requests import SnapshotRequest
 from pyconsul_agent.structs.snapshot import BACKUP_HEADER, RESTORE, SAVE, nothing
 
@@ -21,12 +21,12 @@ class Snapshot:
 
     def routes(self) -> list[Route]:
         methods = (("GET", self.save), ("PUT", self.restore))
-        return [Route("/v1/snapshot", methods, by_servers("acl:write"), body_bytes_max=None)]
+        return [Route("/v1/snapshot", methods, checked_by_servers("acl:write"), body_bytes_max=None)]
 
     def _asked(self, request: Request, op: int) -> SnapshotRequest:
         return SnapshotRequest(
-            datacenter=datacenter_of(request, self._defaults),
-            token=token_of(request, self._defaults),
+            datacenter=request_datacenter(request, self._defaults),
+            token=request_token(request, self._defaults),
             allow_stale="stale" in request.query,
             op=op,
             skip_backup="skip-backup" in request.query,

@@ -8,18 +8,18 @@ from typing import Any
 from pyconsul_agent.acl.access import TXN_READS, TXN_WRITES
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.interfaces.http.empty_fields import full_service_json
 from pyconsul_agent.interfaces.http.kv import validate_key
-from pyconsul_agent.interfaces.http.later_members import later_service
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_of,
     read_fields,
     refuse_bad_expectations,
-    refuse_later_fields,
-    token_of,
+    reject_unsupported_fields,
+    request_datacenter,
+    request_token,
 )
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import Weights
@@ -78,16 +78,16 @@ class Transactions:
     def routes(self) -> list[Route]:
         methods = (("PUT", self.put),)
         limit = self._body_bytes_max
-        access = by_servers("by operation").with_large_access(*TXN_WRITES, *TXN_READS)
+        access = checked_by_servers("by operation").with_large_access(*TXN_WRITES, *TXN_READS)
         return [Route("/v1/txn", methods, access, body_bytes_max=limit, body_setting=BODY_SETTING)]
 
     async def put(self, request: Request) -> Response:
         """Run the operations atomically; if any fails, respond with 409 and a list of all failures."""
         ops, writes = self._operations(request)
-        datacenter = datacenter_of(request, self._defaults)
+        datacenter = request_datacenter(request, self._defaults)
         if writes:
             refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
-            asked = TxnRequest(datacenter=datacenter, ops=ops, token=token_of(request, self._defaults))
+            asked = TxnRequest(datacenter=datacenter, ops=ops, token=request_token(request, self._defaults))
             reply = await self._caller.call(TXN_APPLY, asked)
             shown = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
             return self._answer(request, shown, {})
@@ -146,7 +146,7 @@ class Transactions:
                 ops.append(TxnOp(kv=_kv(body.kv)))
             elif (other := body.node or body.service or body.check) is not None:
                 writes = writes or other.verb != "get"
-                refuse_later_fields(other, self._defaults)
+                reject_unsupported_fields(other, self._defaults)
                 ops.append(_one(body, self._defaults.datacenter))
         return tuple(ops), writes
 
@@ -190,5 +190,5 @@ def _result(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
         return TxnResult(kv=replace(result.kv, value=None))
     if not empty_peer_fields or result.service is None:
         return result
-    shown: Any = later_service(result.service)  # already rendered JSON replaces the struct
+    shown: Any = full_service_json(result.service)  # already rendered JSON replaces the struct
     return replace(result, service=shown)

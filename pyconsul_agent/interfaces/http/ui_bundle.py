@@ -30,7 +30,7 @@ _INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
-def script(entry: str, read: Read) -> str:
+def bundle_script(entry: str, read: Read) -> str:
     r"""Bundle the module `entry` and everything that it imports into one script.
 
     >>> files = {"a.js": 'import { b as c } from "./b.js";\nc();', "b.js": "export function b() {}"}
@@ -89,7 +89,7 @@ def _without_comments(text: str) -> str:
     return _LINE_COMMENT.sub("", _BLOCK_COMMENT.sub("", text))
 
 
-def style(entry: str, read: Read) -> str:
+def bundle_styles(entry: str, read: Read) -> str:
     r"""Return the style sheet `entry` with its imports inlined.
 
     >>> style("a.css", {"a.css": '@import "b.css";\n', "b.css": "a { top: 0 }\n"}.__getitem__)
@@ -97,4 +97,4 @@ def style(entry: str, read: Read) -> str:
     """
     folder = posixpath.dirname(entry)
     text = _INDENTATION.sub("", _BLOCK_COMMENT.sub("", read(entry)))
-    return _STYLE_IMPORT.sub(lambda found: style(posixpath.join(folder, found[1]), read), text)
+    return _STYLE_IMPORT.sub(lambda found: bundle_styles(posixpath.join(folder, found[1]), read), text)

@@ -10,7 +10,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
-from pyconsul_agent.interfaces.http.params import Defaults, token_of
+from pyconsul_agent.interfaces.http.params import Defaults, request_token
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.record import replace
@@ -71,7 +71,7 @@ class EnrolledUI(ServerHandlers):
             raise HTTPError(400, f"user must be at most {PERSON_CHARACTERS_MAX} printable characters")
         code = self._uuid()
         ends = self._monotonic() + CODE_TTL_S
-        self._codes.put(sha256(code.encode()).digest(), (ends, token_of(request, self._defaults), person))
+        self._codes.put(sha256(code.encode()).digest(), (ends, request_token(request, self._defaults), person))
         return self._json({"Code": code, "TTL": CODE_TTL_S}, request)
 
     async def login(self, request: Request) -> Response:

@@ -28,9 +28,12 @@ if TYPE_CHECKING:
 
 HTML = "text/html; charset=utf-8"
 PAGE = "index.html"
-TYPES = {".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+CONTENT_TYPES = {".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 """The content types that the system's MIME table may lack or get wrong."""
-SAFE = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'"}
+SECURITY_HEADERS = {
+    "X-Content-Type-Options": "nosniff",
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
+}
 """The security headers for a file that is opened directly. `style-src` is needed for SVG images."""
 FOR_EVER = "public, max-age=31536000, immutable"
 
@@ -77,7 +80,7 @@ class UIFiles:
             response = self._response(file.packed, file.content_type, FOR_EVER if is_current else "no-cache")
             response.headers["Content-Encoding"] = "gzip"
         response.headers["Vary"] = "Accept-Encoding"
-        response.headers.update(SAFE)
+        response.headers.update(SECURITY_HEADERS)
         return response
 
     def _of_folder(self, folder: Path, name: str) -> Response | None:
@@ -120,8 +123,8 @@ def built_in() -> dict[str, File]:
     from pyconsul_agent.interfaces.http import ui_bundle
 
     texts = {
-        "app.js": ui_bundle.script("app.js", _source),
-        "style.css": ui_bundle.style("style.css", _source),
+        "app.js": ui_bundle.bundle_script("app.js", _source),
+        "style.css": ui_bundle.bundle_styles("style.css", _source),
         "mark.svg": _source("mark.svg"),
     }
     found = {}
@@ -147,5 +150,9 @@ def _type_of(name: str) -> str:
     """Return the content type for a file's extension. Text is declared as UTF-8."""
     import mimetypes
 
-    found = TYPES.get(os.path.splitext(name)[1].lower()) or mimetypes.guess_type(name)[0] or "application/octet-stream"
+    found = (
+        CONTENT_TYPES.get(os.path.splitext(name)[1].lower())
+        or mimetypes.guess_type(name)[0]
+        or "application/octet-stream"
+    )
     return f"{found}; charset=utf-8" if found.startswith(("text/", "image/svg")) else found

@@ -11,19 +11,19 @@ from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader
+from pyconsul_agent.interfaces.http.empty_fields import full_node_info_json
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.later_members import later_node_info
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     ReadFields,
-    datacenter_of,
     meta_headers,
     read_fields,
     refuse_namespaces,
+    request_datacenter,
 )
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import GatewayService
@@ -71,7 +71,7 @@ class InternalUI(ServerHandlers):
 
     def routes(self) -> list[Route]:
         def get(name: str, handler: Callable[[Request], Awaitable[Response]], permission: str) -> Route:
-            return Route(PREFIX + name, (("GET", handler),), by_servers(permission), blocking=True)
+            return Route(PREFIX + name, (("GET", handler),), checked_by_servers(permission), blocking=True)
 
         return [
             get("nodes", self.nodes, "node:read"),
@@ -80,9 +80,9 @@ class InternalUI(ServerHandlers):
             get("gateway-services-nodes/", self.gateway_services, "service:read"),
             get("gateway-intentions/", self.gateway_intentions, "intention:read"),
             get("service-topology/", self.service_topology, "service:read"),
-            Route(PREFIX + "catalog-overview", (("GET", self.catalog_overview),), by_servers("operator:read")),
+            Route(PREFIX + "catalog-overview", (("GET", self.catalog_overview),), checked_by_servers("operator:read")),
             Route(PREFIX + "health-summary", (("GET", self.health_summary),), VALID, blocking=True),
-            Route(PREFIX + "leader-history", (("GET", self.leader_history),), by_servers("operator:read")),
+            Route(PREFIX + "leader-history", (("GET", self.leader_history),), checked_by_servers("operator:read")),
             Route(PREFIX + "metrics-proxy/", (("GET", self.metrics_proxy),), ANYONE),
         ]
 
@@ -110,7 +110,7 @@ class InternalUI(ServerHandlers):
     def _service_summaries(
         self, instances: Sequence[CheckServiceNode], links: Sequence[GatewayService]
     ) -> Steps[list[Ordered]]:
-        found = yield from summaries(instances, presented=self._defaults.presented)
+        found = yield from summarize_services(instances, presented=self._defaults.presented)
         yield from _note_gateways(found, links)
         return found
 
@@ -155,9 +155,9 @@ class InternalUI(ServerHandlers):
             for row in reply.dump or ()
             if row.service is not None
         ]
-        datacenter = datacenter_of(request, self._defaults)
+        datacenter = request_datacenter(request, self._defaults)
         linked = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
-        found = await run_paced(summaries(rows, presented=self._defaults.presented, also=linked))
+        found = await run_paced(summarize_services(rows, presented=self._defaults.presented, also=linked))
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
         for each in found:
             del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
@@ -206,7 +206,7 @@ class InternalUI(ServerHandlers):
         raise HTTPError(404, "Metrics proxy is not enabled" if self._ui_enabled else "UI is not enabled")
 
     def _node(self, row: NodeInfo) -> object:
-        return later_node_info(node_json(row)) if self._empty_peer_fields else node_json(row)
+        return full_node_info_json(node_json(row)) if self._empty_peer_fields else node_json(row)
 
     def _fields(self, request: Request) -> ReadFields:
         refuse_namespaces(request)
@@ -258,7 +258,7 @@ def node_json(row: NodeInfo) -> NodeInfo:
     return replace(row, services=row.services or (), checks=row.checks or ())
 
 
-def summaries(
+def summarize_services(
     rows: Sequence[CheckServiceNode], *, presented: Presented = REFERENCE, also: Iterable[str] = ()
 ) -> Steps[list[Ordered]]:
     """Summarize instances by service, sorted by name.
@@ -323,7 +323,11 @@ def _neighbors(
 
     Proxies are omitted.
     """
-    found = [each for each in whole(summaries(rows or (), presented=presented)) if each.get("Kind") != "connect-proxy"]
+    found = [
+        each
+        for each in whole(summarize_services(rows or (), presented=presented))
+        if each.get("Kind") != "connect-proxy"
+    ]
     for each in found:
         del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
         each["Source"] = (sources or {}).get(each["Name"], "")

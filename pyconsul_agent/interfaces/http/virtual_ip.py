@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
-from pyconsul_agent.interfaces.http.params import datacenter_of, refuse_namespaces, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
+from pyconsul_agent.interfaces.http.params import refuse_namespaces, request_datacenter, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.methods import INTERNAL_ASSIGN_MANUAL_IPS
 from pyconsul_agent.structs.virtual_ip import ManualIPsRequest
 
@@ -14,15 +14,15 @@ class VirtualIPs(ServerHandlers):
     """Handles `/v1/internal/service-virtual-ip`."""
 
     def routes(self) -> list[Route]:
-        return [Route("/v1/internal/service-virtual-ip", (("PUT", self.assign),), by_servers("mesh:write"))]
+        return [Route("/v1/internal/service-virtual-ip", (("PUT", self.assign),), checked_by_servers("mesh:write"))]
 
     async def assign(self, request: Request) -> Response:
         """Replace the manual virtual IPs of a service."""
         refuse_namespaces(request)
-        body = decoded(request, ManualIPsRequest)
+        body = decode_body(request, ManualIPsRequest)
         asked = ManualIPsRequest(
-            datacenter=body.datacenter or datacenter_of(request, self._defaults),
-            token=token_of(request, self._defaults),
+            datacenter=body.datacenter or request_datacenter(request, self._defaults),
+            token=request_token(request, self._defaults),
             service=body.service,
             addresses=body.addresses,
         )

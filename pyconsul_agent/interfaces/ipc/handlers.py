@@ -66,7 +66,7 @@ class IPCActions(Record):
     unmonitor: Callable[[Any], None]
 
 
-class Answer(Record):
+class CommandResult(Record):
     """A command's response: an error message (empty on success), and a body if the command has one."""
 
     body: object | None = None
@@ -76,7 +76,7 @@ class Answer(Record):
 class Command(Record):
     """A command's definition. `form` is the type of the request body, and `empty` is the body sent with an error."""
 
-    run: Callable[[Any, Peer], Awaitable[Answer]]
+    run: Callable[[Any, Peer], Awaitable[CommandResult]]
     access: Access
     form: type | None = None
     empty: object | None = None
@@ -101,42 +101,42 @@ class Handlers:
             **{name: self._key_command(name) for name in _KEY_OPERATIONS},
         }
 
-    async def _members_lan(self, body: object, peer: Peer) -> Answer:
-        return Answer(_members(self._delegate.lan_members(), peer))
+    async def _members_lan(self, body: object, peer: Peer) -> CommandResult:
+        return CommandResult(_members(self._delegate.lan_members(), peer))
 
-    async def _members_wan(self, body: object, peer: Peer) -> Answer:
-        return Answer(_members(self._delegate.wan_members(), peer))
+    async def _members_wan(self, body: object, peer: Peer) -> CommandResult:
+        return CommandResult(_members(self._delegate.wan_members(), peer))
 
-    async def _join(self, body: Join, peer: Peer) -> Answer:
+    async def _join(self, body: Join, peer: Peer) -> CommandResult:
         addresses = list(body.existing or ())
         if not body.wan:
-            return Answer(Joined(num=await self._delegate.join_lan(addresses)))
+            return CommandResult(Joined(num=await self._delegate.join_lan(addresses)))
         if not self._delegate.is_server:
-            return Answer(Joined(), "Must be a server to join WAN cluster")
-        return Answer(Joined(num=await self._delegate.join_wan(addresses)))
+            return CommandResult(Joined(), "Must be a server to join WAN cluster")
+        return CommandResult(Joined(num=await self._delegate.join_wan(addresses)))
 
-    async def _force_leave(self, body: ForceLeave, peer: Peer) -> Answer:
+    async def _force_leave(self, body: ForceLeave, peer: Peer) -> CommandResult:
         # compat: 0.7 and older said nothing about unknown nodes (test_force_leave_of_an_unknown_node_succeeds)
         with suppress(UnknownMember):
             await self._delegate.force_leave(body.node)
-        return Answer()
+        return CommandResult()
 
-    async def _leave(self, body: object, peer: Peer) -> Answer:
+    async def _leave(self, body: object, peer: Peer) -> CommandResult:
         await self._actions.leave()
-        return Answer()
+        return CommandResult()
 
-    async def _stats(self, body: object, peer: Peer) -> Answer:
-        return Answer({section: dict(values) for section, values in self._actions.stats().items()})
+    async def _stats(self, body: object, peer: Peer) -> CommandResult:
+        return CommandResult({section: dict(values) for section, values in self._actions.stats().items()})
 
-    async def _reload(self, body: object, peer: Peer) -> Answer:
+    async def _reload(self, body: object, peer: Peer) -> CommandResult:
         self._actions.reload()
-        return Answer()
+        return CommandResult()
 
     # --- keyring ----------------------------------------------------------------------------------------------
 
     def _key_command(self, name: str) -> Command:
-        async def run(body: KeyOperation | None, peer: Peer) -> Answer:
-            return Answer(await self._key_operation(name, body or KeyOperation(), peer.secret))
+        async def run(body: KeyOperation | None, peer: Peer) -> CommandResult:
+            return CommandResult(await self._key_operation(name, body or KeyOperation(), peer.secret))
 
         # The body of a `list-keys` request arrives late or not at all (see `server`).
         form = None if name == LIST_KEYS else KeyOperation
@@ -155,7 +155,7 @@ class Handlers:
             token=token,
         )
         reply = await self._delegate.call(INTERNAL_KEYRING_OPERATION, request)
-        return keyring_answer(reply.responses or ())
+        return keyring_response(reply.responses or ())
 
     def _without_encryption(self, name: str, key: str) -> KeyringAnswer:
         """Build the responses of an unencrypted pool without querying its nodes, since encryption is pool-wide."""
@@ -179,14 +179,14 @@ class Handlers:
                     error=f"{count}/{count} nodes reported failure",
                 )
             )
-        return keyring_answer(responses)
+        return keyring_response(responses)
 
 
 def _members(members: Sequence[Member], peer: Peer) -> Members:
     return Members(members=tuple(member_row(member) for member in members if peer.rights.node_read(member.name)))
 
 
-def keyring_answer(responses: Sequence[KeyringResponse]) -> KeyringAnswer:
+def keyring_response(responses: Sequence[KeyringResponse]) -> KeyringAnswer:
     """Convert the pools' responses to rows. An empty list of rows is encoded as nil."""
     info, keys, messages = [], [], []
     for each in responses:

@@ -25,7 +25,7 @@ from pyconsul_agent.interfaces.ipc.handlers import (
     AGENT_READ,
     LEVELS,
     LIST_KEYS,
-    Answer,
+    CommandResult,
     Handlers,
     IPCActions,
     LogMonitor,
@@ -81,7 +81,7 @@ class IPCServer:
         self._net = net
         self._log = log
         self._shares = PeerQuotas(connections_max)
-        self._shared = Shared(handlers, actions, log, gate)
+        self._shared = SharedServerState(handlers, actions, log, gate)
         self._listeners: list[Listener] = []
         self._connections: set[asyncio.Task[Any]] = set()
         self._stopping = False
@@ -171,7 +171,7 @@ async def _close(writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
 
-class Shared(MutableRecord):
+class SharedServerState(MutableRecord):
     """The state shared by all connections. `monitors` counts their active log streams."""
 
     handlers: Handlers
@@ -195,7 +195,9 @@ class _Ended(Exception):
 class Session:
     """The protocol state of one client connection."""
 
-    def __init__(self, shared: Shared, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
+    def __init__(
+        self, shared: SharedServerState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
+    ) -> None:
         self.peer = peer
         self._shared = shared
         self._reader = reader
@@ -263,7 +265,7 @@ class Session:
         try:
             answer = await command.run(body, await self._admit(command.access))
         except ConsulError as error:
-            answer = Answer(command.empty, str(error))
+            answer = CommandResult(command.empty, str(error))
         self._body_may_follow = name == LIST_KEYS
         await self._answer(answer)
 
@@ -272,13 +274,13 @@ class Session:
         gate, header = self._shared.gate, self._header
         return Peer(header.token, MANAGE) if gate is None else await gate.admit(header.command, access, header.token)
 
-    def _handshake(self, body: Handshake) -> Answer:
+    def _handshake(self, body: Handshake) -> CommandResult:
         if body.version != VERSION:
-            return Answer(error="Unsupported RPC version")
+            return CommandResult(error="Unsupported RPC version")
         if self._handshake_done:
-            return Answer(error="Handshake already performed")
+            return CommandResult(error="Handshake already performed")
         self._handshake_done = True
-        return Answer()
+        return CommandResult()
 
     # --- monitor ----------------------------------------------------------------------------------------------
 
@@ -287,7 +289,7 @@ class Session:
         try:
             peer = await self._admit(AGENT_READ)
         except ConsulError as error:
-            await self._answer(Answer(error=str(error)))
+            await self._answer(CommandResult(error=str(error)))
             return
         problem = ""
         if level not in LEVELS:
@@ -296,7 +298,7 @@ class Session:
             problem = "Monitor already exists"
         elif shared.monitors >= MONITORS_MAX:
             problem = TOO_MANY_MONITORS
-        await self._answer(Answer(error=problem))
+        await self._answer(CommandResult(error=problem))
         if problem:
             return
         wake = asyncio.Event()
@@ -345,7 +347,7 @@ class Session:
     async def _stop(self, body: Stop) -> None:
         if self._stream is not None and self._stream.seq == body.stop:
             await self.end_monitor()
-        await self._answer(Answer())
+        await self._answer(CommandResult())
 
     async def end_monitor(self) -> None:
         """End this connection's monitor, if there is one."""
@@ -379,7 +381,7 @@ class Session:
             raise _Ended
         self._messages.feed(data)
 
-    async def _answer(self, answer: Answer) -> None:
+    async def _answer(self, answer: CommandResult) -> None:
         header = ResponseHeader(seq=self._header.seq, error=answer.error)
         self._writer.write(encode(header) if answer.body is None else encode(header, answer.body))
         async with timeout(WRITE_TIMEOUT_S):
@@ -387,6 +389,6 @@ class Session:
 
     async def _refuse(self, error: str, reason: str) -> None:
         """Send a response that has only a header, and end the session."""
-        await self._answer(Answer(error=error))
+        await self._answer(CommandResult(error=error))
         self._shared.log.error("Failed to evaluate request", error=reason, from_=self.peer)
         raise _Ended

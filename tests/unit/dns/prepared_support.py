@@ -17,7 +17,7 @@ class Local:
         self.age_s = 0.0
         self.changed = lambda: None
 
-    def is_told_of(self, secret):
+    def is_notified_of(self, secret):
         return True
 
     def catalog_age_s(self):

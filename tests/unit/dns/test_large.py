@@ -7,9 +7,9 @@ import pytest
 from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns import lookup
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.finish import finish
+from pyconsul_agent.interfaces.dns.finish import pack_outcome
 from pyconsul_agent.interfaces.dns.plan import plan
-from pyconsul_agent.interfaces.dns.reply_cache import prepare
+from pyconsul_agent.interfaces.dns.reply_cache import prepare_reply
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import CheckServiceNode
@@ -61,7 +61,7 @@ def test_the_reply_is_the_one_that_is_made_at_once(kind, type_, size, tcp, limit
     in_slices = answered(KINDS[kind], query, config)
     monkeypatch.setattr(lookup, "LARGE", 10_000)
     replies = [
-        finish(query, each, config, tcp=tcp, may_trim=True)
+        pack_outcome(query, each, config, tcp=tcp, may_trim=True)
         for each in (in_slices, answered(KINDS[kind], query, config))
     ]
     assert replies[0] == replies[1]
@@ -71,8 +71,8 @@ def test_the_reply_is_the_one_that_is_made_at_once(kind, type_, size, tcp, limit
 def test_cached_replies_are_as_full_as_the_first_and_draw_from_all_instances(type_, size):
     query = question(type_, size)
     outcome = answered(KINDS["own addresses"], query)
-    first = parse_message(finish(query, outcome, CONFIG, tcp=False, may_trim=True))
-    reply = prepare(outcome.made_of, query, random.Random(2), StoppedClock(), lambda size: None)
+    first = parse_message(pack_outcome(query, outcome, CONFIG, tcp=False, may_trim=True))
+    reply = prepare_reply(outcome.made_of, query, random.Random(2), StoppedClock(), lambda size: None)
     later = [parse_message(b"\0\0" + reply()) for _ in range(10)]
     assert {(each.flags, len(set(each.answers))) for each in later} == {(first.flags, len(first.answers))}
     assert len({record for each in later for record in each.answers}) > 3 * len(first.answers)

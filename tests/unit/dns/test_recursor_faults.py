@@ -49,7 +49,7 @@ def test_failures_are_logged_once_and_expire():
     now, log, recursor = [0.0], Recorder(), ("::1", 53)
     health = RecursorHealth(lambda: now[0], log)
     for _ in range(10):
-        health.failed(recursor, "timeout")
+        health.record_failure(recursor, "timeout")
     assert log.lines == [("warn", "recursor failed", {"recursor": "[::1]:53", "error": "timeout"})]
     assert health.failing([recursor]) == {"[::1]:53": "timeout"}
     assert health.failing([]) == {}

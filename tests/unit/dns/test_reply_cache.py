@@ -13,7 +13,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns import reply_cache
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances
-from pyconsul_agent.interfaces.dns.reply_cache import PERMUTED_MAX, FixedReply, PreparedReplies, order
+from pyconsul_agent.interfaces.dns.reply_cache import PERMUTED_MAX, FixedReply, PreparedReplies, random_indexes
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -139,7 +139,7 @@ def request_for(service):
 def test_every_order_is_equally_likely(count):
     draw, seen = random.Random(7), Counter()
     for _ in range(20_000):
-        seen[tuple(order(draw, count, 2))] += 1
+        seen[tuple(random_indexes(draw, count, 2))] += 1
     expected = 20_000 / (count * (count - 1))
     assert len(seen) == count * (count - 1)
     assert all(abs(times - expected) < 6 * expected**0.5 for times in seen.values())
@@ -147,10 +147,10 @@ def test_every_order_is_equally_likely(count):
 
 @pytest.mark.parametrize("count", [0, 1, 3, PERMUTED_MAX, PERMUTED_MAX + 1, 40])
 def test_the_first_places_do_not_depend_on_how_many_are_wanted(count):
-    whole = list(order(random.Random(3), count, count))
+    whole = list(random_indexes(random.Random(3), count, count))
     assert sorted(whole) == list(range(count))
     for wanted in range(count + 2):
-        assert list(order(random.Random(3), count, wanted)) == whole[:wanted]
+        assert list(random_indexes(random.Random(3), count, wanted)) == whole[:wanted]
 
 
 def test_a_change_of_the_catalog_is_seen_by_the_very_next_question():
@@ -340,7 +340,7 @@ def _row(table):
 def test_nothing_is_kept_for_a_stamp_that_is_over():
     local = Local()
     replies = PreparedReplies(local, random.Random(1), StoppedClock(), Instruments().dns)
-    replies.use(DNSConfig())
+    replies.set_config(DNSConfig())
     stamp = replies.stamp()
     local.changed()
     data = packet({"name": "x."})

@@ -13,7 +13,7 @@ from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A
 CONFIG = DNSConfig(alt_domain="alt.consul.", translate_wan_addresses=True)
 RECURSING = DNSConfig(recursors=(("10.0.0.9", 53),))
 Service, NodeLookup, Query = plans.ServiceLookup, plans.NodeLookup, plans.QueryLookup
-ABSENT = plans.Absent()
+ABSENT = plans.NoSuchName()
 
 
 @pytest.mark.parametrize(
@@ -26,26 +26,26 @@ ABSENT = plans.Absent()
         ("_web._tcp.service.consul.", A, Service("web", "", "dc1")),
         ("_web._blue.service.dc9.consul.", A, Service("web", "blue", "dc9")),
         ("_web._tcp.consul.", SRV, Service("web", "", "dc1")),
-        ("_web._tcp.consul.", A, plans.Branch("dc1")),
+        ("_web._tcp.consul.", A, plans.EmptyNonTerminal("dc1")),
         ("web.connect.consul.", A, Service("web", "", "dc1", connect=True)),
         ("x.web.ingress.consul.", A, Service("web", "", "dc1", ingress=True)),
         ("a.b.node.consul.", A, NodeLookup("a.b", "dc1")),
         ("web.service.node.consul.", A, NodeLookup("web.service", "dc1")),
         ("find.me.query.dc2.consul.", A, Query("find.me", "dc2")),
-        ("service.consul.", A, plans.Branch("dc1")),
+        ("service.consul.", A, plans.EmptyNonTerminal("dc1")),
         ("web.service.a.b.consul.", A, ABSENT),
-        ("web.consul.", A, plans.Branch("web")),
-        ("consul.", A, plans.Branch("dc1")),
+        ("web.consul.", A, plans.EmptyNonTerminal("web")),
+        ("consul.", A, plans.EmptyNonTerminal("dc1")),
         ("consul.", SOA, plans.Apex(SOA)),
         ("anything.consul.", NS, plans.Apex(NS)),
         ("consul.", AXFR, plans.Unsupported()),
         ("notconsul.", A, plans.Refuse()),
         (".", NS, plans.Refuse()),
-        ("web\\.service.consul.", A, plans.Branch("web\\.service")),
-        ("x\\.addr.consul.", A, plans.Branch("x\\.addr")),
+        ("web\\.service.consul.", A, plans.EmptyNonTerminal("web\\.service")),
+        ("x\\.addr.consul.", A, plans.EmptyNonTerminal("x\\.addr")),
         ("a\\.b.node.consul.", A, NodeLookup("a\\.b", "dc1")),
         ("web.service\\.consul.", A, plans.Refuse()),
-        ("back\\\\.consul.", A, plans.Branch("back\\\\")),
+        ("back\\\\.consul.", A, plans.EmptyNonTerminal("back\\\\")),
         ("web.service.x\\.arpa.", A, plans.Refuse()),
         ("arpa.", A, plans.Reverse(None)),
         ("1.2.3.10.in-addr.arpa.", A, plans.Reverse("10.3.2.1")),
@@ -69,14 +69,14 @@ def test_every_name_above_that_of_a_named_port_exists(name, datacenter):
     assert plans.plan(f"{name}.consul.", SRV, config) == Service("web", "", datacenter, port="admin")
     for at in range(1, len(labels)):
         above = plans.plan(".".join([*labels[at:], "consul."]), A, config)
-        assert above in (plans.Branch("dc1"), plans.Branch(datacenter)), labels[at:]
+        assert above in (plans.EmptyNonTerminal("dc1"), plans.EmptyNonTerminal(datacenter)), labels[at:]
 
 
 def test_with_recursors_foreign_names_and_ds_of_the_zone_are_passed_on():
     assert plans.plan("example.com.", A, RECURSING) == plans.Recurse()
     assert plans.plan("consul.", DS, RECURSING) == plans.Recurse()
     assert plans.plan("1.0.0.10.in-addr.arpa.", DS, RECURSING) == plans.Recurse()
-    assert plans.plan("consul.", DS, CONFIG) == plans.Branch("dc1")
+    assert plans.plan("consul.", DS, CONFIG) == plans.EmptyNonTerminal("dc1")
 
 
 def test_ipv6_reverse_names_spell_an_address():
@@ -145,8 +145,8 @@ def test_the_weight_follows_the_worst_check(checks, expected):
 
 def test_only_passing_leaves_out_what_warns():
     rows = [instance(("a", status, "")) for status in ("passing", "warning", "critical")]
-    assert resolve.healthy(rows, only_passing=False) == rows[:2]
-    assert resolve.healthy(rows, only_passing=True) == rows[:1]
+    assert resolve.healthy_instances(rows, only_passing=False) == rows[:2]
+    assert resolve.healthy_instances(rows, only_passing=True) == rows[:1]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.interfaces.http.server import request_cache
-from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
+from pyconsul_agent.interfaces.http.server.head import CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import Response, text_response
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -237,13 +237,13 @@ def test_too_many_requests_or_too_long_answers_are_forgotten():
         store.keep(b"%d" % number, Head())
     assert len(store) == 1
     long = b"x" * (request_cache.REQUEST_BYTES_MAX + 1)
-    assert not store.came_before(long) and not store.came_before(long)
-    assert not store.came_before(b"short") and store.came_before(b"short")
+    assert not store.seen_before(long) and not store.seen_before(long)
+    assert not store.seen_before(b"short") and store.seen_before(b"short")
     for number in range(request_cache.SEEN_MAX):
-        store.came_before(b"%d" % number)
-    assert not store.came_before(b"short")
-    assert not store.admits(CachedAnswer(1, b"", b"x" * (request_cache.ANSWER_BYTES_MAX + 1)), None)
-    big = CachedAnswer(1, b"", b"x" * request_cache.ANSWER_BYTES_MAX)
+        store.seen_before(b"%d" % number)
+    assert not store.seen_before(b"short")
+    assert not store.admits(CachedResponse(1, b"", b"x" * (request_cache.ANSWER_BYTES_MAX + 1)), None)
+    big = CachedResponse(1, b"", b"x" * request_cache.ANSWER_BYTES_MAX)
     fits = request_cache.ANSWERS_BYTES_MAX // request_cache.ANSWER_BYTES_MAX
     assert all(store.admits(big, None) for _ in range(fits))
     assert store.admits(big, big)

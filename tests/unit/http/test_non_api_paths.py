@@ -88,13 +88,13 @@ def test_files_carry_their_type_and_come_compressed_to_who_takes_it():
 
 def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_several_lines():
     source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
-    assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.script("a.js", lambda path: source)
+    assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.bundle_script("a.js", lambda path: source)
     with pytest.raises(ValueError, match="cannot bundle unsupported syntax: const a = `one"):
-        ui_bundle.script("a.js", lambda path: "const a = `one\n  two`;")
+        ui_bundle.bundle_script("a.js", lambda path: "const a = `one\n  two`;")
 
 
 def test_joining_leaves_out_line_breaks_in_lists_but_not_after_a_comment():
-    assert "f(a,b, // or c,\nd,);" in ui_bundle.script("a.js", lambda path: "f(\n  a,\n  b, // or c,\n  d,\n);")
+    assert "f(a,b, // or c,\nd,);" in ui_bundle.bundle_script("a.js", lambda path: "f(\n  a,\n  b, // or c,\n  d,\n);")
 
 
 def test_the_whole_interface_stays_small():

@@ -22,7 +22,7 @@ def talk(*parts, takes_s=1.0):
     written = []
 
     async def slow(request):
-        await asyncio.sleep(300 if request.query.waits else takes_s)
+        await asyncio.sleep(300 if request.query.is_blocking else takes_s)
         written.extend(request.body)
         return text_response("")
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server import rendering
 from pyconsul_agent.interfaces.http.server.message import Response
-from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.interfaces.http.server.rendering import render_response
 from pyconsul_agent.record import replace
 
 
@@ -17,7 +17,7 @@ def _none_kept(monkeypatch):
 
 
 def whole(response, *, keep_alive=True, accepts="", method="GET"):
-    return b"<date>".join(rendered(response, keep_alive=keep_alive, accepts=accepts, method=method))
+    return b"<date>".join(render_response(response, keep_alive=keep_alive, accepts=accepts, method=method))
 
 
 def test_a_head_made_again_is_the_same_and_its_body_is_not():

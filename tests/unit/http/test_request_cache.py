@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.interfaces.http.server import request_cache
 from pyconsul_agent.interfaces.http.server.body import BodyStream
-from pyconsul_agent.interfaces.http.server.head import Head, taken_whole
+from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body
 from pyconsul_agent.interfaces.http.server.message import Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
@@ -387,10 +387,10 @@ class Parsing:
             self.cache.keep_headers(data, reader.head)
         return self.heads
 
-    def continues(self):
+    def send_continue(self):
         pass
 
-    body_begins = stream_ends = body_overflows = continues
+    on_body_start = on_stream_end = on_body_overflow = send_continue
 
     def body_stream(self):
         return BodyStream(lambda: None, lambda: None)
@@ -405,7 +405,7 @@ class Parsing:
             return None
         head, raw_target = found
         head.target = self.pipeline.locate(raw_target, head.method)
-        return head if head.length is None or taken_whole(head.target, head.length) else None
+        return head if head.length is None or accepts_whole_body(head.target, head.length) else None
 
 
 def shown(head):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.discovery_chain import Evaluation
@@ -35,7 +35,7 @@ def write(store, index, method, path, body):
     try:
         with store.begin(index) as txn:
             if method == "PUT":
-                config_entry.put(txn, checked(entry_of(body)))
+                config_entry.put(txn, checked(decode_entry(body)))
             else:
                 config_entry.delete(txn, *path.removeprefix("/v1/config/").split("/"))
     except (RPCError, ValueError) as error:
@@ -152,5 +152,5 @@ def test_splits_that_multiply_are_refused():
 )  # fmt: skip
 def test_an_entry_that_makes_no_sense_is_refused_in_consuls_words(body, text):
     with pytest.raises(RPCError) as refusal:
-        checked(entry_of(body))
+        checked(decode_entry(body))
     assert str(refusal.value) == text

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence
 from pyconsul_agent.server.endpoints.catalog import Catalog
@@ -64,14 +64,16 @@ def with_misspelled_check(state):
 @pytest.mark.parametrize("sent", [None, "", "tcp"])
 async def test_proxy_defaults_are_logged_with_their_protocol_and_stored_without(sent):
     leader = Leader()
-    await leader.write(replace(entry_of(HTTP), logged_protocol=sent))
+    await leader.write(replace(decode_entry(HTTP), logged_protocol=sent))
     assert open_request(unpack(leader.log[0]))[1][b"Protocol"] == b"http"
     assert b"Protocol" not in open_request(leader.records(CommandType.CONFIG_ENTRY)[0])[1]
 
 
 async def test_proxy_defaults_of_the_configuration_are_logged_with_their_protocol():
     leader = Leader()
-    await establish_entries(leader.store, leader.proposer, None, [entry_of(HTTP)], datacenter="", connect_enabled=True)
+    await establish_entries(
+        leader.store, leader.proposer, None, [decode_entry(HTTP)], datacenter="", connect_enabled=True
+    )
     assert pack("Protocol") + pack("http") in leader.log[0]
 
 
@@ -91,7 +93,7 @@ def test_a_change_of_proxy_defaults_is_validated_by_the_logged_protocol_if_there
 async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(presented, text):
     resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": text}}}
     with pytest.raises(RPCError, match='Filter for subset "new" is not a valid expression'):
-        await Leader(presented).write(entry_of(resolver))
+        await Leader(presented).write(decode_entry(resolver))
 
 
 @pytest.mark.parametrize(
@@ -100,11 +102,11 @@ async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(p
 async def test_nested_header_changes_at_which_consul_crashes_are_refused_only_beside_it(headers, outer, inner):
     def splitter(name, verb):
         split = {"Weight": 100, "Service": "api", headers: {verb: {"a": "b"}}}
-        return entry_of({"Kind": "service-splitter", "Name": name, "Splits": [split]}, DEFAULT)
+        return decode_entry({"Kind": "service-splitter", "Name": name, "Splits": [split]}, DEFAULT)
 
     mixed, alone = Leader(servers=[SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]), Leader(servers=())
     for leader in (mixed, alone):
-        for entry in (entry_of(HTTP), splitter("web", outer), splitter("api", outer)):
+        for entry in (decode_entry(HTTP), splitter("web", outer), splitter("api", outer)):
             assert await leader.write(entry)
     assert await alone.write(splitter("api", inner))
     with pytest.raises(RPCError, match='nested splitters "web" and "api" is not supported by server c'):
@@ -115,7 +117,7 @@ async def test_two_services_cannot_have_one_host_in_different_letter_case():
     services = [{"Name": "a", "Hosts": ["shop.test"]}, {"Name": "b", "Hosts": ["Shop.test"]}]
     entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Protocol": "http", "Services": services}]}
     with pytest.raises(RPCError, match="Hosts must be unique"):
-        await Leader().write(entry_of(entry))
+        await Leader().write(decode_entry(entry))
 
 
 async def test_a_later_version_refuses_a_check_that_spells_its_instance_otherwise():
@@ -150,7 +152,7 @@ async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_miss
     ids=["same-chain", "redirect"],
 )
 async def test_an_entry_whose_service_is_spelled_otherwise_is_refused_beside_consul_or_else_named(kind, name, fields):
-    resolver = entry_of({"Kind": "service-resolver", "Name": "web"})
+    resolver = decode_entry({"Kind": "service-resolver", "Name": "web"})
     mixed, ours = Leader(), Leader(servers=())
     for leader in (mixed, ours):
         leader.entry(kind, name, **fields)
@@ -182,7 +184,7 @@ class SlowLeader(Leader):
         await asyncio.gather(*self.pending)
 
     async def begin(self, kind, name):
-        write = asyncio.create_task(self.write(entry_of({"Kind": kind, "Name": name})))
+        write = asyncio.create_task(self.write(decode_entry({"Kind": kind, "Name": name})))
         await asyncio.sleep(0)
         return write
 

@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_order import DELETE, by_key, detour
 from pyconsul_agent.state.config_rules import checked
@@ -13,7 +13,7 @@ from pyconsul_agent.structs.slices import whole
 
 
 def entry(kind, name, **fields):
-    return checked(entry_of({"Kind": kind, "Name": name, **fields}))
+    return checked(decode_entry({"Kind": kind, "Name": name, **fields}))
 
 
 def gateway(protocol):

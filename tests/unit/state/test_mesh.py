@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import (
     acl,
@@ -50,7 +50,7 @@ class Bench:
     def entry(self, **body):
         with self.begin() as txn:
             config_entry.put(
-                txn, checked(entry_of({name.title().replace("_", ""): each for name, each in body.items()}))
+                txn, checked(decode_entry({name.title().replace("_", ""): each for name, each in body.items()}))
             )
 
     def delete(self, kind, name):
@@ -220,7 +220,7 @@ def test_a_chain_that_does_not_compile_leaves_every_service_its_topology(bench):
     bench.entry(kind="service-resolver", name="api", redirect={"Service": "db"})
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=["api"])
     with bench.begin() as txn:  # as a leader of Consul 1.16.4 logs them
-        defaults = checked(entry_of({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}))
+        defaults = checked(decode_entry({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}))
         config_entry.put(txn, replace(defaults, logged_protocol=""))
     mesh = Mesh(bench.store, WatchSet(), "dc1", default_allow=True)
     assert list(mesh.around("web", "").upstream_sources) == ["api"]
@@ -243,7 +243,7 @@ def test_a_restored_state_has_the_same_gateways_and_links(bench):
 
 
 def test_compare_and_set_wants_the_index_that_was_read(bench):
-    entry = checked(entry_of({"Kind": "service-defaults", "Name": "web"}))
+    entry = checked(decode_entry({"Kind": "service-defaults", "Name": "web"}))
     with bench.begin() as txn:
         assert config_entry.compare_and_set(txn, 0, entry)
         created = txn.index
@@ -252,7 +252,7 @@ def test_compare_and_set_wants_the_index_that_was_read(bench):
         assert not config_entry.compare_and_set(txn, created + 7, entry)
         assert config_entry.compare_and_set(txn, created, entry)
     with bench.begin() as txn:
-        other = checked(entry_of({"Kind": "service-defaults", "Name": "none"}))
+        other = checked(decode_entry({"Kind": "service-defaults", "Name": "none"}))
         assert not config_entry.compare_and_set(txn, 5, other)
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry, ServiceRouterConfigEntry
 from pyconsul_agent.wire.go.mapstructure import decode
@@ -60,7 +60,7 @@ def test_what_cannot_stand_for_it_is_refused(value, text):
 
 def test_a_null_inside_a_proxys_configuration_is_refused():
     with pytest.raises(ValueError, match="null"):
-        entry_of({"Kind": "proxy-defaults", "Name": "global", "Config": {"a": [{"b": None}]}})
+        decode_entry({"Kind": "proxy-defaults", "Name": "global", "Config": {"a": [{"b": None}]}})
 
 
 def test_depth_is_bounded():
@@ -88,4 +88,4 @@ NAMES = st.sampled_from(
 )
 def test_any_json_is_an_entry_or_refused(kind, body):
     with contextlib.suppress(ValueError):
-        entry_of({"Kind": kind, **body})
+        decode_entry({"Kind": kind, **body})

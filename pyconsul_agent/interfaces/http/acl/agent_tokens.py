@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.acl.own_tokens import NAMES
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.interfaces.http.agent_rights import on_node
-from pyconsul_agent.interfaces.http.handlers import decoded
+from pyconsul_agent.interfaces.http.handlers import decode_body
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -28,7 +28,7 @@ class AgentTokens:
     async def put(self, request: Request) -> Response:
         """Set one of the agent's tokens; an empty token clears it."""
         name = request.path.removeprefix(PREFIX)
-        given = decoded(request, AgentToken)
+        given = decode_body(request, AgentToken)
         if name not in NAMES:
             raise HTTPError(404, f"Token {quote(name)} is unknown")
         try:

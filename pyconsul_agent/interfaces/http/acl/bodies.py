@@ -12,7 +12,7 @@ FormT = TypeVar("FormT")
 ENTERPRISE = "Namespaces are a Consul Enterprise feature"
 
 
-def body_of(request: Request, form: type[FormT], title: str, *, may_be_empty: bool = False) -> FormT:
+def decode_acl_body(request: Request, form: type[FormT], title: str, *, may_be_empty: bool = False) -> FormT:
     """Decode the request body into a struct. `title` is the name used in error messages."""
     if may_be_empty and not request.body.strip():
         return form()

@@ -13,20 +13,20 @@ from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, TokenNotFound
-from pyconsul_agent.interfaces.http.acl.bodies import body_of
+from pyconsul_agent.interfaces.http.acl.bodies import decode_acl_body
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, request_token
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire.go.gojson import Ordered, render
 
-READ, WRITE = by_servers("acl:read"), by_servers("acl:write")
-BOTH = by_servers("acl:read, acl:write")
+READ, WRITE = checked_by_servers("acl:read"), checked_by_servers("acl:write")
+BOTH = checked_by_servers("acl:read, acl:write")
 
 
 class Collection(Record, kw_only=True):
@@ -134,7 +134,7 @@ COLLECTIONS = (
 
 
 @contextmanager
-def deleting(what: str) -> Iterator[None]:
+def translate_delete_errors(what: str) -> Iterator[None]:
     """Convert the error that newer servers return for deleting a missing object into a 404."""
     try:
         yield
@@ -144,7 +144,7 @@ def deleting(what: str) -> Iterator[None]:
         raise
 
 
-class Rows(ServerHandlers):
+class CollectionHandlers(ServerHandlers):
     """Lists, reads, writes and deletes one kind of ACL object."""
 
     def __init__(self, kind: Collection, caller: Caller, defaults: Defaults) -> None:
@@ -209,7 +209,7 @@ class Rows(ServerHandlers):
 
     async def _write(self, request: Request, key: str) -> Response:
         kind = self._kind
-        row = body_of(request, kind.form, kind.title)
+        row = decode_acl_body(request, kind.form, kind.title)
         given = getattr(row, kind.key)
         if given and not key and kind.new_ones_have_no_key:
             raise bad_request(f"Cannot specify the {kind.key_said} when creating a new {kind.said}")
@@ -220,7 +220,7 @@ class Rows(ServerHandlers):
 
     async def delete(self, request: Request) -> Response:
         """Delete an object."""
-        with deleting(self._kind.said):
+        with translate_delete_errors(self._kind.said):
             await self._call(self._kind.delete, request, {self._kind.asked: self._key(request)})
         return self._json(True, request)
 
@@ -237,7 +237,7 @@ class Rows(ServerHandlers):
 
     async def _call(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
         """Make the RPC. The servers forward it if the object belongs to the primary datacenter."""
-        secret = token_of(request, self._defaults)
+        secret = request_token(request, self._defaults)
         return await self._caller.call(
             method, method.request(datacenter=self._defaults.datacenter, token=secret, **more)
         )

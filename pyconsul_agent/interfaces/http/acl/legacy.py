@@ -6,11 +6,11 @@ Legacy tokens carry their own rules instead of linking to policies.
 from __future__ import annotations
 
 from pyconsul_agent.interfaces.http.acl.collections import WRITE
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded, name_in_path
-from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body, name_in_path
+from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, request_token
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACL
@@ -29,7 +29,7 @@ class LegacyTokens(ServerHandlers):
             Route("/v1/acl/create", (("PUT", self.create),), WRITE),
             Route("/v1/acl/update", (("PUT", self.update),), WRITE),
             Route(DESTROY, (("PUT", self.destroy),), WRITE),
-            Route(INFO, (("GET", self.info),), by_servers("the token's secret"), blocking=True),
+            Route(INFO, (("GET", self.info),), checked_by_servers("the token's secret"), blocking=True),
             Route(CLONE, (("PUT", self.clone),), WRITE),
             Route("/v1/acl/list", (("GET", self.all),), WRITE, blocking=True),
         ]
@@ -79,12 +79,12 @@ class LegacyTokens(ServerHandlers):
 
     async def _apply(self, request: Request, op: str, token: ACL) -> str:
         asked = ACLRequest(
-            datacenter=self._defaults.datacenter, op=op, acl=token, token=token_of(request, self._defaults)
+            datacenter=self._defaults.datacenter, op=op, acl=token, token=request_token(request, self._defaults)
         )
         return await self._caller.call(methods.APPLY, asked)
 
 
 def _token(request: Request) -> ACL:
     """Decode the token in the request body. Its type defaults to `client`."""
-    given = decoded(request, ACL) if request.body else ACL()
+    given = decode_body(request, ACL) if request.body else ACL()
     return given if given.type else replace(given, type="client")

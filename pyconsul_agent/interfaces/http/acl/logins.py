@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import TokenNotFound
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
-from pyconsul_agent.interfaces.http.params import datacenter_of, token_of
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
+from pyconsul_agent.interfaces.http.params import request_datacenter, request_token
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl_requests import ACLLoginParams, ACLLoginRequest, ACLLogoutRequest
 
@@ -16,25 +16,27 @@ class Logins(ServerHandlers):
 
     def routes(self) -> list[Route]:
         return [
-            Route("/v1/acl/login", (("POST", self.login),), by_servers("a credential that an auth method accepts")),
-            Route("/v1/acl/logout", (("POST", self.logout),), by_servers("a token created by a login")),
+            Route(
+                "/v1/acl/login", (("POST", self.login),), checked_by_servers("a credential that an auth method accepts")
+            ),
+            Route("/v1/acl/logout", (("POST", self.logout),), checked_by_servers("a token created by a login")),
         ]
 
     async def login(self, request: Request) -> Response:
         """Exchange a credential from an identity provider for a token."""
-        given = decoded(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
+        given = decode_body(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
         # Do not send an ACL token. A client that is logging in has none, and any that it presents is ignored.
-        asked = ACLLoginRequest(datacenter=datacenter_of(request, self._defaults), auth=given)
+        asked = ACLLoginRequest(datacenter=request_datacenter(request, self._defaults), auth=given)
         token = await self._caller.call(methods.LOGIN, asked)
         return self._json(token, request)
 
     async def logout(self, request: Request) -> Response:
         """Delete the token that a login created."""
-        secret = token_of(request, self._defaults)
+        secret = request_token(request, self._defaults)
         if not secret and self._defaults.presented.logout_without_token_401:
             raise HTTPError(401, "Supplied token does not exist")
         if not secret:
             raise TokenNotFound
-        asked = ACLLogoutRequest(datacenter=datacenter_of(request, self._defaults), token=secret)
+        asked = ACLLogoutRequest(datacenter=request_datacenter(request, self._defaults), token=secret)
         await self._caller.call(methods.LOGOUT, asked)
         return self._json(True, request)

@@ -8,10 +8,10 @@ from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.collections import READ
 from pyconsul_agent.interfaces.http.acl.tokens import accessor_in_path
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
-from pyconsul_agent.interfaces.http.params import datacenter_of, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, request_datacenter, request_token
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import TEXT, HTTPError, Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl_requests import (
@@ -39,7 +39,7 @@ class ReadOnlyRoutes(ServerHandlers):
             Route(TRANSLATE, (("POST", self.translate),), needs("acl:read")),
             Route(f"{TRANSLATE}/", (("GET", self.translate_token),), READ),
             Route("/v1/internal/acl/authorize", (("POST", self.authorize),), decisions),
-            Route("/v1/acl/replication", (("GET", self.replication),), by_servers("nothing")),
+            Route("/v1/acl/replication", (("GET", self.replication),), checked_by_servers("nothing")),
         ]
 
     async def translate(self, request: Request) -> Response:
@@ -70,10 +70,10 @@ class ReadOnlyRoutes(ServerHandlers):
             raise bad_request(f"Failed to decode request body: {error}") from None
         if len(asked) > QUESTIONS_MAX:
             raise bad_request(f"Refusing to process more than {QUESTIONS_MAX} authorizations at once")
-        datacenter = datacenter_of(request, self._defaults)
+        datacenter = request_datacenter(request, self._defaults)
         if datacenter != self._defaults.datacenter:
             there = RemoteACLAuthorizationRequest(
-                datacenter=datacenter, requests=tuple(asked), token=token_of(request, self._defaults)
+                datacenter=datacenter, requests=tuple(asked), token=request_token(request, self._defaults)
             )
             replies = await self._caller.call(methods.AUTHORIZE, there)
         else:
@@ -91,7 +91,7 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def replication(self, request: Request) -> Response:
         """Return the status of ACL replication from the primary datacenter."""
-        asked = DCSpecificRequest(datacenter=datacenter_of(request, self._defaults))
+        asked = DCSpecificRequest(datacenter=request_datacenter(request, self._defaults))
         status = await self._caller.call(methods.REPLICATION_STATUS, asked)
         shown = Ordered(render(replace(status, last_error_message="")))
         if self._defaults.presented.replication_error_message:

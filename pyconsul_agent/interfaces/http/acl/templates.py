@@ -9,7 +9,7 @@ from pyconsul_agent.acl.access import needs
 from pyconsul_agent.acl.identities import validate_template
 from pyconsul_agent.acl.templates import TEMPLATES, Template
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.acl.bodies import body_of
+from pyconsul_agent.interfaces.http.acl.bodies import decode_acl_body
 from pyconsul_agent.interfaces.http.handlers import Handlers
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -42,7 +42,7 @@ class TemplatedPolicies(Handlers):
     async def preview(self, request: Request) -> Response:
         """Render a templated policy with the variables in the body."""
         name = _named(request, PREVIEW).name
-        variable = body_of(request, ACLTemplatedPolicyVariables, "Variables", may_be_empty=True).name
+        variable = decode_acl_body(request, ACLTemplatedPolicyVariables, "Variables", may_be_empty=True).name
         try:
             rules = templates.render(validate_template(name, variable), variable)
         except RPCError as error:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import BootstrapOver, TokenNotFound
-from pyconsul_agent.interfaces.http.acl.bodies import body_of
-from pyconsul_agent.interfaces.http.acl.collections import BOTH, READ, WRITE, deleting
+from pyconsul_agent.interfaces.http.acl.bodies import decode_acl_body
+from pyconsul_agent.interfaces.http.acl.collections import BOTH, READ, WRITE, translate_delete_errors
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, token_of
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, request_token
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
@@ -28,7 +28,7 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.wire.go.gojson import Ordered, render
 
-ONE = "/v1/acl/token/"
+ITEM_PATH = "/v1/acl/token/"
 CLONE = "/clone"
 FILTERS = ("policy", "role", "authmethod", "servicename")
 
@@ -38,16 +38,18 @@ class Tokens(ServerHandlers):
 
     def routes(self) -> list[Route]:
         return [
-            Route("/v1/acl/bootstrap", (("PUT", self.bootstrap),), by_servers("nothing, but works once")),
+            Route("/v1/acl/bootstrap", (("PUT", self.bootstrap),), checked_by_servers("nothing, but works once")),
             Route("/v1/acl/tokens", (("GET", self.all),), READ, blocking=True),
             Route("/v1/acl/token", (("PUT", self.create),), WRITE),
-            Route(f"{ONE}self", (("GET", self.own),), by_servers("the token itself"), blocking=True),
-            Route(ONE, (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete)), BOTH, blocking=True),
+            Route(
+                f"{ITEM_PATH}self", (("GET", self.read_self),), checked_by_servers("the token itself"), blocking=True
+            ),
+            Route(ITEM_PATH, (("GET", self.get), ("PUT", self.put), ("DELETE", self.delete)), BOTH, blocking=True),
         ]
 
     async def bootstrap(self, request: Request) -> Response:
         """Create the first management token, with the secret from the body if there is one."""
-        chosen = body_of(request, ACLBootstrapParams, "Request", may_be_empty=True)
+        chosen = decode_acl_body(request, ACLBootstrapParams, "Request", may_be_empty=True)
         asked = ACLInitialTokenBootstrapRequest(
             datacenter=self._defaults.datacenter, bootstrap_secret=chosen.bootstrap_secret
         )
@@ -77,13 +79,13 @@ class Tokens(ServerHandlers):
         tokens = [token for token in reply.tokens or () if not service or _is_of_service(token, service)]
         return self._json(tokens, request, meta_headers(reply))
 
-    async def own(self, request: Request) -> Response:
+    async def read_self(self, request: Request) -> Response:
         """Read the caller's token."""
-        return await self._read(request, token_of(request, self._defaults), BY_SECRET)
+        return await self._read(request, request_token(request, self._defaults), BY_SECRET)
 
     async def get(self, request: Request) -> Response:
         """Read a token by its AccessorID; with `expanded`, also the rules that apply to it."""
-        return await self._read(request, accessor_in_path(request, ONE, self._defaults), BY_ACCESSOR)
+        return await self._read(request, accessor_in_path(request, ITEM_PATH, self._defaults), BY_ACCESSOR)
 
     async def _read(self, request: Request, key: str, kind: str) -> Response:
         asked = ACLTokenGetRequest(
@@ -101,30 +103,30 @@ class Tokens(ServerHandlers):
 
     async def create(self, request: Request) -> Response:
         """Create a token."""
-        return await self._write(methods.TOKEN_SET, request, body_of(request, ACLToken, "Token"), create=True)
+        return await self._write(methods.TOKEN_SET, request, decode_acl_body(request, ACLToken, "Token"), create=True)
 
     async def put(self, request: Request) -> Response:
         """Replace a token's permissions and description, or clone it with `/clone`."""
-        accessor = request.path.removeprefix(ONE)
+        accessor = request.path.removeprefix(ITEM_PATH)
         if accessor.endswith(CLONE):
             return await self._clone(request, accessor.removesuffix(CLONE))
-        token = body_of(request, ACLToken, "Token")
+        token = decode_acl_body(request, ACLToken, "Token")
         if token.accessor_id and token.accessor_id != accessor:
             raise bad_request("Token Accessor ID in URL and payload do not match")
         return await self._write(methods.TOKEN_SET, request, replace(token, accessor_id=accessor), create=False)
 
     async def _clone(self, request: Request, accessor: str) -> Response:
-        token = replace(body_of(request, ACLToken, "Token", may_be_empty=True), accessor_id=accessor)
+        token = replace(decode_acl_body(request, ACLToken, "Token", may_be_empty=True), accessor_id=accessor)
         return await self._write(methods.TOKEN_CLONE, request, token, create=True)
 
     async def delete(self, request: Request) -> Response:
         """Remove a token."""
         asked = ACLTokenDeleteRequest(
             datacenter=self._defaults.datacenter,
-            token_id=accessor_in_path(request, ONE, self._defaults),
-            token=token_of(request, self._defaults),
+            token_id=accessor_in_path(request, ITEM_PATH, self._defaults),
+            token=request_token(request, self._defaults),
         )
-        with deleting("token"):
+        with translate_delete_errors("token"):
             await self._caller.call(methods.TOKEN_DELETE, asked)
         return self._json(True, request)
 
@@ -135,7 +137,7 @@ class Tokens(ServerHandlers):
             datacenter=self._defaults.datacenter,
             acl_token=token,
             create=create,
-            token=token_of(request, self._defaults),
+            token=request_token(request, self._defaults),
         )
         written = await self._caller.call(method, asked)
         return self._json(written, request)

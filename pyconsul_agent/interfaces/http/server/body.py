@@ -76,6 +76,6 @@ class BodyStream:
             self._resume()
 
 
-def cut_off() -> ConsulError:
+def truncated_body_error() -> ConsulError:
     """Return the error for a client that disconnected in the middle of its body."""
     return ConnectionLost("unexpected EOF")

@@ -25,12 +25,12 @@ Pack = Callable[[bytes], bytes]
 OffLoop = Callable[[Callable[[], bytes]], Awaitable[bytes]]
 
 
-def compressed_whole(body: bytes) -> bytes:
+def compress_body(body: bytes) -> bytes:
     """Compress a complete body."""
     return gzip.compress(body, compresslevel=1, mtime=0)
 
 
-def deflated(piece: bytes) -> bytes:
+def deflate_chunk(piece: bytes) -> bytes:
     """Compress a piece into self-contained, byte-aligned deflate blocks that can be inserted into any stream."""
     packer = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS)
     return packer.compress(piece) + packer.flush(zlib.Z_SYNC_FLUSH)
@@ -43,7 +43,7 @@ class Compressor:
         self._worker = worker
         self._packed = ShortLivedCache[tuple[Pack, bytes], bytes](KEPT_BYTES_MAX)
 
-    async def packed(self, data: bytes, pack: Pack = compressed_whole) -> bytes:
+    async def packed(self, data: bytes, pack: Pack = compress_body) -> bytes:
         """Return `pack(data)`, from the cache if possible."""
 
         async def make() -> bytes:
@@ -70,7 +70,7 @@ class GzipPieces:
         """Return the bytes to send for `chunk`."""
         self._checksum, self._size = zlib.crc32(chunk, self._checksum), self._size + len(chunk)
         before, self._unsent = self._unsent, b""
-        return before + await self._compressor.packed(chunk, deflated)
+        return before + await self._compressor.packed(chunk, deflate_chunk)
 
     def finish(self) -> bytes:
         """Return the bytes that end the stream."""

@@ -25,24 +25,30 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError
-from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
-from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, cut_off
+from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, truncated_body_error
 from pyconsul_agent.interfaces.http.server.compression import Compressor
-from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, LastAnswer, Outcome
-from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, bad, taken_whole
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, LastResponse, Outcome
+from pyconsul_agent.interfaces.http.server.head import (
+    CACHED_STATUSES,
+    CachedResponse,
+    Head,
+    accepts_whole_body,
+    bad_request_error,
+)
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import (
     CONTINUE,
     TOO_MANY,
-    chunks,
     close_stream,
+    encode_chunks,
     is_packed,
-    rendered,
+    render_response,
 )
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
-from pyconsul_agent.interfaces.http.server.request_log import Finished, RequestLog, status_of_rendered
+from pyconsul_agent.interfaces.http.server.request_log import FinishCallback, RequestLog, status_of_rendered
+from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
 from pyconsul_agent.interfaces.http.server.tracing import without_tracing
@@ -60,7 +66,7 @@ Recorder = Callable[[Request], Callable[[int], None]]
 """Receives a request, and returns a function that receives the status of the response."""
 
 
-class Shared(Protocol):
+class SharedServerState(Protocol):
     """The state that all connections of a server share."""
 
     pipeline: Pipeline
@@ -68,7 +74,7 @@ class Shared(Protocol):
     request_log: RequestLog | None
     log: Log
     cache: RequestCache
-    answers: AnswerBatch
+    answers: ResponseBatch
     compressor: Compressor
     shortcuts: Shortcuts | None
     deadlines: Deadlines
@@ -82,7 +88,7 @@ class Shared(Protocol):
     def release(self, connection: Connection, client: str) -> None:
         """Stop counting a connection that has closed."""
 
-    def cached_answer(self, head: Head) -> bytes | None:
+    def cached_response(self, head: Head) -> bytes | None:
         """Return the cached response with the current date, if it is still valid, and count the hit."""
 
     def date(self) -> bytes:
@@ -113,7 +119,7 @@ class Connection(TimedProtocol):
         "_writable",
     )
 
-    def __init__(self, server: Shared) -> None:
+    def __init__(self, server: SharedServerState) -> None:
         super().__init__(server.deadlines)
         self._server = server
         self._transport: asyncio.Transport | None = None
@@ -127,7 +133,7 @@ class Connection(TimedProtocol):
         """The request that the job is handling, and then its response."""
         self._busy = False
         """Whether a request is being handled, either by the job or by a fast path."""
-        self._log_finished: Finished | None = None
+        self._log_finished: FinishCallback | None = None
         """The callback that logs the request being handled by a fast path."""
         self._is_traced = False
         """Whether the client has sent tracing headers. They are then removed before the caches are searched."""
@@ -164,7 +170,7 @@ class Connection(TimedProtocol):
             self._server.release(self, self._client)
         self._cancel_timers()
         self._waiting.clear()
-        self._fail_body(cut_off())
+        self._fail_body(truncated_body_error())
         self._drop_reader()
         self.resume_writing()
         if self._job is not None:
@@ -233,7 +239,7 @@ class Connection(TimedProtocol):
             head.target = server.pipeline.locate(parsed[1], head.method)
             if head.method == "GET":
                 self._cache_request(data, head)
-            elif not taken_whole(head.target, head.length or 0):
+            elif not accepts_whole_body(head.target, head.length or 0):
                 return False
         if head is not None:
             self._waiting.append(head)
@@ -284,14 +290,14 @@ class Connection(TimedProtocol):
         if target.route is None or target.query is None:
             return
         uses_agent_cache = "cached" in target.query
-        if not (uses_agent_cache or target.route.shows) or not server.cache.came_before(data):
+        if not (uses_agent_cache or target.route.shows) or not server.cache.seen_before(data):
             return
         if server.pipeline.is_cacheable(target, head.request(target, self._client), AGENT_CACHE_PARAMETERS):
             head.cacheable, head.uses_agent_cache = not uses_agent_cache, uses_agent_cache
             server.cache.keep(data, head)
 
     def _cached_answer(self, head: Head) -> bytes | None:
-        answer = self._server.cached_answer(head)
+        answer = self._server.cached_response(head)
         if answer is not None and self._server.recorder is not None and isinstance(head.target, Target):
             self._server.recorder(head.request(head.target, self._client))(status_of_rendered(answer))
         return answer
@@ -305,7 +311,7 @@ class Connection(TimedProtocol):
     def eof_received(self) -> bool:
         """Handle the client closing its sending side. It may still be reading."""
         if self._reader is not None and not self._reader.between and not self._refused:
-            self._refuse(bad().response, cut_off())
+            self._refuse(bad_request_error().response, truncated_body_error())
         if self._busy:
             self._refused = True
             self._limit_reads(None, 0.0)
@@ -320,7 +326,7 @@ class Connection(TimedProtocol):
         now, job = self._answering, self._job
         if now is not seen or now is None or job is None:
             waited_s = 0.0
-        elif now.blocks if isinstance(now, Head) else now.stream is not None and not now.finite:
+        elif now.is_blocking if isinstance(now, Head) else now.stream is not None and not now.finite:
             if self._waiting and self._writable and not now.http10:
                 rest = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
                 job.cancel()
@@ -342,22 +348,22 @@ class Connection(TimedProtocol):
 
     # --- what the reader says ---------------------------------------------------------------------------------
 
-    def continues(self) -> None:
+    def send_continue(self) -> None:
         if self._busy or self._waiting:
             self._waiting.append(_CONTINUE)
         elif self._transport is not None:
             self._transport.write(CONTINUE)
 
-    def body_begins(self) -> None:
+    def on_body_start(self) -> None:
         self._expect(self._server.timeouts.body_s)
 
     def body_stream(self) -> BodyStream:
         return BodyStream(self._pause_body, self._resume_body)
 
-    def body_overflows(self) -> None:
+    def on_body_overflow(self) -> None:
         self._refused = True
 
-    def stream_ends(self) -> None:
+    def on_stream_end(self) -> None:
         self._stop_timer()
 
     def received(self, head: Head) -> None:
@@ -468,7 +474,7 @@ class Connection(TimedProtocol):
             self._waiting.insert(0, answer)
         else:
             self._transport.write(answer)
-            if type(answer) is LastAnswer:
+            if type(answer) is LastResponse:
                 self._close()
                 return
         if self._waiting or self._refused:
@@ -496,10 +502,10 @@ class Connection(TimedProtocol):
             return True
         if self._transport is None or self._closing:
             return keep_alive
-        before, after = rendered(response, keep_alive=keep_alive, accepts=accepts, method=method)
+        before, after = render_response(response, keep_alive=keep_alive, accepts=accepts, method=method)
         self._transport.write(before if response.bare else b"%s%s%s" % (before, self._server.date(), after))
         if stamp is not None and keep_alive and response.stream is None and response.status in CACHED_STATUSES:
-            answer = CachedAnswer(stamp, before, after)
+            answer = CachedResponse(stamp, before, after)
             answer.is_current = response.is_current
             if isinstance(item, Head) and self._server.cache.admits(answer, item.answer):
                 item.answer = answer
@@ -510,7 +516,7 @@ class Connection(TimedProtocol):
             await close_stream(response)
             return
         accepts = item.headers.get("accept-encoding", "") if isinstance(item, Head) else ""
-        async with contextlib.aclosing(chunks(response, accepts, self._server.compressor)) as pieces:
+        async with contextlib.aclosing(encode_chunks(response, accepts, self._server.compressor)) as pieces:
             async for piece in pieces:
                 if piece:
                     self._transport.write(piece)

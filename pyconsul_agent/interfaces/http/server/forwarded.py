@@ -24,10 +24,10 @@ from pyconsul_agent.agent.read_shortcuts import (
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.errors import ConsulError, RPCError
-from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head
-from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, secret_of
+from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedResponse, Head
+from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, request_secret
 from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pipeline, Target
-from pyconsul_agent.interfaces.http.server.rendering import is_packed, rendered
+from pyconsul_agent.interfaces.http.server.rendering import is_packed, render_response
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record, replace
@@ -35,7 +35,7 @@ from pyconsul_agent.structs.slices import LARGE, ROW_BYTES, rows_in
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.read_shortcuts import KeptReply, split_at_token
 
-Done = Callable[[bytes | Head], None]
+DoneCallback = Callable[[bytes | Head], None]
 """Receives the response, or the request if it must take the general path after all."""
 Handlers = Callable[[Caller], Mapping[str, Handler]]
 """Creates the GET handlers of the routes with plain reads, by pattern, for a caller."""
@@ -65,7 +65,7 @@ PENDING: Final = Outcome.PENDING
 DECLINED: Final = Outcome.DECLINED
 
 
-class LastAnswer(bytes):
+class LastResponse(bytes):
     """A response after which the connection is closed."""
 
     __slots__ = ()
@@ -107,7 +107,7 @@ class _Query:
         """None if the query is not cached."""
         self.around_token: tuple[bytes, bytes] | None = None
         """The encoded RPC before and after its token. None if the token of `read` applies, whatever the headers."""
-        self.answer: CachedAnswer | None = None
+        self.answer: CachedResponse | None = None
         self.reply: KeptReply | None = None
         """The reply that `answer` shows, if it came from another agent."""
         self.local_reply: object = None
@@ -143,7 +143,7 @@ class ForwardedReads:
         """Release all cached responses."""
         self._queries.clear()
 
-    def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
+    def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
         line = _LINE.match(data)
         if line is None or len(data) > self._cache.bytes_max or b"index=" in line[0]:
@@ -181,7 +181,7 @@ class ForwardedReads:
         except (NotPlain, HTTPError, ConsulError):
             return None
 
-    def respond(self, head: Head, began: float, done: Done, outcome: bytes | RPCError | None) -> None:
+    def respond(self, head: Head, began: float, done: DoneCallback, outcome: bytes | RPCError | None) -> None:
         """Finish a request whose RPC another fast path has made."""
         if (read := self.plain_read(head)) is None:
             done(head)
@@ -193,7 +193,7 @@ class ForwardedReads:
         if parsed is None or not parsed[0].keep_alive:
             return None
         headers = parsed[0].headers
-        secret = secret_of(Query(""), headers)
+        secret = request_secret(Query(""), headers)
         others = frozenset(header for header in headers.items() if header[0] not in TOKEN_HEADERS)
         return self._clients.put(block, _Client(headers, secret, msgpack.encode(secret), others))
 
@@ -209,7 +209,7 @@ class ForwardedReads:
         query = _Query(head, read)
         if is_shared:
             query.key = key
-            if query.target.query is not None and not secret_of(query.target.query, {}):
+            if query.target.query is not None and not request_secret(query.target.query, {}):
                 query.around_token = split_at_token(read.request)
         return query
 
@@ -225,10 +225,15 @@ class ForwardedReads:
                 return DECLINED
             self._keep(query, answer, None, content)
         self._pipeline.measure(query.pattern, answer.status, began)
-        return answer.dated(self._date(), last_contact)
+        return answer.with_date(self._date(), last_contact)
 
     def _answered(
-        self, query: _Query, headers: Mapping[str, str], began: float, done: Done, outcome: bytes | RPCError | None
+        self,
+        query: _Query,
+        headers: Mapping[str, str],
+        began: float,
+        done: DoneCallback,
+        outcome: bytes | RPCError | None,
     ) -> None:
         answer, last_contact = query.answer, None
         if isinstance(outcome, bytes) and query.reply is not None:
@@ -245,9 +250,9 @@ class ForwardedReads:
             if query.key is not None and isinstance(outcome, bytes):
                 self._keep(query, answer, KeptReply(outcome, last_contact), None)
         self._pipeline.measure(query.pattern, answer.status, began)
-        done(answer.dated(self._date(), last_contact))
+        done(answer.with_date(self._date(), last_contact))
 
-    def _render(self, query: _Query, reply: object, reply_bytes: int = 0) -> CachedAnswer | None:
+    def _render(self, query: _Query, reply: object, reply_bytes: int = 0) -> CachedResponse | None:
         """Return the handler's response to a reply or an error, or None if it needs slices or another RPC."""
         if (rows := rows_in(reply)) > query.rows_max:
             self._lower_limits(query, query.rows_max, reply_bytes)
@@ -257,12 +262,12 @@ class ForwardedReads:
         except NotPlain:
             return None
         except Exception as error:  # as in `Pipeline.answer`
-            response = self._pipeline.failed(Head.of_get(query.target, {}).request(query.target, ""), error)
+            response = self._pipeline.error_response(Head.for_get(query.target, {}).request(query.target, ""), error)
         if response.stream is not None or (len(response.body) > GZIP_BYTES_MAX and is_packed(response, query.accepts)):
             self._lower_limits(query, rows * 9 // 10, reply_bytes)
             return None
         self._pipeline.with_common_headers(response)
-        return CachedAnswer(None, *rendered(response, keep_alive=True, accepts=query.accepts, method="GET"))
+        return CachedResponse(None, *render_response(response, keep_alive=True, accepts=query.accepts, method="GET"))
 
     def _lower_limits(self, query: _Query, rows_max: int, reply_bytes: int) -> None:
         query.answer = query.reply = query.local_reply = None
@@ -270,7 +275,7 @@ class ForwardedReads:
         if query.key is not None:
             self._queries.put(query.key, query, REQUEST_BYTES)
 
-    def _keep(self, query: _Query, answer: CachedAnswer, reply: KeptReply | None, local_reply: object) -> None:
+    def _keep(self, query: _Query, answer: CachedResponse, reply: KeptReply | None, local_reply: object) -> None:
         if query.key is not None and answer.status in CACHED_STATUSES:
             query.answer, query.reply, query.local_reply = answer, reply, local_reply
             reply_bytes = ROW_BYTES * rows_in(local_reply) if reply is None else len(reply)
@@ -282,4 +287,4 @@ class ForwardedReads:
         if isinstance(outcome, bytes) and target.route is not None:
             handler = self._handlers_for(ReceivedReply(outcome, self._reads, self._servers))[query.pattern]
             target = replace(target, route=replace(target.route, methods=(("GET", handler),)))
-        return Head.of_get(target, headers)
+        return Head.for_get(target, headers)

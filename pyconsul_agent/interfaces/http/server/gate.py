@@ -11,12 +11,12 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
-from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, secret_of
+from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, request_secret
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.record import replace
 
 
-class Gate:
+class ACLGate:
     """Authorizes requests before their handlers run, if ACLs are enabled."""
 
     def __init__(
@@ -40,9 +40,9 @@ class Gate:
         return self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
 
     def _secret(self, request: Request) -> str:
-        return secret_of(request.query, request.headers) or self._own.default
+        return request_secret(request.query, request.headers) or self._own.default
 
-    async def attend(
+    async def run_handler(
         self, route: Route, request: Request, handler: Callable[[Request], Awaitable[Response]]
     ) -> Response:
         """Run the handler of an authorized request.
@@ -50,7 +50,7 @@ class Gate:
         A token may be deleted or lose a permission while its request blocks or streams. So a blocking query is
         authorized again when the rights change, and a stream ends when they no longer allow it.
         """
-        if request.method == "GET" and request.query.waits:
+        if request.method == "GET" and request.query.is_blocking:
             rights, secret = request.rights, self._secret(request)
             try:
                 response = await self._tokens.run_while_authorized(
@@ -76,7 +76,7 @@ class Gate:
                     secret, lambda who: is_allowed(route.access, who.authorizer, request), wait
                 )
             except PermissionRevoked:
-                self.refused(route, request)
+                self.report_denial(route, request)
                 raise StopAsyncIteration from None
 
         return piece
@@ -87,7 +87,7 @@ class Gate:
         A token that this agent does not know yet, or that belongs to another datacenter, passes if the leader there
         knows it.
         """
-        secret = secret_of(request.query, request.headers) or self._own.default
+        secret = request_secret(request.query, request.headers) or self._own.default
         datacenter = request.query.get("dc") or request.query.get("datacenter") or self._datacenter
         refusal: RPCError
         try:
@@ -120,15 +120,15 @@ class Gate:
         except RPCError:
             return False
 
-    def rights_at_once(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
+    def rights_nowait(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
         """Return the caller's rights without waiting, or None if the token must be fetched or is invalid."""
         try:
-            who = self._tokens.resolve_nowait(secret_of(query, headers) or self._own.default)
+            who = self._tokens.resolve_nowait(request_secret(query, headers) or self._own.default)
         except RPCError:
             return None
         return None if who is None else who.authorizer
 
-    def refused(self, route: Route, request: Request) -> None:
+    def report_denial(self, route: Route, request: Request) -> None:
         """Report a request that this agent denied. Servers count their own denials."""
         if route.access.uses_token:
             self._refused(route.pattern, "" if request.who is None else request.who.accessor_id)

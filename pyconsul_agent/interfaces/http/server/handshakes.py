@@ -31,7 +31,7 @@ class Handshakes:
         self._under_way: dict[TLSLayer, tuple[str, asyncio.TimerHandle]] = {}
         self._clients = PeerQuotas(HANDSHAKES_MAX)
 
-    def before(self, above: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
+    def wrap_protocol(self, above: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
         """Return the protocol for a new connection, which hands over to `above` after a successful handshake."""
         context = self._tls.now.https
         if context is None:
@@ -44,7 +44,7 @@ class Handshakes:
             self._forget(layer)
             layer.abort()
 
-    def begun(self, layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
+    def try_begin(self, layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
         """Count a new handshake. Returns False if its client has too many."""
         client = peer_address(transport)[0]
         self._clients.each_max = self._limit()
@@ -96,7 +96,7 @@ class _Counted(TLSLayer):
         self._handshakes = handshakes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if self._handshakes.begun(self, transport):
+        if self._handshakes.try_begin(self, transport):
             super().connection_made(transport)
         else:
             cast(asyncio.Transport, transport).abort()

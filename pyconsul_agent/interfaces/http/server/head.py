@@ -26,7 +26,7 @@ ODD_METHOD = patterns.pattern(rb"^([!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32}) (\S{1,8192
 OTHER_VERSION = patterns.pattern(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192} HTTP/(?!1\.[01])\d\.\d\r?\n")
 """A well-formed request line with a version that the parser does not accept."""
 
-BLANKS = b" \t"
+WHITESPACE = b" \t"
 _BEYOND_ASCII = patterns.pattern(rb"[\x80-\xff]")
 _FOLD = patterns.pattern(rb"\r\n[ \t]+")
 
@@ -43,7 +43,7 @@ def milliseconds(last_contact: int) -> int:
     return int(seconds(Duration(last_contact)) * 1000)
 
 
-class CachedAnswer:
+class CachedResponse:
     """A cached response, as the bytes before and after its date.
 
     It is valid for the agent's own data that `stamp` identifies, or for the entry of the agent's cache that
@@ -61,7 +61,7 @@ class CachedAnswer:
         self.size = len(after)
         self._contact_ms = -1
 
-    def dated(self, date: bytes, last_contact: int) -> bytes:
+    def with_date(self, date: bytes, last_contact: int) -> bytes:
         """Return the response with this date and `LastContact`."""
         contact_ms = last_contact and milliseconds(last_contact)
         if contact_ms != self._contact_ms:
@@ -96,7 +96,7 @@ class Head:
 
     def __init__(self) -> None:
         self.url = b""
-        self.answer: CachedAnswer | None = None
+        self.answer: CachedResponse | None = None
         self.cacheable = self.uses_agent_cache = False
         self.headers: Mapping[str, str] = {}
         self.head_size = 0
@@ -112,7 +112,7 @@ class Head:
         self.target: Target | Response = _UNREAD
 
     @classmethod
-    def of_get(cls, target: Target | Response, headers: Mapping[str, str]) -> Head:
+    def for_get(cls, target: Target | Response, headers: Mapping[str, str]) -> Head:
         """Return the head of a GET request that a fast path has recognized."""
         head = cls()
         head.method, head.hosts, head.headers, head.target = "GET", 1, headers, target
@@ -124,10 +124,10 @@ class Head:
         return Request(self.method, target.path, query, self.headers, body, client, self.length, self.stream)
 
     @property
-    def blocks(self) -> bool:
+    def is_blocking(self) -> bool:
         """Whether the request is a blocking query."""
         query = self.target.query if isinstance(self.target, Target) else None
-        return self.method == "GET" and query is not None and query.waits
+        return self.method == "GET" and query is not None and query.is_blocking
 
     def without_wait(self) -> Head:
         """Turn this blocking query into one that responds immediately."""
@@ -144,22 +144,22 @@ class Refused(Exception):
         self.response = response
 
 
-def bad(text: str = "400 Bad Request", status: int = 400) -> Refused:
+def bad_request_error(text: str = "400 Bad Request", status: int = 400) -> Refused:
     """Return the error for input that is not valid or acceptable HTTP."""
     return Refused(Response(status, text.encode(), TEXT, close=True, bare=True))
 
 
 def bad_version() -> Refused:
     """Return the error for an unsupported HTTP version."""
-    return bad("505 HTTP Version Not Supported: unsupported protocol version", 505)
+    return bad_request_error("505 HTTP Version Not Supported: unsupported protocol version", 505)
 
 
 def head_too_large() -> Refused:
     """Return the error for too many or too long headers."""
-    return bad("431 Request Header Fields Too Large", 431)
+    return bad_request_error("431 Request Header Fields Too Large", 431)
 
 
-def framing(head: Head) -> None:
+def body_framing(head: Head) -> None:
     """Determine how the end of the body is marked. Raises Refused.
 
     A request with both a length and a transfer encoding is rejected, because a proxy might use the other one.
@@ -167,12 +167,12 @@ def framing(head: Head) -> None:
     length, coding = head.headers.get("content-length"), head.headers.get("transfer-encoding")
     if coding is not None:
         if length is not None:
-            raise bad()
+            raise bad_request_error()
         if coding.lower() != "chunked":
-            raise bad("Unsupported transfer encoding", 501)
+            raise bad_request_error("Unsupported transfer encoding", 501)
     if length is not None:
         if not length.isascii() or not length.isdigit():
-            raise bad()
+            raise bad_request_error()
         head.length = int(length)
 
 
@@ -186,7 +186,7 @@ def body_limit(target: Target, method: str) -> int:
     return route.body_bytes_max
 
 
-def taken_whole(target: Target | Response, length: int) -> bool:
+def accepts_whole_body(target: Target | Response, length: int) -> bool:
     """Return whether the route accepts a body of this length, and takes it in one piece."""
     if isinstance(target, Response) or target.route is None:
         return False
@@ -206,7 +206,7 @@ def body_too_large(size: int, limit: int, setting: str, presented: Presented = R
     return response
 
 
-def in_strict_form(data: bytes) -> bytes | None:
+def normalize_request(data: bytes) -> bytes | None:
     """Rewrite a request that Go accepts but the parser does not. Returns None if its head needs no change.
 
     Go tolerates lines that all end in a bare LF, non-ASCII bytes in the target, folded lines, tabs after a value, and a
@@ -223,9 +223,9 @@ def in_strict_form(data: bytes) -> bytes | None:
     for line in _FOLD.sub(b" ", rest).split(b"\r\n") if rest else ():
         name, _, value = line.partition(b":")
         if name.lower() == b"content-length":
-            if (length := value.strip(BLANKS)) in lengths:
+            if (length := value.strip(WHITESPACE)) in lengths:
                 continue
             lengths.add(length)
-        lines.append(line.rstrip(BLANKS))
+        lines.append(line.rstrip(WHITESPACE))
     strict = b"\r\n".join([*lines, b"", body])
     return strict if end and strict != data else None

@@ -16,14 +16,21 @@ from functools import partial
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
-from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, Done, ForwardedReads, LastAnswer, Outcome
+from pyconsul_agent.interfaces.http.server.forwarded import (
+    DECLINED,
+    PENDING,
+    DoneCallback,
+    ForwardedReads,
+    LastResponse,
+    Outcome,
+)
 from pyconsul_agent.interfaces.http.server.head import Head, milliseconds
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
-from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.interfaces.http.server.rendering import render_response
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
+from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
@@ -86,7 +93,7 @@ class KeyReads:
         pipeline: Pipeline,
         cache: RequestCache,
         date: Callable[[], bytes],
-        answers: AnswerBatch,
+        answers: ResponseBatch,
     ) -> None:
         self._reads = reads
         self._others = others
@@ -104,7 +111,7 @@ class KeyReads:
         cheaper than using a `BoundedCache`.
         """
 
-    def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
+    def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
         pipeline, reads = self._pipeline, self._reads
         if self._reloads != pipeline.reloads:
@@ -147,10 +154,10 @@ class KeyReads:
                     return None
                 read.shown, read.body = found, body
             answer = form.found % (found.modify_index or 1, contact_ms, self._date(), len(read.body), read.body)
-        return LastAnswer(answer) if form.closes else answer
+        return LastResponse(answer) if form.closes else answer
 
     def _answered(
-        self, data: bytes, read: _KeyRead, began: float, done: Done, outcome: bytes | RPCError | None
+        self, data: bytes, read: _KeyRead, began: float, done: DoneCallback, outcome: bytes | RPCError | None
     ) -> None:
         if isinstance(outcome, bytes):
             if outcome != read.reply:
@@ -161,7 +168,7 @@ class KeyReads:
                 return
             read.reply, read.decoded = b"", None  # release the reply, which may be large
         target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
-        head = Head.of_get(target, read.form.sample.headers)
+        head = Head.for_get(target, read.form.sample.headers)
         head.keep_alive = not read.form.closes
         self._others.respond(head, began, done, outcome)
 
@@ -177,7 +184,7 @@ class KeyReads:
         form = self._forms.get(rest)
         if form is None:
             parsed = self._cache.parse(data)
-            if parsed is None or not self._cache.came_before(rest):
+            if parsed is None or not self._cache.seen_before(rest):
                 return DECLINED
             form = self._forms.put(rest, self._form(*parsed) or DECLINED)
         read = _KeyRead(form, key[1]) if isinstance(form, _Form) else DECLINED
@@ -209,7 +216,9 @@ class KeyReads:
 
     def _template(self, response: Response, closes: bool) -> bytes:
         """Return the template for a response like this one, or b"" if configured headers interfere."""
-        before, _ = rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts="", method="GET")
+        before, _ = render_response(
+            self._pipeline.with_common_headers(response), keep_alive=True, accepts="", method="GET"
+        )
         if _NUMBERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
             return b""
         end = b"%b\r\nContent-Length: %d\r\n" + (b"Connection: close\r\n" if closes else b"") + b"\r\n%b"

@@ -17,11 +17,11 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.write_shortcuts import WriteFastPath
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, Done, Outcome
-from pyconsul_agent.interfaces.http.server.head import Head, taken_whole
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, DoneCallback, Outcome
+from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
-from pyconsul_agent.interfaces.http.server.rendering import rendered
+from pyconsul_agent.interfaces.http.server.rendering import render_response
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record
@@ -87,7 +87,7 @@ class KeyWrites:
         None marks a combination that this fast path cannot handle.
         """
 
-    def try_handle(self, data: bytes, done: Done) -> Outcome:
+    def try_handle(self, data: bytes, done: DoneCallback) -> Outcome:
         """Start the write and return PENDING if `data` is one complete plain write. Otherwise return DECLINED."""
         head = _HEAD.match(data, 0, self._cache.bytes_max)
         if head is None or not self._writes.is_open():
@@ -102,7 +102,9 @@ class KeyWrites:
         answered = partial(self._answered, data, form, self._pipeline.now(), done)
         return PENDING if self._writes.write(encode_write(form.template, key, value), answered) else DECLINED
 
-    def _answered(self, data: bytes, form: _Form, began: float, done: Done, outcome: bytes | RPCError | None) -> None:
+    def _answered(
+        self, data: bytes, form: _Form, began: float, done: DoneCallback, outcome: bytes | RPCError | None
+    ) -> None:
         if outcome is None:
             done(self._for_general_path(data, form))
             return
@@ -111,7 +113,7 @@ class KeyWrites:
         else:
             if isinstance(outcome, bytes):
                 outcome = RPCError(netrpc.call_failed(netrpc.decoder_failed("the result is not a boolean")))
-            response = self._pipeline.failed(form.sample, outcome)
+            response = self._pipeline.error_response(form.sample, outcome)
             status, parts = response.status, self._rendered(form.sample, response)
         self._pipeline.measure(ROUTE, status, began, "PUT")
         done(self._date().join(parts))
@@ -125,14 +127,14 @@ class KeyWrites:
 
     def _learn(self, data: bytes, rest: bytes) -> _Form | None:
         parsed = None if rest in self._forms else self._cache.parse(data)
-        if parsed is None or not self._cache.came_before(rest):
+        if parsed is None or not self._cache.seen_before(rest):
             return None
         return self._forms.put(rest, self._form(*parsed))
 
     def _form(self, head: Head, raw_target: str) -> _Form | None:
         pipeline, length = self._pipeline, head.length or 0
         target = pipeline.locate(raw_target, "PUT")
-        if not isinstance(target, Target) or target.query is None or not taken_whole(target, length):
+        if not isinstance(target, Target) or target.query is None or not accepts_whole_body(target, length):
             return None
         # Templates are shared by all keys and clients, so the sample request has no client address. If
         # `allow_write_http_from` is set, it rejects that request.
@@ -153,4 +155,6 @@ class KeyWrites:
 
     def _rendered(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accepts = request.headers.get("accept-encoding", "")
-        return rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="PUT")
+        return render_response(
+            self._pipeline.with_common_headers(response), keep_alive=True, accepts=accepts, method="PUT"
+        )

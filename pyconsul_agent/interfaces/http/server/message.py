@@ -21,10 +21,10 @@ from pyconsul_agent.wire.go import gojson
 JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
 
-WAITING = ("index", "hash")
+BLOCKING_PARAMETERS = ("index", "hash")
 """Parameters that make a read block."""
 TOKEN_HEADERS = ("x-consul-token", "authorization")
-"""The headers that `secret_of` reads."""
+"""The headers that `request_secret` reads."""
 
 
 class BadQuery(ValueError):
@@ -60,14 +60,14 @@ class Query:
         return ""
 
     @property
-    def waits(self) -> bool:
+    def is_blocking(self) -> bool:
         """Whether this is the query string of a blocking query."""
-        return any(name in WAITING for name, _ in self.pairs)
+        return any(name in BLOCKING_PARAMETERS for name, _ in self.pairs)
 
     def without_wait(self) -> Query:
         """Return a copy without the parameters that make it block."""
         query = Query("")
-        query.pairs = [pair for pair in self.pairs if pair[0] not in WAITING]
+        query.pairs = [pair for pair in self.pairs if pair[0] not in BLOCKING_PARAMETERS]
         return query
 
     def all(self, name: str) -> list[str]:
@@ -112,7 +112,7 @@ def _escape(text: str) -> str:
     )
 
 
-def secret_of(query: Query, headers: Mapping[str, str]) -> str:
+def request_secret(query: Query, headers: Mapping[str, str]) -> str:
     """Return the caller's token secret from the parameter, header or bearer token, in that order, or ""."""
     if query.pairs and (secret := query.get("token")):
         return secret
@@ -157,7 +157,9 @@ class Request(Record, eq=False):
     @property
     def list_key(self) -> int:
         """The key in `lists`, which is the same for the successive requests of a watcher."""
-        return hash((self.path, *(pair for pair in self.query.pairs if pair[0] not in (*WAITING, "wait", "token"))))
+        return hash(
+            (self.path, *(pair for pair in self.query.pairs if pair[0] not in (*BLOCKING_PARAMETERS, "wait", "token")))
+        )
 
     @property
     def rights(self) -> Authorizer:

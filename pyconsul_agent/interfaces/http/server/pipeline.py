@@ -30,8 +30,7 @@ from pyconsul_agent.errors import (
     TooManyCalls,
     as_rpc_error,
 )
-from pyconsul_agent.interfaces.http.server.gate import Gate
-from pyconsul_agent.interfaces.http.server.later_parameters import refused_parameter
+from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.message import (
     TEXT,
     BadQuery,
@@ -46,10 +45,11 @@ from pyconsul_agent.interfaces.http.server.message import (
 from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
+from pyconsul_agent.interfaces.http.server.unsupported_parameters import unsupported_parameter_error
 from pyconsul_agent.record import Record, field, fill
 from pyconsul_agent.version import REFERENCE, Presented
 
-READING = frozenset({"GET", "HEAD", "OPTIONS"})
+READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that `allow_write_http_from` does not restrict."""
 
 
@@ -114,7 +114,7 @@ class Pipeline:
         log: Log,
         *,
         fallback: Callable[[Request], Awaitable[Response | None]] | None = None,
-        gate: Gate | None = None,
+        gate: ACLGate | None = None,
         datacenter: str | None = None,
         observe: Observe | None = None,
         now: Callable[[], float] = lambda: 0.0,
@@ -146,9 +146,9 @@ class Pipeline:
         """Send these headers with every response from now on. Used on reload."""
         self._common = dict(headers)
         self._v1 = self._v1_headers()
-        self.forget_answers()
+        self.invalidate_responses()
 
-    def forget_answers(self) -> None:
+    def invalidate_responses(self) -> None:
         """Invalidate all cached responses, because something other than the state has changed."""
         self.reloads += 1
 
@@ -164,14 +164,14 @@ class Pipeline:
             return None
         if self._gate is None:
             return state, self.reloads
-        rights = self._gate.rights_at_once(target.query, headers)
+        rights = self._gate.rights_nowait(target.query, headers)
         return None if rights is None else (state, rights, self.reloads)
 
     def caller_stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
         """Return the part of the cache validator that covers the caller's permissions and the configuration."""
         if self._gate is None or target.query is None:
             return self.reloads
-        rights = self._gate.rights_at_once(target.query, headers)
+        rights = self._gate.rights_nowait(target.query, headers)
         return None if rights is None else (rights, self.reloads)
 
     def is_cacheable(self, target: Target, request: Request, allowed: frozenset[str] = CACHED_PARAMETERS) -> bool:
@@ -268,7 +268,7 @@ class Pipeline:
         # Merged rows can be equal although their JSON differs: see `EncodedReplies.encode`.
         if target.route.blocking and request.method == "GET" and "merge-central-config" not in request.query:
             fill(request, lists=self.lists)
-        if request.query.pairs and request.query.waits:
+        if request.query.pairs and request.query.is_blocking:
             fill(request, shared=self.shared)
         try:
             if target.route.access.uses_token:
@@ -280,16 +280,16 @@ class Pipeline:
             if self._gate is not None and request.body and _needs_admission(target.route, request):
                 await self._gate.admit_large(target.route.access, request)
             if self._gate is not None and target.route.access.uses_token:
-                response = await self._gate.attend(target.route, request, handler)
+                response = await self._gate.run_handler(target.route, request, handler)
             else:
                 response = await handler(request)
         except (PermissionDenied, TokenNotFound) as error:
             if self._gate is not None:
-                self._gate.refused(target.route, request)
+                self._gate.report_denial(target.route, request)
             shown = explain_denial(error, request.who) if self._rules.presented.names_permissions else error
-            response = self.failed(request, shown)
+            response = self.error_response(request, shown)
         except Exception as error:
-            response = self.failed(request, error)
+            response = self.error_response(request, error)
         self.with_common_headers(response)
         if self._observe is not None:
             self._observe(target.route.pattern, request.method, response.status, self.now() - began)
@@ -313,13 +313,15 @@ class Pipeline:
         if route.handler(method) is None:
             body = "" if method == "HEAD" else f"method {method} not allowed"
             return text_response(body, status=405, headers={"Allow": route.allow})
-        if method not in READING and self._write_networks and not self._may_write(remote):
+        if method not in READ_METHODS and self._write_networks and not self._may_write(remote):
             return text_response("Access is restricted", status=403)
-        if target.query.pairs and (problem := refused_parameter(target.path, target.query, self._rules.presented)):
+        if target.query.pairs and (
+            problem := unsupported_parameter_error(target.path, target.query, self._rules.presented)
+        ):
             return text_response(problem, status=400)
         return None
 
-    def failed(self, request: Request, error: Exception) -> Response:
+    def error_response(self, request: Request, error: Exception) -> Response:
         """Return the response to a request whose handler raised `error`."""
         if isinstance(error, HTTPError):
             return error.response(omit_prefix=self.presented.no_bad_request_prefix)
@@ -327,7 +329,7 @@ class Pipeline:
             headers = dict(getattr(error, "headers", {}))
             if code := sent_code(error):
                 headers[CODE_HEADER] = code
-            return text_response(str(error), status=status_of(error), headers=headers)
+            return text_response(str(error), status=status_for_error(error), headers=headers)
         self._log.error(
             "Request failed", method=request.method, url=redact(request), from_=request.remote, error=repr(error)
         )
@@ -344,10 +346,10 @@ class Pipeline:
 def _needs_admission(route: Route, request: Request) -> bool:
     """Return whether a large body is about to be decoded for a caller that is not yet authorized."""
     is_settled = route.access.uses_token and route.access.allows is not None
-    return route.decodes_body and not is_settled and request.method not in READING and is_large_json(request.body)
+    return route.decodes_body and not is_settled and request.method not in READ_METHODS and is_large_json(request.body)
 
 
-def status_of(error: ConsulError) -> int:
+def status_for_error(error: ConsulError) -> int:
     """Return the HTTP status that an error would have after crossing an RPC, so that all agents agree on it."""
     crossed = as_rpc_error(error)
     if isinstance(crossed, Refused):

@@ -1,10 +1,10 @@
 """Parses HTTP requests with httptools, and adds the rules that it lacks.
 
-httptools calls the `on_...` methods while `feed` runs. The results go to a `Sink`, in order.
+httptools calls the `on_...` methods while `feed` runs. The results go to a `RequestSink`, in order.
 
 * A request is validated when its head is complete. Framing, size and route are settled before any body is buffered.
 * To prevent request smuggling, no proxy may see a request end elsewhere. A request that states its length in two ways
-  is rejected, and one in a lenient form that Go accepts (`in_strict_form`) is the last on its connection.
+  is rejected, and one in a lenient form that Go accepts (`normalize_request`) is the last on its connection.
 * A rejected request gets the same response as from Go, and closes the connection.
 * An offer to switch protocols (`Upgrade`) is ignored, as in Go.
 """
@@ -20,19 +20,19 @@ from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.head import (
-    BLANKS,
     ODD_METHOD,
     OTHER_VERSION,
     STREAMED_METHODS,
+    WHITESPACE,
     Head,
     Refused,
-    bad,
+    bad_request_error,
     bad_version,
+    body_framing,
     body_limit,
     body_too_large,
-    framing,
     head_too_large,
-    in_strict_form,
+    normalize_request,
 )
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -41,25 +41,25 @@ HEAD_BYTES_MAX = 64 * 1024
 HEADERS_MAX = 256
 
 
-class Sink(Protocol):
+class RequestSink(Protocol):
     """The connection that receives the parsed requests."""
 
-    def continues(self) -> None:
+    def send_continue(self) -> None:
         """Send `100 Continue`, which the client waits for before it sends the body."""
 
-    def body_begins(self) -> None:
+    def on_body_start(self) -> None:
         """Called when a request's headers are complete."""
 
     def body_stream(self) -> BodyStream:
         """Return a stream for a body that the handler reads as it arrives."""
 
-    def body_overflows(self) -> None:
+    def on_body_overflow(self) -> None:
         """Called when a streamed body is too long. Its handler has received the error, and reading must stop."""
 
     def received(self, head: Head) -> None:
         """Called when a request is complete or, if its body is streamed, when its headers are complete."""
 
-    def stream_ends(self) -> None:
+    def on_stream_end(self) -> None:
         """Called when a streamed body is complete."""
 
 
@@ -83,7 +83,7 @@ class RequestReader:
         "in_body",
     )
 
-    def __init__(self, sink: Sink, pipeline: Pipeline, log: Log, client: str, head_bytes_max: int) -> None:
+    def __init__(self, sink: RequestSink, pipeline: Pipeline, log: Log, client: str, head_bytes_max: int) -> None:
         self._sink = sink
         self._pipeline = pipeline
         self._log = log
@@ -144,7 +144,7 @@ class RequestReader:
             except httptools.HttpParserUpgrade as upgrade:
                 data = memoryview(data)[upgrade.args[0] :]
             if not self._upgrading:  # CONNECT
-                raise bad()
+                raise bad_request_error()
             self._resume_at_body()
 
     def _resume_at_body(self) -> None:
@@ -170,11 +170,11 @@ class RequestReader:
         if OTHER_VERSION.match(data):
             return bad_version().response
         named = find_code(error, ErrorCode.INVALID_HEADER_NAME)
-        return bad("400 Bad Request: invalid header name" if named else "400 Bad Request").response
+        return bad_request_error("400 Bad Request: invalid header name" if named else "400 Bad Request").response
 
     def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:
         """Rewrite a lenient request as Go reads it, and make it the last, so that nothing can be smuggled after it."""
-        whole = None if not first or self._last else in_strict_form(data)
+        whole = None if not first or self._last else normalize_request(data)
         if whole is None or self.head_bytes != len(data):
             return None
         self._last = True
@@ -190,7 +190,7 @@ class RequestReader:
         line = ODD_METHOD.match(data) if at_start else None
         if line is None:
             self._log.debug("Malformed request", from_=self._client, error="no request line")
-            return bad().response
+            return bad_request_error().response
         head = Head()
         head.method, head.keep_alive = line.group(1).decode("ascii"), False
         head.target = self._pipeline.locate(line.group(2).decode("utf-8", "surrogateescape"), head.method)
@@ -221,7 +221,7 @@ class RequestReader:
         key = name.decode("latin-1").lower()
         if key == "host":
             self.head.hosts += 1
-        headers.setdefault(key, value.rstrip(BLANKS).decode("utf-8", "surrogateescape"))
+        headers.setdefault(key, value.rstrip(WHITESPACE).decode("utf-8", "surrogateescape"))
 
     def on_headers_complete(self) -> None:
         if self._upgrading:
@@ -233,12 +233,12 @@ class RequestReader:
         version = self._parser.get_http_version()
         head.http10 = version == "1.0"
         if version == "1.1" and head.hosts == 0:
-            raise bad("400 Bad Request: missing required Host header")
+            raise bad_request_error("400 Bad Request: missing required Host header")
         if head.hosts > 1:
-            raise bad("400 Bad Request: too many Host headers")
+            raise bad_request_error("400 Bad Request: too many Host headers")
         if version not in ("1.0", "1.1"):
             raise bad_version()
-        framing(head)
+        body_framing(head)
         head.target = self._pipeline.locate(head.url.decode("utf-8", "surrogateescape"), head.method)
         head.url = b""
         if isinstance(head.target, Target):
@@ -250,10 +250,10 @@ class RequestReader:
             if expect.lower() != "100-continue":
                 raise Refused(Response(417, close=True))
             if not head.http10 and (head.length or "transfer-encoding" in head.headers):
-                self._sink.continues()
+                self._sink.send_continue()
         self._upgrading = self._parser.should_upgrade() and head.method != "CONNECT"
         self.in_body = True
-        self._sink.body_begins()
+        self._sink.on_body_start()
         if self._is_streamed(head):
             head.stream = self._sink.body_stream()
             self._sink.received(head)
@@ -272,7 +272,7 @@ class RequestReader:
         if head.size > head.body_limit:
             if head.stream is not None:
                 head.stream.fail(RPCError(f"request body is larger than {head.body_limit} bytes"))
-                self._sink.body_overflows()
+                self._sink.on_body_overflow()
                 return
             raise Refused(self._too_large(head, head.size))
         if head.stream is not None:
@@ -299,4 +299,4 @@ class RequestReader:
             self._sink.received(self.head)
             return
         self.head.stream.finish()
-        self._sink.stream_ends()
+        self._sink.on_stream_end()

@@ -12,7 +12,7 @@ from pyconsul_agent.interfaces.http.server.compression import (
     GzipPieces,
     GzipStream,
     accepts_gzip,
-    compressed_whole,
+    compress_body,
 )
 from pyconsul_agent.interfaces.http.server.message import JSON, Response
 
@@ -20,7 +20,7 @@ TOO_MANY = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n\r\n"
     b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
 )
-STOPPING = (
+SHUTDOWN_RESPONSE = (
     b"HTTP/1.1 500 Internal Server Error\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: 26\r\n"
     b"Connection: close\r\n\r\nthe agent is shutting down"
 )
@@ -31,7 +31,7 @@ REASONS[413] = "Request Entity Too Large"
 HEADS_MAX = 256
 HEAD_BYTES_MAX = 1024
 """The limits of the cache of response heads. There are few distinct heads."""
-CHANGING = "X-Consul-Index"
+INDEX_HEADER = "X-Consul-Index"
 """The header that excludes a response head from the cache, because its value changes with every write."""
 
 _heads = BoundedCache[Hashable, bytes](HEADS_MAX)
@@ -45,7 +45,7 @@ def is_packed(response: Response, accepts: str) -> bool:
     return accepts_gzip(accepts) and "Content-Encoding" not in response.headers
 
 
-def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str) -> tuple[bytes, bytes]:
+def render_response(response: Response, *, keep_alive: bool, accepts: str, method: str) -> tuple[bytes, bytes]:
     """Return the bytes of a response before and after the value of its Date header, without a streamed body.
 
     A bare response has no date, and is entirely in the first part. `accepts` is the request's Accept-Encoding.
@@ -56,7 +56,7 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
         if is_packed(response, accepts):
             extra += b"Content-Encoding: gzip\r\n"
     elif is_packed(response, accepts):
-        packed = response.packed or compressed_whole(response.body)
+        packed = response.packed or compress_body(response.body)
         extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(packed)
         body = packed if body else b""
     else:
@@ -71,7 +71,7 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
     return head, b"\r\n%s\r\n%s" % (extra, body)
 
 
-async def chunks(response: Response, accepts: str, compressor: Compressor) -> AsyncGenerator[bytes, None]:
+async def encode_chunks(response: Response, accepts: str, compressor: Compressor) -> AsyncGenerator[bytes, None]:
     """Yield a streamed body in its wire format, including its end. Closing this generator closes the stream."""
     assert response.stream is not None
     packer: GzipPieces | GzipStream | None = None
@@ -109,7 +109,7 @@ def _status_line(response: Response) -> str:
 def _head_of(response: Response) -> bytes:
     """Return the status line and headers up to the date's value, without the length and connection headers."""
     headers = response.headers
-    if response.bare or CHANGING in headers:
+    if response.bare or INDEX_HEADER in headers:
         return _made_head(response)
     key = (response.status, response.content_type, response.http10, *headers.items())
     head = _heads.get(key)

@@ -24,7 +24,7 @@ import re
 from collections.abc import Mapping
 
 from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
+from pyconsul_agent.interfaces.http.server.head import CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
 
 ENTRIES_MAX = 512
@@ -68,7 +68,7 @@ class RequestCache:
         """The number of cached header blocks."""
         return len(self._headers) + len(self._headers_with_length)
 
-    def came_before(self, data: bytes) -> bool:
+    def seen_before(self, data: bytes) -> bool:
         """Record these bytes, and return whether they (or others with the same hash) were seen before.
 
         Always returns False for long requests.
@@ -91,7 +91,7 @@ class RequestCache:
             self._drop_requests()
         self._requests[data] = head
 
-    def admits(self, answer: CachedAnswer, replaced: CachedAnswer | None) -> bool:
+    def admits(self, answer: CachedResponse, replaced: CachedResponse | None) -> bool:
         """Reserve room for a response that replaces `replaced`. Returns False if it does not fit."""
         if len(answer.after) > ANSWER_BYTES_MAX:
             return False
@@ -147,7 +147,7 @@ class RequestCache:
             return
         begin, length = line.end(), head.headers.get("content-length")
         if line[1] == b"GET":
-            if length is None and not head.body and len(data) <= self.bytes_max and self.came_before(data[begin:]):
+            if length is None and not head.body and len(data) <= self.bytes_max and self.seen_before(data[begin:]):
                 self._headers.put(data[begin:], (head.headers, head.keep_alive))
             return
         body = self._body_begins(data, begin)
@@ -156,7 +156,7 @@ class RequestCache:
         if not body or head.size != size or size > BODY_BYTES_MAX:
             return
         is_told = length == str(size) and block.lower().count(b"content-length") == 1
-        if (is_told or (length is None and not size)) and self.came_before(block):
+        if (is_told or (length is None and not size)) and self.seen_before(block):
             self._headers_with_length.put(block, (head.headers, head.length))
 
     def _body_begins(self, data: bytes, begin: int) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target, redact
 
-Finished = Callable[[int], None]
+FinishCallback = Callable[[int], None]
 """A callback that logs a finished request, given the response status."""
 
 
@@ -18,7 +18,7 @@ class RequestLog:
         self._pipeline = pipeline
         self._log = log
 
-    def started(self, method: str, target: Target, client: str) -> Finished:
+    def started(self, method: str, target: Target, client: str) -> FinishCallback:
         """Start timing a request. Return the function that logs it."""
         started_at = self._pipeline.now()
 
@@ -29,7 +29,7 @@ class RequestLog:
 
         return finished
 
-    def started_unparsed(self, request: bytes, client: str) -> Finished | None:
+    def started_unparsed(self, request: bytes, client: str) -> FinishCallback | None:
         """Start timing a well-formed request that the cache or a fast path handles without parsing it."""
         method, raw_target, _ = request.split(b" ", 2)
         target = self._pipeline.locate(raw_target.decode("utf-8", "surrogateescape"), method.decode())

@@ -16,7 +16,7 @@ from pyconsul_agent.record import Record
 Handler = Callable[[Request], Awaitable[Response]]
 
 
-def by_servers(permission: str) -> Access:
+def checked_by_servers(permission: str) -> Access:
     """Declare a permission that the servers check when they receive the RPC. The agent itself checks nothing."""
     return Access(permission, uses_token=False)
 
@@ -60,7 +60,7 @@ class Route(Record):
         return ",".join(["OPTIONS", *(name for name, _ in self.methods)])
 
 
-class Family(Protocol):
+class RouteGroup(Protocol):
     """A group of related routes."""
 
     def routes(self) -> list[Route]: ...

@@ -11,12 +11,12 @@ from collections.abc import Callable
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
-from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
-from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, Done, ForwardedReads, Handlers, Outcome
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, DoneCallback, ForwardedReads, Handlers, Outcome
 from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
 from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePath
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.record import Record
 
 
@@ -38,13 +38,13 @@ class Shortcuts:
         pipeline: Pipeline,
         cache: RequestCache,
         date: Callable[[], bytes],
-        answers: AnswerBatch,
+        answers: ResponseBatch,
     ) -> None:
         self._forwarded = ForwardedReads(parts.reads, parts.servers, parts.handlers, pipeline, cache, date)
         self._keys = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
         self._writes = KeyWrites(parts.writes, pipeline, cache, date)
 
-    def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
+    def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
         if not data.startswith(b"GET"):
             return self._writes.try_handle(data, done)

@@ -14,16 +14,16 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import Compressor, OffLoop
 from pyconsul_agent.interfaces.http.server.connection import Connection, Recorder
 from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
-from pyconsul_agent.interfaces.http.server.rendering import STOPPING
+from pyconsul_agent.interfaces.http.server.rendering import SHUTDOWN_RESPONSE
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.request_log import RequestLog
+from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 from pyconsul_agent.telemetry.log_limits import LimitLog
@@ -76,7 +76,7 @@ class HTTPServer:
         self._date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max)
         self.deadlines = Deadlines()
-        self.answers = answers = AnswerBatch(log)
+        self.answers = answers = ResponseBatch(log)
         self.shortcuts = None if shortcuts is None else Shortcuts(shortcuts, pipeline, self.cache, self.date, answers)
 
     async def start(
@@ -104,7 +104,7 @@ class HTTPServer:
             self._handshakes.append(handshakes)
 
             def secured() -> asyncio.BaseProtocol:
-                return handshakes.before(Connection(self))
+                return handshakes.wrap_protocol(Connection(self))
 
             factory = secured
         for host, port in addresses:
@@ -124,7 +124,7 @@ class HTTPServer:
         for handshakes in self._handshakes:
             handshakes.close()
         self._handshakes.clear()
-        ending = [connection.end(b"" if silently else STOPPING) for connection in list(self._connections)]
+        ending = [connection.end(b"" if silently else SHUTDOWN_RESPONSE) for connection in list(self._connections)]
         await asyncio.gather(*(task for task in ending if task is not None), return_exceptions=True)
         self.compressor.clear()
         self.pipeline.shared.clear()
@@ -164,7 +164,7 @@ class HTTPServer:
         """Change the limit for each client, on reload. 0 removes it, but the total limit still applies."""
         self._clients.each_max = limit
 
-    def cached_answer(self, head: Head) -> bytes | None:
+    def cached_response(self, head: Head) -> bytes | None:
         """Return the cached response with the current date, if it is still valid, and count the hit."""
         answer, target = head.answer, head.target
         if answer is None or answer.stamp is None or not isinstance(target, Target):

@@ -8,12 +8,12 @@ from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.wire.go.gojson import Rendered, render
 
 
-def later_service(service: NodeService) -> Rendered:
+def full_service_json(service: NodeService) -> Rendered:
     """Render a catalog service with its empty fields."""
     return Rendered(render(service), PeerName=service.peer_name)
 
 
-def later_instance(instance: CheckServiceNode) -> Rendered:
+def full_instance_json(instance: CheckServiceNode) -> Rendered:
     """Render a service, its node and its checks with their empty fields."""
     shown = Rendered(render(instance))
     if instance.service is not None:
@@ -21,14 +21,14 @@ def later_instance(instance: CheckServiceNode) -> Rendered:
     return shown
 
 
-def later_service_node(row: ServiceNode) -> Rendered:
+def full_service_node_json(row: ServiceNode) -> Rendered:
     """Render a row of `/v1/catalog/service` with its empty fields."""
     shown = Rendered(render(row))
     shown.setdefault("ServiceLocality", None)
     return shown
 
 
-def later_node_info(node: NodeInfo) -> Rendered:
+def full_node_info_json(node: NodeInfo) -> Rendered:
     """Render a node, its services and its checks with their empty fields."""
     shown = Rendered(render(node))
     for service in shown["Services"] or ():
@@ -36,7 +36,7 @@ def later_node_info(node: NodeInfo) -> Rendered:
     return shown
 
 
-def later_query(query: PreparedQuery) -> Rendered:
+def full_query_json(query: PreparedQuery) -> Rendered:
     """Render a prepared query with its empty fields."""
     shown = Rendered(render(query))
     for name in ("SamenessGroup", "Peer"):

@@ -5,26 +5,26 @@ from __future__ import annotations
 from pyconsul_agent.interfaces.http.server.message import Query
 from pyconsul_agent.version import Presented
 
-NAMESPACED = ("/v1/session/", "/v1/catalog/gateway-services/", "/v1/operator/usage", "/v1/agent/connect/ca/leaf/")
+NAMESPACED_PATHS = ("/v1/session/", "/v1/catalog/gateway-services/", "/v1/operator/usage", "/v1/agent/connect/ca/leaf/")
 """Paths of namespaced objects where some handlers do not reject a namespace themselves."""
-OF_PEERS = (
+PEER_PATHS = (
     *(f"/v1/catalog/{start}" for start in ("node", "service", "connect/")),
     *(f"/v1/health/{name}/" for name in ("node", "checks", "state", "service", "connect", "ingress")),
 )
 """The path prefixes of the routes that support `?peer=`."""
 
 
-def refused_parameter(path: str, query: Query, presented: Presented) -> str | None:
+def unsupported_parameter_error(path: str, query: Query, presented: Presented) -> str | None:
     """Return the error for an unsupported partition, namespace, sameness group or peer parameter, or None."""
     for name, text in query.pairs:
         if not text:
             continue
         if name == "partition" and presented.partition_parameter and text != "default":
             return 'Invalid query parameter: "partition" - Partitions are a Consul Enterprise feature'
-        if name == "ns" and presented.partition_parameter and text != "default" and path.startswith(NAMESPACED):
+        if name == "ns" and presented.partition_parameter and text != "default" and path.startswith(NAMESPACED_PATHS):
             return 'Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'
         if name == "sameness-group" and presented.partition_parameter:
             return 'Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise feature'
-        if name == "peer" and presented.peer_parameter and not path.startswith(OF_PEERS):
+        if name == "peer" and presented.peer_parameter and not path.startswith(PEER_PATHS):
             return 'Invalid query parameter: "peer" - only catalog and health queries accept a peer'
     return None

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import UnknownMethod
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parsed
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.methods import ORDER_GIVE
 from pyconsul_agent.structs.orders import DEREGISTER, DISABLE_MAINTENANCE, ENABLE_MAINTENANCE, Order, OrderRequest
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -14,20 +14,22 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 REASON_CHARACTERS_MAX = 4096
 
 
-class NodeOrders(ServerHandlers):
+class NodeOperationEndpoints(ServerHandlers):
     """Forwards an operator's maintenance and deregistration requests to the leader."""
 
     def routes(self) -> list[Route]:
         return [
             Route(
-                "/v1/operator/node/maintenance", (("PUT", self.maintenance),), by_servers("service:write, node:write")
+                "/v1/operator/node/maintenance",
+                (("PUT", self.maintenance),),
+                checked_by_servers("service:write, node:write"),
             ),
-            Route("/v1/operator/node/deregister", (("PUT", self.deregister),), by_servers("service:write")),
+            Route("/v1/operator/node/deregister", (("PUT", self.deregister),), checked_by_servers("service:write")),
         ]
 
     async def maintenance(self, request: Request) -> Response:
         """Put a node, or one of its services, in or out of maintenance."""
-        enable = parsed(parse_bool, _required(request, "enable"), 400, "Invalid value for enable: ")
+        enable = parse_parameter(parse_bool, _required(request, "enable"), 400, "Invalid value for enable: ")
         reason = request.query.get("reason") if enable else ""
         if len(reason) > REASON_CHARACTERS_MAX:
             raise HTTPError(400, f"The reason is longer than {REASON_CHARACTERS_MAX} characters")

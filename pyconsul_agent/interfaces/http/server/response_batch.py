@@ -11,20 +11,20 @@ import asyncio
 
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.interfaces.http.server.forwarded import Done
+from pyconsul_agent.interfaces.http.server.forwarded import DoneCallback
 
 ANSWERS_MAX = 12
 """The batch size that triggers an early write, so that clients can continue while more requests are read."""
 
 
-class AnswerBatch:
+class ResponseBatch:
     """Collects one HTTP server's finished responses until they are written together."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self._unsent: list[tuple[Done, bytes]] = []
+        self._unsent: list[tuple[DoneCallback, bytes]] = []
 
-    def add(self, done: Done, answer: bytes) -> None:
+    def add(self, done: DoneCallback, answer: bytes) -> None:
         """Queue a response. `done` receives it after this call returns, at the latest in the next loop iteration."""
         if len(self._unsent) >= ANSWERS_MAX:
             self._send()

@@ -7,20 +7,20 @@ from collections.abc import Sequence
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.interfaces.http.acl.agent_tokens import AgentTokens
-from pyconsul_agent.interfaces.http.acl.collections import COLLECTIONS, Rows
+from pyconsul_agent.interfaces.http.acl.collections import COLLECTIONS, CollectionHandlers
 from pyconsul_agent.interfaces.http.acl.legacy import LegacyTokens
 from pyconsul_agent.interfaces.http.acl.logins import Logins
 from pyconsul_agent.interfaces.http.acl.read_only import ReadOnlyRoutes
 from pyconsul_agent.interfaces.http.acl.templates import TemplatedPolicies
 from pyconsul_agent.interfaces.http.acl.tokens import Tokens
 from pyconsul_agent.interfaces.http.params import Defaults
-from pyconsul_agent.interfaces.http.server.routes import Family
+from pyconsul_agent.interfaces.http.server.routes import RouteGroup
 
 
-def families(caller: Caller, defaults: Defaults, token_file: TokenFile) -> Sequence[Family]:
+def acl_route_groups(caller: Caller, defaults: Defaults, token_file: TokenFile) -> Sequence[RouteGroup]:
     """Return all ACL route families."""
     return (
-        *(Rows(kind, caller, defaults) for kind in COLLECTIONS),
+        *(CollectionHandlers(kind, caller, defaults) for kind in COLLECTIONS),
         Tokens(caller, defaults),
         TemplatedPolicies(defaults),
         Logins(caller, defaults),
