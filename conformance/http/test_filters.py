@@ -134,7 +134,7 @@ class Drawn:
 def ours(rows: list[ServiceNode], text: str) -> list[str] | str:
     """The IDs that pass our own parser, or its error."""
     try:
-        return [row.service_id for row in compile_filter(text, ServiceNode).keep(rows)]
+        return [row.service_id for row in compile_filter(text, ServiceNode).select(rows)]
     except ValueError as error:
         return str(error)
 

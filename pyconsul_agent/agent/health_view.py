@@ -104,6 +104,6 @@ class HealthView:
         if any(tag not in have for tag in self._tags):
             return False
         try:
-            return self._filter is None or bool(self._filter.keep([instance]))
+            return self._filter is None or bool(self._filter.select([instance]))
         except ValueError as error:
             raise DecodeError(str(error)) from error

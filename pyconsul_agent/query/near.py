@@ -23,7 +23,7 @@ def distance_s(one: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
     return adjusted if adjusted > 0.0 else raw
 
 
-def between_s(one: CoordinateSet, other: CoordinateSet) -> float:
+def distance_between_sets_s(one: CoordinateSet, other: CoordinateSet) -> float:
     """Return the distance in a segment that both sets share, or infinity if there is none."""
     shared = sorted(set(one) & set(other))
     return distance_s(one[shared[0]], other[shared[0]]) if shared else math.inf
@@ -38,7 +38,7 @@ def sort_near(
     """Sort `rows` by distance from `source`. The sort is stable, and unknown distances come last."""
     if not source:
         return list(rows)
-    distances = {name: between_s(source, coordinates_of(name)) for name in {node_of(row) for row in rows}}
+    distances = {name: distance_between_sets_s(source, coordinates_of(name)) for name in {node_of(row) for row in rows}}
     return sorted(rows, key=lambda row: distances[node_of(row)])
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.query.bexpr.expression import Filter, FilterError, compile_filter, parse_filter
-from pyconsul_agent.query.bexpr.grammar import Both, Expression, Match, Not
+from pyconsul_agent.query.bexpr.grammar import And, Expression, Match, Not
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.acl_logins import JWTFields
 from pyconsul_agent.structs.base import GoStruct, wire
@@ -56,7 +56,7 @@ def _holds(tree: Expression, who: Subject, *, excludes: bool) -> bool:
     if isinstance(tree, Not):
         return not _holds(tree.part, who, excludes=not excludes)
     if not isinstance(tree, Match):
-        return (all if isinstance(tree, Both) else any)(_holds(part, who, excludes=excludes) for part in tree.parts)
+        return (all if isinstance(tree, And) else any)(_holds(part, who, excludes=excludes) for part in tree.parts)
     if tree.operator in _OPPOSITES:
         return not _holds(Match(tree.selector, _OPPOSITES[tree.operator], tree.value), who, excludes=not excludes)
     name = ".".join(tree.selector)
@@ -79,4 +79,4 @@ def _with_small_letters(pattern: str) -> str:
 
 
 def _passes(comparison: Match, row: Any) -> bool:
-    return bool(Filter(comparison, type(row)).keep([row]))
+    return bool(Filter(comparison, type(row)).select([row]))

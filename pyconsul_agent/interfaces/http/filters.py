@@ -37,7 +37,7 @@ def filter_rows(request: Request, form: type, rows: list[RowT]) -> Collection[Ro
     except ValueError as error:
         raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     try:
-        return kept.keep(rows)
+        return kept.select(rows)
     except ValueError as error:
         raise HTTPError(500, str(error)) from None
 
@@ -54,7 +54,7 @@ def filtered_checks(request: Request, checks: Collection[HealthCheck]) -> Collec
 
     try:
         parse_filter(text)
-        return compile_filter(text, HealthCheck).keep(checks) if checks else checks
+        return compile_filter(text, HealthCheck).select(checks) if checks else checks
     except SyntaxProblem as error:
         raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     except ValueError as error:

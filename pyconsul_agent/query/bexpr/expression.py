@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent import patterns
 from pyconsul_agent.query.bexpr.fields import Field, fields_of
-from pyconsul_agent.query.bexpr.grammar import Both, Either, Expression, Match, Not, parse
+from pyconsul_agent.query.bexpr.grammar import And, Expression, Match, Not, Or, parse
 from pyconsul_agent.structs.slices import Steps, in_slices
 from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 from pyconsul_agent.wire.go.regexp import SIZE_MAX, Budget, compile_regexp
@@ -60,13 +60,13 @@ class Filter:
         self._meter = _Meter()
         self._passes = _compile(tree, fields_of(form), self._meter)
 
-    def keep(self, rows: Iterable[RowT]) -> list[RowT]:
+    def select(self, rows: Iterable[RowT]) -> list[RowT]:
         """Return the rows that match. Raises ValueError if the regular expression searches could take too long."""
         self._meter.left = SEARCH_STEPS_MAX
         return [row for row in rows if self._passes(row)]
 
-    def keep_in_steps(self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
-        """Return the rows that match, like `keep`, but yield between slices of rows."""
+    def select_in_steps(self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
+        """Return the rows that match, like `select`, but yield between slices of rows."""
         self._meter.left = SEARCH_STEPS_MAX
         return in_slices(rows, lambda part: filter(self._passes, part))
 
@@ -105,9 +105,9 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _Meter) -> Pre
         part = _compile(tree.part, known, meter)
         return lambda row: not part(row)
     parts = tuple(_compile(part, known, meter) for part in tree.parts)
-    if isinstance(tree, Both):
+    if isinstance(tree, And):
         return lambda row: all(part(row) for part in parts)
-    assert isinstance(tree, Either)
+    assert isinstance(tree, Or)
     return lambda row: any(part(row) for part in parts)
 
 

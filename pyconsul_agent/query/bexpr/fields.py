@@ -2,7 +2,7 @@
 
 As in Consul, the operators follow from the type. Strings support equality, containment and matching; numbers and
 booleans support equality; lists and maps support containment and emptiness; and structs only expose their fields.
-`HIDDEN` lists the fields that Consul excludes.
+`HIDDEN_FIELDS` lists the fields that Consul excludes.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from pyconsul_agent.structs.base import Duration, GoTime
 
 Kind = Literal["text", "integer", "boolean", "list", "map", "struct"]
 
-COMPARE = frozenset({"Equal", "Not Equal"})
-CONTAIN = frozenset({"In", "Not In"})
+EQUALITY_OPERATORS = frozenset({"Equal", "Not Equal"})
+CONTAINMENT_OPERATORS = frozenset({"In", "Not In"})
 EMPTY = frozenset({"Is Empty", "Is Not Empty"})
 MATCH = frozenset({"Matches", "Not Matches"})
 INDEXES = frozenset({"CreateIndex", "ModifyIndex"})
-HIDDEN: Mapping[str, frozenset[str]] = {
+HIDDEN_FIELDS: Mapping[str, frozenset[str]] = {
     "NodeService": frozenset({"LocallyRegisteredAsSidecar"}),
     "ServiceConnect": frozenset({"SidecarService"}),
     "ConnectProxyConfig": frozenset({"Config"}),
@@ -47,16 +47,16 @@ class Field(Record):
     attribute: str = ""
 
 
-TEXT = Field("text", COMPARE | CONTAIN | MATCH, "text", {})
-INTEGER = Field("integer", COMPARE, "integer", {})
-BOOLEAN = Field("boolean", COMPARE, "boolean", {})
+TEXT = Field("text", EQUALITY_OPERATORS | CONTAINMENT_OPERATORS | MATCH, "text", {})
+INTEGER = Field("integer", EQUALITY_OPERATORS, "integer", {})
+BOOLEAN = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
 
 
 @cache
 def fields_of(form: type) -> Mapping[str, Field]:
     """Return a struct type's fields by JSON name. The cache is bounded by the number of types in the program."""
     hints = typing.get_type_hints(form)
-    hidden = HIDDEN.get(form.__name__, frozenset()) | INDEXES
+    hidden = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEXES
     found: dict[str, Field] = {}
     for each in fields(form):
         name = each.metadata["wire"]
@@ -78,7 +78,7 @@ def _field(hint: Any) -> Field | None:
         return _list(_field(hint.__args__[0]))
     if origin is Mapping:
         inner = _field(hint.__args__[1])
-        return Field("map", EMPTY | CONTAIN, "text", {} if inner is None else {"": inner})
+        return Field("map", EMPTY | CONTAINMENT_OPERATORS, "text", {} if inner is None else {"": inner})
     if is_record(hint) and hint is not GoTime:
         return Field("struct", frozenset(), None, fields_of(typing.cast(type, hint)))
     return None
@@ -86,5 +86,5 @@ def _field(hint: Any) -> Field | None:
 
 def _list(item: Field | None) -> Field:
     if item is not None and item.value is not None and not item.inner:
-        return Field("list", CONTAIN | EMPTY, item.value, {})
+        return Field("list", CONTAINMENT_OPERATORS | EMPTY, item.value, {})
     return Field("list", EMPTY, None, {} if item is None else item.inner)

@@ -24,6 +24,7 @@ from pyconsul_agent.query.bexpr.peg import (
     Matcher,
     Rule,
     any_character,
+    capture_text,
     chain,
     choice,
     error,
@@ -35,7 +36,6 @@ from pyconsul_agent.query.bexpr.peg import (
     one_of,
     rule,
     sequence,
-    text_of,
 )
 from pyconsul_agent.query.bexpr.unquote import unquote
 from pyconsul_agent.record import Record
@@ -58,19 +58,19 @@ class Not(Record):
     part: Expression
 
 
-class Both(Record):
+class And(Record):
     """A conjunction, which is true if all of its parts are true."""
 
     parts: tuple[Expression, ...]
 
 
-class Either(Record):
+class Or(Record):
     """A disjunction, which is true if any of its parts is true."""
 
     parts: tuple[Expression, ...]
 
 
-Expression = Match | Not | Both | Either
+Expression = Match | Not | And | Or
 
 # --- words ----------------------------------------------------------------------------------------------------------
 
@@ -82,7 +82,7 @@ _text = Rule("StringLiteral", "string")
 _raw = many(rule("RawStringChar", "", sequence(not_followed_by(literal("`")), any_character)))
 _double = many(rule("DoubleStringChar", "", sequence(not_followed_by(literal('"')), any_character)))
 _text.body = choice(
-    text_of(
+    capture_text(
         choice(sequence(literal("`"), _raw, literal("`")), sequence(literal('"'), _double, literal('"'))),
         unquote,
     ),
@@ -107,7 +107,7 @@ _number = rule(
     "NumberLiteral",
     "number",
     choice(
-        text_of(sequence(maybe(literal("-")), _amount, followed_by(_after_number))),
+        capture_text(sequence(maybe(literal("-")), _amount, followed_by(_after_number))),
         sequence(maybe(literal("-")), _amount, not_followed_by(_after_number), error("Invalid number literal")),
     ),
 )
@@ -115,7 +115,7 @@ _number = rule(
 _identifier = rule(
     "Identifier",
     "",
-    text_of(
+    capture_text(
         sequence(
             one_of("[a-zA-Z]", string.ascii_letters),
             many(one_of("[a-zA-Z0-9_]", string.ascii_letters + string.digits + "_")),
@@ -208,11 +208,11 @@ def _negated(_word: str, _between: Any, part: Expression) -> Expression:
 
 
 def _both(parts: list[Expression]) -> Expression:
-    return Both(tuple(parts))
+    return And(tuple(parts))
 
 
 def _either(parts: list[Expression]) -> Expression:
-    return Either(tuple(parts))
+    return Or(tuple(parts))
 
 
 _or.body = chain(_and, sequence(_, literal("or"), _), _either)

@@ -17,7 +17,7 @@ from typing import Any
 from pyconsul_agent.wire.go.gotypes import quote
 
 Matched = tuple[int, Any] | None
-Matcher = Callable[["Run", int], Matched]
+Matcher = Callable[["ParseState", int], Matched]
 
 
 class ParseError(ValueError):
@@ -28,7 +28,7 @@ class TooDeep(ParseError):
     """The expression exceeds the parser's nesting limit."""
 
 
-class Run:
+class ParseState:
     """The state of one parse: memoized results, the furthest failures and the reported errors."""
 
     def __init__(self, text: str, depth_max: int) -> None:
@@ -43,7 +43,7 @@ class Run:
         if text and _is_bad(text[0]):
             self.report("invalid encoding", 0)
 
-    def want(self, failed: bool, at: int, what: str) -> None:
+    def record_expected(self, failed: bool, at: int, what: str) -> None:
         """Record that `what` was expected at `at` if the match failed or, inside a negation, if it succeeded."""
         if failed == self.inverted or at < self.wanted_at:
             return
@@ -62,9 +62,9 @@ class Run:
     def report(self, problem: str, at: int) -> None:
         """Record an error for the current rule. Backtracking does not undo it."""
         rule = f": rule {self.rules[-1]}" if self.rules else ""
-        self._errors[f"{self.where(at)}{rule}: {problem}"] = None
+        self._errors[f"{self.format_position(at)}{rule}: {problem}"] = None
 
-    def where(self, at: int) -> str:
+    def format_position(self, at: int) -> str:
         """Format a position as `line:column (offset)`. As in pigeon, a newline is column 0 of the next line."""
         seen = self.text[: at + 1]
         line = seen.count("\n") + 1
@@ -80,7 +80,7 @@ class Run:
             if "!." in self.wanted:
                 names.append("EOF")
             listed = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} or {names[-1]}" if names else ""
-            raise ParseError(f"{self.where(self.wanted_at)}: no match found, expected: {listed}")
+            raise ParseError(f"{self.format_position(self.wanted_at)}: no match found, expected: {listed}")
         return matched[1]
 
 
@@ -95,21 +95,21 @@ def literal(text: str) -> Matcher:
     """Match exactly `text`."""
     name = quote(text)
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         if not run.text.startswith(text, at):
             _touch(run, at, text)
-            run.want(True, at, name)
+            run.record_expected(True, at, name)
             return None
         end = at
         for _ in text:
             end = run.step(end)
-        run.want(False, at, name)
+        run.record_expected(False, at, name)
         return end, text
 
     return match
 
 
-def _touch(run: Run, at: int, text: str) -> None:
+def _touch(run: ParseState, at: int, text: str) -> None:
     """Step over the matching prefix of `text`, so that invalid UTF-8 right after it is still reported."""
     for character in text:
         if not run.text.startswith(character, at):
@@ -121,24 +121,24 @@ def one_of(name: str, characters: str) -> Matcher:
     """Match one character from a class, which errors call `name`."""
     accepted = frozenset(characters)
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         if at >= len(run.text) or run.text[at] not in accepted:
-            run.want(True, at, name)
+            run.record_expected(True, at, name)
             return None
         end = run.step(at)
-        run.want(False, at, name)
+        run.record_expected(False, at, name)
         return end, run.text[at]
 
     return match
 
 
-def any_character(run: Run, at: int) -> Matched:
+def any_character(run: ParseState, at: int) -> Matched:
     """Match any one character."""
     if at >= len(run.text):
-        run.want(True, at, ".")
+        run.record_expected(True, at, ".")
         return None
     end = run.step(at)
-    run.want(False, at, ".")
+    run.record_expected(False, at, ".")
     return end, run.text[at]
 
 
@@ -148,7 +148,7 @@ def any_character(run: Run, at: int) -> Matched:
 def sequence(*parts: Matcher, build: Callable[..., Any] | None = None) -> Matcher:
     """Match all parts in order. The value is a list, or `build(*values)`."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         values = []
         for part in parts:
             found = part(run, at)
@@ -164,7 +164,7 @@ def sequence(*parts: Matcher, build: Callable[..., Any] | None = None) -> Matche
 def choice(*alternatives: Matcher) -> Matcher:
     """Match the first alternative that succeeds."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         for alternative in alternatives:
             if (found := alternative(run, at)) is not None:
                 return found
@@ -181,7 +181,7 @@ def maybe(part: Matcher) -> Matcher:
 def many(part: Matcher, *, least: int = 0) -> Matcher:
     """Match `part` as often as possible, and at least `least` times. The value is a list."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         values = []
         while (found := part(run, at)) is not None:
             at, value = found
@@ -194,7 +194,7 @@ def many(part: Matcher, *, least: int = 0) -> Matcher:
 def chain(part: Matcher, joint: Matcher, build: Callable[[list[Any]], Any]) -> Matcher:
     """Match `part joint part ...`, like a right-recursive rule but without the recursion depth."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         found = part(run, at)
         if found is None:
             return None
@@ -215,7 +215,7 @@ def followed_by(part: Matcher) -> Matcher:
 def not_followed_by(part: Matcher) -> Matcher:
     """Succeed without consuming input if `part` does not match next."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         run.inverted = not run.inverted
         found = part(run, at)
         run.inverted = not run.inverted
@@ -227,17 +227,17 @@ def not_followed_by(part: Matcher) -> Matcher:
 def error(problem: str) -> Matcher:
     """Return a matcher that reports `problem` and fails."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         run.report(problem, at)
         return None
 
     return match
 
 
-def text_of(part: Matcher, build: Callable[[str], Any] = str) -> Matcher:
+def capture_text(part: Matcher, build: Callable[[str], Any] = str) -> Matcher:
     """Match `part`, and build the value from the matched text. A ValueError from `build` is reported."""
 
-    def match(run: Run, at: int) -> Matched:
+    def match(run: ParseState, at: int) -> Matched:
         found = part(run, at)
         if found is None:
             return None
@@ -259,7 +259,7 @@ class Rule:
         self._nested = nested
         self.body: Matcher = any_character
 
-    def __call__(self, run: Run, at: int) -> Matched:
+    def __call__(self, run: ParseState, at: int) -> Matched:
         key = (self._name, at, run.inverted)
         if key in run.memo:
             return run.memo[key]
@@ -284,5 +284,5 @@ def rule(name: str, shown: str, body: Matcher) -> Rule:
 
 def parse(start: Matcher, text: str, *, depth_max: int) -> Any:
     """Parse `text` and return its value. `start` itself must match the end of the input. Raises ParseError."""
-    run = Run(text, depth_max)
+    run = ParseState(text, depth_max)
     return run.finish(start(run, 0))

@@ -49,7 +49,7 @@ def filtered(text: str, form: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, .
 
     check_filter(text, form)
     try:
-        return tuple((yield from compile_filter(text, form).keep_in_steps(rows)))
+        return tuple((yield from compile_filter(text, form).select_in_steps(rows)))
     except ValueError as error:
         raise RPCError(str(error)) from error
 

@@ -20,7 +20,7 @@ from pyconsul_agent.query.bexpr.expression import (
     parse_filter,
 )
 from pyconsul_agent.query.bexpr.fields import fields_of
-from pyconsul_agent.query.bexpr.grammar import Both, Either, Match, Not
+from pyconsul_agent.query.bexpr.grammar import And, Match, Not, Or
 from pyconsul_agent.query.bexpr.unquote import unquote
 from pyconsul_agent.server.endpoints.shared import filtered
 from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, wire
@@ -55,7 +55,7 @@ INSTANCE = CheckServiceNode(node=Node(node="n1", meta={"os": "linux"}), service=
 
 
 def passes(text, row):
-    return bool(compile_filter(text, type(row)).keep([row]))
+    return bool(compile_filter(text, type(row)).select([row]))
 
 
 def problem(text, form=NodeService):
@@ -83,8 +83,8 @@ def test_the_tree_of_an_expression(text, tree):
 
 def test_and_binds_closer_than_or_and_parentheses_closest():
     a, b, c = (Match((name,), "Is Empty", None) for name in "abc")
-    assert parse_filter("a is empty or b is empty and c is empty") == Either((a, Both((b, c))))
-    assert parse_filter("(a is empty or b is empty) and c is empty") == Both((Either((a, b)), c))
+    assert parse_filter("a is empty or b is empty and c is empty") == Or((a, And((b, c))))
+    assert parse_filter("(a is empty or b is empty) and c is empty") == And((Or((a, b)), c))
     assert parse_filter("((a is empty))") == a
 
 
@@ -196,7 +196,7 @@ def test_expressions_that_a_real_consul_was_asked_have_its_rows_and_errors():
 
     def answer(text):
         try:
-            return [row.service_id for row in compile_filter(text, ServiceNode).keep(rows)]
+            return [row.service_id for row in compile_filter(text, ServiceNode).select(rows)]
         except FilterError as error:
             return str(error)
 
@@ -274,7 +274,7 @@ def test_quoted_text_that_is_wrong(quoted):
 def test_length_depth_and_comparisons_are_bounded():
     assert "longer than" in problem("ID == " + "a" * EXPRESSION_CHARACTERS_MAX)
     most = " or ".join(["a==1"] * COMPARISONS_MAX)
-    assert isinstance(parse_filter(most), Either)
+    assert isinstance(parse_filter(most), Or)
     assert problem(f"{most} or a==1") == "Number of match expressions (257) exceeds the limit (256)"
     compile_filter("(" * 30 + "Port == 1" + ")" * 30, NodeService)
     for deep in ("(" * 2000, "not " * 900 + "ID == 1", "(" * 200 + "ID == 1" + ")" * 200):
@@ -306,12 +306,12 @@ def test_all_searches_of_a_filter_together_are_bounded():
     slow = HealthCheck(output="x" * 4096)
     kept = compile_filter('Output matches "a[ab]{999}c"', HealthCheck)
     with pytest.raises(ValueError, match="could take too long"):
-        kept.keep([slow] * 20)
-    assert compile_filter('Output matches "refused"', HealthCheck).keep([slow] * 5000) == []
+        kept.select([slow] * 20)
+    assert compile_filter('Output matches "refused"', HealthCheck).select([slow] * 5000) == []
     # each answer has the whole budget again, and what people ask of many rows is far below it
-    assert kept.keep([slow] * 10) == []
+    assert kept.select([slow] * 10) == []
     rows = [HealthCheck(output=f"HTTP GET http://10.0.0.{n}: 200 OK Output: fine", check_id="x") for n in range(3000)]
-    assert len(compile_filter('Output matches "GET .* 200 .*"', HealthCheck).keep(rows)) == 3000
+    assert len(compile_filter('Output matches "GET .* 200 .*"', HealthCheck).select(rows)) == 3000
 
 
 def test_rows_that_pass_keep_their_order():
@@ -340,7 +340,7 @@ def test_any_text_is_a_filter_or_a_filter_error(text):
     except FilterError as error:
         assert str(error)
         return
-    assert len(kept.keep([WEB, BARE])) <= 2
+    assert len(kept.select([WEB, BARE])) <= 2
 
 
 @settings(max_examples=100, deadline=None)
