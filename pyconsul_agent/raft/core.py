@@ -28,15 +28,15 @@ from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import VERIFIES_MAX, State, Ticket
 from pyconsul_agent.raft.types import (
     Change,
-    Done,
+    CompletedWork,
     HardState,
     InitialState,
     LogReader,
     LostWrites,
     Ready,
-    Refusal,
     Reply,
     Role,
+    VoteRejection,
 )
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
@@ -96,7 +96,7 @@ class Raft:
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
             s.bound_until = now + config.read_lease_s  # we do not know which leader we followed before the restart
-        election.started(s, now)
+        election.on_start(s, now)
         s.event("raft_follower", address=me.address, leader="")
         self._s = s
 
@@ -113,22 +113,22 @@ class Raft:
         if not s.config.protocol_version - 1 <= request.protocol_version <= PROTOCOL_VERSION_MAX:
             s.reply(token, None, "operation not supported with current protocol version")
             return
-        if refusal := identity.refusal(s, request, now):
+        if refusal := identity.rejection_reason(s, request, now):
             s.reply(token, None, refusal)
             return
         if s.role is Role.LEADER:
-            replication.heard_from(s, request, now)
+            replication.on_peer_request(s, request, now)
         match request:
             case AppendEntriesRequest():
                 follower.append_entries(s, token, request, now)
             case RequestVoteRequest():
-                election.vote_request(s, token, request, now)
+                election.handle_vote_request(s, token, request, now)
             case RequestPreVoteRequest():
-                election.pre_vote_request(s, token, request, now)
+                election.handle_pre_vote_request(s, token, request, now)
             case InstallSnapshotRequest():
                 follower.install_snapshot(s, token, request, now)
             case TimeoutNowRequest():
-                election.timeout_now(s, token, request, now)
+                election.handle_timeout_now(s, token, request, now)
 
     def received_reply(self, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
         """Handle the response to the Request `sequence`: a message, the peer's error text, or None if it was lost.
@@ -137,12 +137,12 @@ class Raft:
         """
         s = self._s
         if s.pre_vote is not None and sequence in s.pre_vote.requests:
-            election.pre_vote_reply(s, s.pre_vote, sequence, reply, now)
+            election.handle_pre_vote_reply(s, s.pre_vote, sequence, reply, now)
         elif isinstance(reply, RequestVoteResponse):
-            election.vote_reply(s, sequence, reply, now)
+            election.handle_vote_reply(s, sequence, reply, now)
         elif s.role is Role.LEADER:
-            if not transfer.replied(s, sequence, reply if isinstance(reply, str) else None, now):
-                replication.replied(s, sequence, reply, now)
+            if not transfer.handle_reply(s, sequence, reply if isinstance(reply, str) else None, now):
+                replication.handle_reply(s, sequence, reply, now)
         elif not isinstance(reply, str | None):
             return
         else:
@@ -152,16 +152,16 @@ class Raft:
         """Retry pending work for a server that showed signs of life: it dialed us, or gossip reports it alive."""
         peer = self._s.peers.get(server_id)
         if peer is not None:
-            replication.reachable(peer, now)
+            replication.on_peer_reachable(peer, now)
         else:
-            election.reachable(self._s, server_id, now)
+            election.on_peer_reachable(self._s, server_id, now)
 
     def peer_refused(self, server_id: str, now: float) -> None:
         """Record evidence that a server is down: all its connections closed, and a new one was refused.
 
         A connection attempt that times out is not such evidence.
         """
-        election.refused(self._s, server_id, now)
+        election.on_peer_refused(self._s, server_id, now)
 
     def leader_unreachable(self, server_id: str) -> None:
         """Report to this leader that we cannot connect to its server port. An empty ID withdraws the report."""
@@ -179,17 +179,17 @@ class Raft:
 
     def expire(self, due: float) -> None:
         """Treat the leader as timed out, so that the election timer fires at `due`. Used by scenario files."""
-        election.expire(self._s, due)
+        election.expire_leader(self._s, due)
 
     # -- inputs from this server --------------------------------------------------------------------------------
-    def keep_trailing(self, entries: int) -> None:
+    def set_trailing_logs(self, entries: int) -> None:
         """Set how many log entries are kept after future snapshots, so that slow followers can catch up."""
         self._s.config = replace(self._s.config, trailing_logs=entries)
 
     def bootstrap(self, configuration: Configuration, now: float) -> None:
         """Store a new server's first configuration (entry 1, term 1). Raises ValueError if it has any state."""
         membership.bootstrap(self._s, configuration, now)
-        election.bootstrapped(self._s, now)
+        election.on_bootstrap(self._s, now)
 
     def propose(
         self,
@@ -214,7 +214,7 @@ class Raft:
 
     def change(self, change: Change, now: float) -> int:
         """Request a membership change. The returned ticket resolves when it is committed, or with a RaftError."""
-        return membership.change(self._s, change, now)
+        return membership.queue_change(self._s, change, now)
 
     def transfer(self, now: float, target: str = "") -> int:
         """Transfer leadership to the server with ID `target`, by default the most up-to-date voter. Return a ticket."""
@@ -238,7 +238,7 @@ class Raft:
 
     def snapshot_taken(self, meta: SnapshotMeta, now: float, keep_after: int = 0) -> None:
         """Record that the driver stored a snapshot at `meta.index`, which allows the log to be compacted."""
-        snapshotting.taken(self._s, meta, keep_after)
+        snapshotting.on_snapshot_taken(self._s, meta, keep_after)
 
     def begin_restore(self, now: float) -> SnapshotMeta:
         """Start restoring a user's snapshot, and refuse proposals until `restored` is called.
@@ -254,7 +254,7 @@ class Raft:
         If this returns True, replace the state machine before yielding to the event loop. If it returns False,
         leadership was lost or `meta` is None, and the stored snapshot must be discarded.
         """
-        return snapshotting.restored(self._s, meta)
+        return snapshotting.finish_restore(self._s, meta)
 
     def stop(self, now: float) -> None:
         """Fail the pending tickets and stop sending messages."""
@@ -302,7 +302,7 @@ class Raft:
                 return None
             return self._emit(flushed=True, before_sync=(*s.before, *s.after), committed=committed)
         if entries:
-            log.storing()
+            log.mark_storing()
         truncate_from, compact_to, settle = log.truncate_from, log.compact_to, s.settle
         log.truncate_from = log.compact_to = None
         s.settle = False
@@ -340,35 +340,35 @@ class Raft:
         s = self._s
         if s.role is not Role.LEADER or s.storing or s.installing or s.reverting:
             return None
-        if not s.handed < s.log.stable < s.log.last:
+        if not s.applying_index < s.log.stable < s.log.last:
             return None
         self._lead(now)
         committed = self._committed()
         return self._emit(before_sync=tuple(s.before), committed=committed) if committed else None
 
-    def advance(self, done: Done, now: float) -> None:
+    def advance(self, done: CompletedWork, now: float) -> None:
         """Record that a Ready with `must_sync` is stored. Call this once for each such Ready, and for no others."""
         s = self._s
         assert s.storing, "advance was called without a pending Ready that has data to store"
         s.storing = s.hard_storing = False
-        s.log.stored(done.stable_index)
+        s.log.mark_stable(done.stable_index)
         if s.installing is not None and s.installing.given:
-            follower.installed(s, done, now)
+            follower.finish_snapshot_install(s, done, now)
         elif s.revert_given:
             assert done.reverted is not None
-            snapshotting.reverted(s, done.reverted)
+            snapshotting.on_restore_reverted(s, done.reverted)
         election.count_own_vote(s, now)
 
     def _lead(self, now: float) -> None:
         """Do the leader's work once per Ready, so that any number of inputs is handled in one batch."""
         s = self._s
         if replication.advance_commit(s):
-            membership.committed(s)
+            membership.on_commit(s)
             membership.leave_if_removed(s, now)
             if s.role is not Role.LEADER:
                 return
         membership.step(s, now)
-        if not s.log_id and (proposal := identity.later_proposal(s)):
+        if not s.log_id and (proposal := identity.propose_missing_id(s)):
             replication.append(s, EntryType.NOOP, proposal)
         replication.release(s)
         handover.step(s, now)
@@ -379,19 +379,19 @@ class Raft:
     def _committed(self) -> tuple[LogEntry, ...]:
         """Take the next committed entries to apply. Only durable entries qualify, so a restart cannot lose them."""
         s = self._s
-        low, high = s.handed + 1, min(s.commit_index, s.log.stable)
+        low, high = s.applying_index + 1, min(s.commit_index, s.log.stable)
         if low > high:
             return ()
-        high = min(high, s.handed + s.config.ready_committed_max)
+        high = min(high, s.applying_index + s.config.ready_committed_max)
         entries = tuple(s.log.entries(low, high, s.config.ready_committed_bytes_max))
-        s.handed = entries[-1].index
+        s.applying_index = entries[-1].index
         if not s.log_id:
-            identity.committed(s, entries)
-        while s.tickets and s.tickets[0].index <= s.handed:
+            identity.adopt_committed_id(s, entries)
+        while s.tickets and s.tickets[0].index <= s.applying_index:
             waiting = s.tickets.popleft()
             s.tickets_bytes -= waiting.size
             s.answer(waiting.ticket, waiting.index)
-        s.log.trim(s.handed)
+        s.log.trim(s.applying_index)
         return entries
 
     def _emit(self, *, flushed: bool = False, **effects: Any) -> Ready:
@@ -453,7 +453,7 @@ class Raft:
         return self._s.leader_id
 
     @property
-    def refusals(self) -> Mapping[str, Refusal]:
+    def refusals(self) -> Mapping[str, VoteRejection]:
         """The servers that have denied this server a vote since it last had a leader, by ID."""
         return self._s.refusals
 
@@ -579,7 +579,7 @@ class Raft:
         s = self._s
         if s.role is not Role.LEADER:
             return None
-        heard = [now - s.peers[server.id].contact for server in s.voting() if server.id in s.peers]
+        heard = [now - s.peers[server.id].contact for server in s.current_voters() if server.id in s.peers]
         return max((gap for gap in heard if gap <= s.config.leader_lease_timeout_s), default=None)
 
     @property
@@ -592,4 +592,4 @@ class Raft:
 
         Do not yield to the event loop between this call and reading the state.
         """
-        return lease.valid(self._s, now)
+        return lease.is_valid(self._s, now)

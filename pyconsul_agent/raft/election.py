@@ -15,7 +15,7 @@ from pyconsul_agent.raft import messages, replication
 from pyconsul_agent.raft.quorum import find, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
 from pyconsul_agent.raft.state import PreVote, State
-from pyconsul_agent.raft.types import LEAVING, UNEXPECTED_COMMAND, Refusal, Role
+from pyconsul_agent.raft.types import LEAVING, UNEXPECTED_COMMAND, Role, VoteRejection
 from pyconsul_agent.structs.raft import (
     LogState,
     RaftResponse,
@@ -45,7 +45,7 @@ BOOTSTRAP_DELAY_S = 0.3
 QUICK_TRIES = 10
 TRIES_AT_RETURN = 3
 STALLS_MAX = 16
-STALLED_PATIENCE_S = 25.0
+STALL_TIMEOUT_S = 25.0
 """How long a follower keeps its leader while its responses wait for its disk. The leader sends no more heartbeats then,
 until its connection times out after 10 s."""
 
@@ -73,15 +73,15 @@ def tick(s: State, now: float) -> None:
     if contact is not None and now - contact < timeout:
         s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
         return
-    if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALLED_PATIENCE_S:
+    if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALL_TIMEOUT_S:
         s.timer_at = _soon(s, now)  # we cannot campaign yet, and our agent can still forward to the leader
         return
     last_leader = s.leader_address
     clear_leader(s)
     s.timer_at = now + s.random_timeout(timeout)
     if not servers_of(s.latest):
-        if not s.no_peers_told:
-            s.no_peers_told = True
+        if not s.logged_no_peers:
+            s.logged_no_peers = True
             s.event("raft_no_peers")
         return
     if s.leaving and not s.deferred:
@@ -102,14 +102,14 @@ def _soon(s: State, now: float) -> float:
     return now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
 
 
-def expire(s: State, due: float) -> None:
+def expire_leader(s: State, due: float) -> None:
     """Discard the last leader contact, and set the election timer to `due`."""
     s.trusted_contact = s.forget_at = None
     s.bound_until = float("-inf")
     s.timer_at = due
 
 
-def may_stand(s: State) -> bool:
+def can_campaign(s: State) -> bool:
     """Return whether we may campaign: as a voter that is not replacing its log and has not yielded to
     another cluster.
     """
@@ -139,7 +139,7 @@ def _note_lack(s: State, request: RequestVoteRequest | RequestPreVoteRequest) ->
 
 def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
     """Start one election attempt, and set the timer for the next."""
-    if not may_stand(s):
+    if not can_campaign(s):
         if _campaigns(s):
             become_follower(s, now)
         s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
@@ -162,7 +162,7 @@ def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: boo
 
 
 def _electors(s: State) -> Sequence[Server]:
-    return servers_of(s.latest) if s.recovering else s.voting()
+    return servers_of(s.latest) if s.recovering else s.current_voters()
 
 
 def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
@@ -198,22 +198,24 @@ def _ask_pre_votes(s: State) -> None:
     s.pre_vote = PreVote({s.me.id}, {s.request(server, message): server.id for server in others})
 
 
-def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
+def handle_pre_vote_reply(
+    s: State, pre_vote: PreVote, sequence: int, reply: RaftResponse | str | None, now: float
+) -> None:
     """Count a response in this pre-vote round. Any response from a voter without pre-vote support counts as a grant."""
     voter, asked = pre_vote.requests.pop(sequence), s.term + 1
     if isinstance(reply, RequestPreVoteResponse):
         if reply.weak_vote:
             pre_vote.weak[voter] = reply.weak_vote
-            s.refusals[voter] = Refusal(asked, reply.term, is_weak=True)
+            s.refusals[voter] = VoteRejection(asked, reply.term, is_weak=True)
         elif not reply.granted:
-            s.refusals[voter] = Refusal(asked, reply.term)
+            s.refusals[voter] = VoteRejection(asked, reply.term)
             if reply.term > asked:
                 _catch_up(s, reply.term, now)
             return
     elif not (isinstance(reply, RequestVoteResponse) or (isinstance(reply, str) and UNEXPECTED_COMMAND in reply)):
         return
     pre_vote.granted.add(voter)
-    if _is_quorum(s, pre_vote.granted, pre_vote.weak) and may_stand(s):
+    if _is_quorum(s, pre_vote.granted, pre_vote.weak) and can_campaign(s):
         s.timer_at = max(s.timer_at, _soon(s, now))
         _stand(s)
 
@@ -256,11 +258,11 @@ def count_own_vote(s: State, now: float) -> None:
         _count(s, now)
 
 
-def vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) -> None:
+def handle_vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) -> None:
     """Count a RequestVote response. A response from an earlier election can only raise our term."""
     voter = s.vote_requests.pop(sequence, None)
     if voter is not None and not reply.granted:
-        s.refusals[voter] = Refusal(s.term, reply.term, is_weak=bool(reply.weak_vote))
+        s.refusals[voter] = VoteRejection(s.term, reply.term, is_weak=bool(reply.weak_vote))
     if reply.term > s.term:
         _catch_up(s, reply.term, now)
         return
@@ -276,7 +278,7 @@ def vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) 
 
 def _count(s: State, now: float) -> None:
     if s.me.id in s.votes and _is_quorum(s, s.votes, s.weak_votes):
-        tally = sum(server.id in s.votes for server in s.voting())
+        tally = sum(server.id in s.votes for server in s.current_voters())
         s.votes.clear()
         s.vote_requests.clear()
         s.event("raft_election_won", tally=tally)
@@ -284,7 +286,7 @@ def _count(s: State, now: float) -> None:
         replication.start(s, now)
 
 
-def vote_request(s: State, token: int, request: RequestVoteRequest, now: float) -> None:
+def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: float) -> None:
     """Handle a RequestVote, following the steps of section 4.4."""
     candidate = request.addr or request.candidate or b""
     candidate_id = (request.id or b"").decode("utf-8", "replace")
@@ -315,7 +317,7 @@ def _decide(
     if not candidate or (candidate_id and servers_of(s.latest) and known is None):
         # A vote for an empty address is stored like no vote at all, so we could vote twice in this term.
         return _deny(s, address, "the candidate is not in the configuration")
-    if not request.leadership_transfer and (protected(s, address, now) or bound(s, address, now)):
+    if not request.leadership_transfer and (has_recent_leader(s, address, now) or is_bound_by_lease(s, address, now)):
         if not s.leader_address:
             return _deny(s, address, "the last leader's lease may still be valid")
         s.event("raft_vote_refused", candidate=address, leader=s.leader_address)
@@ -353,7 +355,7 @@ def _deny(s: State, address: str, reason: str) -> tuple[bool, bool]:
     return False, True
 
 
-def protected(s: State, candidate: str, now: float) -> bool:
+def has_recent_leader(s: State, candidate: str, now: float) -> bool:
     """Return whether we heard from a leader other than `candidate` within the last heartbeat timeout."""
     if not s.leader_address or s.leader_address == candidate:
         return False
@@ -362,7 +364,7 @@ def protected(s: State, candidate: str, now: float) -> bool:
     return s.trusted_contact is not None and now - s.trusted_contact < s.config.heartbeat_timeout_s
 
 
-def bound(s: State, candidate: str, now: float) -> bool:
+def is_bound_by_lease(s: State, candidate: str, now: float) -> bool:
     """Return whether another leader's read lease may still depend on us, even from before a restart."""
     return now < s.bound_until and s.leader_address != candidate
 
@@ -371,7 +373,7 @@ def _log_is_up_to_date(s: State, term: int, index: int) -> bool:
     return (term, index) >= (s.log.last_term, s.log.last)
 
 
-def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: float) -> None:
+def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: float) -> None:
     """Respond whether we would vote for the candidate, without changing our term or vote."""
     address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
@@ -380,8 +382,8 @@ def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: 
     configured = bool(servers_of(s.latest))
     granted = (
         (known is not None or not configured)
-        and not protected(s, address, now)
-        and not bound(s, address, now)
+        and not has_recent_leader(s, address, now)
+        and not is_bound_by_lease(s, address, now)
         and request.term >= s.term
         and (known is None or known.suffrage == Suffrage.VOTER)
         and _log_is_up_to_date(s, request.last_log_term, request.last_log_index)
@@ -405,7 +407,7 @@ def _take_turns(s: State, request: RequestPreVoteRequest, rival: str, now: float
         s.timer_at = min(s.timer_at, max(now, s.bound_until))
 
 
-def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) -> None:
+def handle_timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) -> None:
     """Handle a TimeoutNow: campaign immediately, with the flag that lets voters ignore their current leader."""
     sender = (request.addr or b"").decode("utf-8", "replace")
     if s.leaving and sender:  # raft 1.3 would not try another server, so we accept from it and transfer again
@@ -414,7 +416,7 @@ def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) ->
     # A delayed request from an earlier leader must not depose the current one. Raft 1.3 omits the sender, so we obey
     # it.
     outdated = bool(sender and s.leader_address and sender != s.leader_address)
-    if s.role is not Role.LEADER and may_stand(s) and not outdated:
+    if s.role is not Role.LEADER and can_campaign(s) and not outdated:
         if request.stalls > 0:
             s.stalls, s.stalled_at = min(request.stalls, STALLS_MAX), now
         _campaign(s, now, last_leader=s.leader_address, from_transfer=True)
@@ -422,7 +424,7 @@ def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) ->
     s.reply(token, TimeoutNowResponse(**messages.header(s)))
 
 
-def refused(s: State, server_id: str, now: float) -> None:
+def on_peer_refused(s: State, server_id: str, now: float) -> None:
     """Handle evidence that a server is down. If it was our leader, forget it and campaign soon, in ID order.
 
     Its read lease started before our last contact, and we keep the leader until that lease has expired. A false
@@ -438,27 +440,27 @@ def refused(s: State, server_id: str, now: float) -> None:
     # The other followers must also wait for the lease. Their last contact was before the failure, and at most one
     # heartbeat after ours.
     all_free = max(safe, min(now + s.config.read_lease_s, s.bound_until + 2 * replication.HEARTBEAT_S))
-    turn = sum(server.id < s.me.id for server in s.voting() if server.id != server_id)
+    turn = sum(server.id < s.me.id for server in s.current_voters() if server.id != server_id)
     s.timer_at = all_free + EVIDENCE_DELAY_S + turn * TURN_S
     if safe <= now:
         s.trusted_contact = None
         clear_leader(s)
 
 
-def reachable(s: State, server_id: str, now: float) -> None:
+def on_peer_reachable(s: State, server_id: str, now: float) -> None:
     """Retry the election soon, because a server that may hold the missing vote is reachable again."""
     if _campaigns(s) and not s.quick_tries and find(s.latest, server_id) is not None:
         s.quick_tries = TRIES_AT_RETURN
         s.timer_at = min(s.timer_at, _soon(s, now))
 
 
-def started(s: State, now: float) -> None:
+def on_start(s: State, now: float) -> None:
     """Schedule a sole voter's campaign for the moment when any lease from before its restart has expired."""
     if s.config.fast_bootstrap and [server.id for server in voters(s.latest)] == [s.me.id]:
         s.timer_at = max(now, s.bound_until)
 
 
-def bootstrapped(s: State, now: float) -> None:
+def on_bootstrap(s: State, now: float) -> None:
     """Schedule a new cluster's first election: the lowest ID campaigns immediately, the others slightly later."""
     s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
     if not s.config.fast_bootstrap or not is_voter(s.latest, s.me.id):

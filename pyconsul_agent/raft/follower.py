@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, LeadershipLost
 from pyconsul_agent.raft import identity, lost_writes, membership, messages
-from pyconsul_agent.raft.roles import become_follower, heard_leader, set_leader
-from pyconsul_agent.raft.state import Installing, State
-from pyconsul_agent.raft.types import Done, InstallSnapshot, Role
+from pyconsul_agent.raft.roles import become_follower, record_leader_contact, set_leader
+from pyconsul_agent.raft.state import PendingSnapshot, State
+from pyconsul_agent.raft.types import CompletedWork, InstallSnapshot, Role
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -25,7 +25,7 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire import msgpack
 
 SNAPSHOT_VERSION_MAX = 1
-UNPROVEN = "a restored snapshot here was never replicated"
+UNCOMMITTED_RESTORE_ERROR = "a restored snapshot here was never replicated"
 
 
 def append_entries(s: State, token: int, request: AppendEntriesRequest, now: float) -> None:
@@ -36,7 +36,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     _note_leader_commit(s, request.committed or request.leader_commit_index, now)
     if _is_heartbeat(request):
-        heard_leader(s, now)
+        record_leader_contact(s, now)
         s.reply(token, _response(s, last, success=True))
         return
     if s.installing is not None or s.reverting:
@@ -47,8 +47,8 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
     if problem:
         s.reply(token, _response(s, last, success=False), problem)
         return
-    if lost_writes.refuses(s, request):
-        heard_leader(s, now)
+    if lost_writes.should_reject_leader(s, request):
+        record_leader_contact(s, now)
         s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
         return
     shared = _shares_restored(s, request, entries) if s.unproven else True
@@ -61,14 +61,14 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     if shared is None:
         # Our log before the snapshot may differ from the leader's. Accepting would acknowledge entries that we lack.
-        s.reply(token, _response(s, last, success=False), UNPROVEN)
+        s.reply(token, _response(s, last, success=False), UNCOMMITTED_RESTORE_ERROR)
         return
     if not _store(s, entries, configurations):
         s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
         return
     vouched = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, vouched, s.log.last)
-    identity.adopt(s, request.log_id)
+    identity.adopt_log_id(s, request.log_id)
     is_behind = not s.caught_up_at or s.log_state != LogState.COMPLETE
     if is_behind and commit == request.leader_commit_index and s.log.term(commit) == s.term:
         # A new leader's commit index is behind until an entry of its own term is committed.
@@ -78,8 +78,8 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.unproven, s.settle = 0, True
     if commit > s.commit_index:
         s.commit_index = commit
-        membership.committed(s)
-    heard_leader(s, now)
+        membership.on_commit(s)
+    record_leader_contact(s, now)
     s.reply(token, _response(s, last, success=True), wait=min(vouched, s.log.last) > s.log.stable)
 
 
@@ -168,7 +168,7 @@ def _shares_restored(s: State, request: AppendEntriesRequest, entries: tuple[Log
 def _revert(s: State, now: float) -> None:
     """Revert a restored snapshot that was never committed, because this leader was elected without it."""
     s.reverting = True
-    heard_leader(s, now)
+    record_leader_contact(s, now)
 
 
 def _store(s: State, entries: tuple[LogEntry, ...], configurations: dict[int, Configuration]) -> bool:
@@ -180,11 +180,11 @@ def _store(s: State, entries: tuple[LogEntry, ...], configurations: dict[int, Co
             if entry.index <= s.commit_index:
                 return False
             s.log.truncate(entry.index)
-            membership.truncated(s, entry.index)
+            membership.on_log_truncated(s, entry.index)
         for new in entries[position:]:
             s.log.append(new)
             if new.index in configurations:
-                membership.took_effect(s, new.index, configurations[new.index])
+                membership.apply_configuration(s, new.index, configurations[new.index])
         return True
     return True
 
@@ -222,20 +222,20 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
     if s.installing is not None or s.reverting or index == 0 or term > request.term:
         refuse_snapshot(s, token)
         return
-    heard_leader(s, now)
-    if lost_writes.refuses(s, request):
+    record_leader_contact(s, now)
+    if lost_writes.should_reject_leader(s, request):
         refuse_snapshot(s, token, lost_writes.CONFLICT)
         return
     if s.unproven and (index < s.unproven or (index == s.unproven and term != s.log.snapshot_term)):
         if request.term > s.log.snapshot_term:
             _revert(s, now)  # a leader that had our snapshot would send it or a later one
-        refuse_snapshot(s, token, UNPROVEN)
+        refuse_snapshot(s, token, UNCOMMITTED_RESTORE_ERROR)
         return
     if index <= s.commit_index or s.log.term(index) == term:
         # By the log matching property we have all its entries, and being in a snapshot proves them committed.
         if index > s.commit_index:
             s.commit_index = index
-            membership.committed(s)
+            membership.on_commit(s)
         s.reply(token, _installed(s, success=True), wait=index > s.log.stable)
         return
     meta = SnapshotMeta(
@@ -245,17 +245,17 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
         configuration_index=configuration_index,
         size=request.size,
     )
-    identity.adopt(s, request.log_id)
-    s.installing = Installing(InstallSnapshot(token, meta, request.unproven), request)
+    identity.adopt_log_id(s, request.log_id)
+    s.installing = PendingSnapshot(InstallSnapshot(token, meta, request.unproven), request)
 
 
 def _configuration_of(request: InstallSnapshotRequest) -> tuple[Configuration, int]:
     if request.snapshot_version == 0:
-        return messages.old_peers(request.peers or b""), request.last_log_index
+        return messages.decode_legacy_peers(request.peers or b""), request.last_log_index
     return msgpack.decode(Configuration, request.configuration or b""), request.configuration_index
 
 
-def installed(s: State, done: Done, now: float) -> None:
+def finish_snapshot_install(s: State, done: CompletedWork, now: float) -> None:
     """Finish an InstallSnapshot after the driver has replaced the log and the state machine, or failed to."""
     assert s.installing is not None
     token, meta, unproven = s.installing.effect.token, s.installing.effect.meta, s.installing.effect.unproven
@@ -263,11 +263,11 @@ def installed(s: State, done: Done, now: float) -> None:
     if not done.installed:
         refuse_snapshot(s, token, done.install_error or f"failed to restore snapshot {done.snapshot_id}")
         return
-    assert meta.index > s.handed and meta.index > s.commit_index, (meta.index, s.handed, s.commit_index)
+    assert meta.index > s.applying_index and meta.index > s.commit_index, (meta.index, s.applying_index, s.commit_index)
     s.snapshot = replace(meta, id=done.snapshot_id)
     s.log.reset(meta.index, meta.term)
     s.configurations = [(meta.configuration_index, meta.configuration)]
-    s.commit_index = s.handed = meta.index
+    s.commit_index = s.applying_index = meta.index
     s.unproven, s.settle = meta.index if unproven else 0, False
     for waiting in s.tickets:
         s.answer(waiting.ticket, waiting.index, LeadershipLost())

@@ -60,15 +60,15 @@ def _stalled_s(s: State, now: float) -> float:
         fitness.last_commit = s.committed
         fitness.stalled_since = now if s.committed < s.log.last else None
         return 0.0
-    if now - fitness.stalled_since >= SLOW_WRITE_S and len(_successors(s, now)) < quorum_size(len(s.voting())):
+    if now - fitness.stalled_since >= SLOW_WRITE_S and len(_successors(s, now)) < quorum_size(len(s.current_voters())):
         fitness.stalled_since = now
     return now - fitness.stalled_since
 
 
 def _successors(s: State, now: float) -> list[Peer]:
     """Return the other voters that respond, and whose votes count fully."""
-    others = [s.peers[server.id] for server in s.voting() if server.id != s.me.id]
-    responding = [peer for peer in others if replication.answers(s, peer.server.id, now)]
+    others = [s.peers[server.id] for server in s.current_voters() if server.id != s.me.id]
+    responding = [peer for peer in others if replication.is_following(s, peer.server.id, now)]
     return [peer for peer in responding if peer.log_state == LogState.COMPLETE]
 
 
@@ -79,7 +79,7 @@ def _patience_s(s: State, now: float) -> float:
     election would add to their work.
     """
     idle = [peer for peer in _successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence]
-    if s.unproven or len(idle) < quorum_size(len(s.voting())):
+    if s.unproven or len(idle) < quorum_size(len(s.current_voters())):
         return PATIENCE_S_MAX
     return backoff_s(_recent_stalls(s, now), PATIENCE_S, PATIENCE_S_MAX)
 
@@ -107,9 +107,9 @@ def _slow_writes_s(s: State, now: float) -> float:
 
 
 def _is_unreachable(s: State, now: float) -> bool:
-    voters = s.voting()
+    voters = s.current_voters()
     others = [s.peers[server.id] for server in voters if server.id != s.me.id]
-    complaining = [peer for peer in others if peer.cannot_connect and replication.answers(s, peer.server.id, now)]
+    complaining = [peer for peer in others if peer.cannot_connect and replication.is_following(s, peer.server.id, now)]
     s.fitness.has_complaints = bool(complaining)
     return len(complaining) >= quorum_size(len(voters))
 

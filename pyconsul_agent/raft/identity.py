@@ -46,13 +46,13 @@ def first_proposal(s: State) -> bytes | None:
     return _proposal(s) if s.log.last <= 1 or is_alone else None
 
 
-def later_proposal(s: State) -> bytes | None:
+def propose_missing_id(s: State) -> bytes | None:
     """Propose an ID for a log that started without one, once every peer has reported that it has none either.
 
     A quorum is not enough. A server that joined through a Consul snapshot has never seen the entry with the ID. If it
     proposed another while the only server that knows the first is down, that server would be refused on its return.
     """
-    if s.handed < s.term_start or s.transfer is not None or s.restoring:
+    if s.applying_index < s.term_start or s.transfer is not None or s.restoring:
         return None
     return _proposal(s) if all(peer.lacks_log_id for peer in s.peers.values()) else None
 
@@ -64,14 +64,14 @@ def _proposal(s: State) -> bytes | None:
     return PROPOSAL_PREFIX + s.new_log_id
 
 
-def committed(s: State, entries: Iterable[LogEntry]) -> None:
+def adopt_committed_id(s: State, entries: Iterable[LogEntry]) -> None:
     """Adopt the first ID that these committed entries propose."""
     for entry in entries:
         if entry.type == EntryType.NOOP and entry.data and entry.data.startswith(PROPOSAL_PREFIX):
-            adopt(s, entry.data.removeprefix(PROPOSAL_PREFIX))
+            adopt_log_id(s, entry.data.removeprefix(PROPOSAL_PREFIX))
 
 
-def adopt(s: State, log_id: bytes | None) -> None:
+def adopt_log_id(s: State, log_id: bytes | None) -> None:
     """Adopt the ID of a log that matches ours, unless we already have one."""
     if log_id and not s.log_id:
         s.log_id = log_id
@@ -79,7 +79,7 @@ def adopt(s: State, log_id: bytes | None) -> None:
 
 
 # -- refusing others --------------------------------------------------------------------------------------------
-def digest_of(entry: LogEntry) -> EntryDigest:
+def entry_digest(entry: LogEntry) -> EntryDigest:
     """Return a digest that distinguishes two entries with the same index and term."""
     at = entry.appended_at
     time_ns = 0 if at.is_zero else at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds
@@ -93,10 +93,10 @@ def stored_digest(s: State, index: int) -> EntryDigest | None:
     """
     if index < 2 or not s.log.first <= index <= s.log.last:
         return None
-    return digest_of(s.log.entries(index, index, 0)[0])
+    return entry_digest(s.log.entries(index, index, 0)[0])
 
 
-def refusal(s: State, request: RaftRequest, now: float) -> str | None:
+def rejection_reason(s: State, request: RaftRequest, now: float) -> str | None:
     """Return the reason to reject a request without processing it, or None."""
     if s.log_id and request.log_id and request.log_id != s.log_id:
         return _refuse(s, request, now)
@@ -152,7 +152,7 @@ def _sender(request: RaftRequest) -> str:
 
 
 def _refuse(s: State, request: RaftRequest, now: float) -> str:
-    met_foreign(s, _sender(request), (request.addr or b"").decode("utf-8", "replace"), now)
+    record_foreign_server(s, _sender(request), (request.addr or b"").decode("utf-8", "replace"), now)
     if isinstance(request, AppendEntriesRequest) and request.claim is not None:
         _weigh_claim(s, request, request.claim, now)
     elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest) and _is_sole_voter(s):
@@ -161,7 +161,7 @@ def _refuse(s: State, request: RaftRequest, now: float) -> str:
     return ANOTHER_LOG
 
 
-def met_foreign(s: State, server_id: str, address: str, now: float) -> None:
+def record_foreign_server(s: State, server_id: str, address: str, now: float) -> None:
     """Record that a server has the log of another cluster, and log an event unless that was already known."""
     if server_id not in foreign_servers(s, now):
         s.event("raft_foreign_log", peer_id=server_id, address=address)
@@ -178,7 +178,7 @@ def foreign_servers(s: State, now: float) -> list[str]:
 
 # -- yielding ---------------------------------------------------------------------------------------------------
 def _is_sole_voter(s: State) -> bool:
-    return len(s.voting()) == 1 and is_voter(s.latest, s.me.id)
+    return len(s.current_voters()) == 1 and is_voter(s.latest, s.me.id)
 
 
 def _weigh_claim(s: State, request: RaftRequest, claim: Claim, now: float) -> None:
@@ -203,7 +203,7 @@ def _is_outranked(s: State, request: RaftRequest, claim: Claim) -> bool:
     No single criterion is safe. A lone production server may meet a new test cluster, and a server that bootstrapped by
     mistake may have a wrong clock or may have accepted many writes.
     """
-    has_more_voters = claim.voters > len(s.voting())
+    has_more_voters = claim.voters > len(s.current_voters())
     is_older = bool(request.log_id and s.log_id) and (request.log_id or b"") < s.log_id
     is_longer = claim.last_index > s.log.last
     return has_more_voters + is_older + is_longer >= 2

@@ -14,7 +14,7 @@ from pyconsul_agent.raft.state import Peer, State
 from pyconsul_agent.raft.types import LEADING
 
 
-def acknowledged(peer: Peer, sequence: int, sent_at: float) -> None:
+def record_ack(peer: Peer, sequence: int, sent_at: float) -> None:
     """Record that the peer accepted us as leader in the request `sequence`, which was sent at `sent_at`."""
     peer.leased_at = max(peer.leased_at, sent_at)
     peer.acknowledged = max(peer.acknowledged, sequence)
@@ -29,7 +29,7 @@ def own_entry_committed(s: State) -> bool:
     return s.role is LEADING and s.commit_index >= s.term_start and not s.unproven
 
 
-def valid(s: State, now: float) -> bool:
+def is_valid(s: State, now: float) -> bool:
     """Return whether a read may be served: we know every acknowledged write, and no other server can be leader."""
     return own_entry_committed(s) and has_no_rival(s, now)
 
@@ -49,7 +49,9 @@ def _end(s: State, now: float) -> float:
     """Return when the lease expires, given the heartbeats accepted so far. Later heartbeats can only extend it."""
     if _alone(s):
         return math.inf
-    since = quorum_value([now if server.id == s.me.id else s.peers[server.id].leased_at for server in s.voting()])
+    since = quorum_value(
+        [now if server.id == s.me.id else s.peers[server.id].leased_at for server in s.current_voters()]
+    )
     return since + min(s.config.read_lease_s, s.config.heartbeat_timeout_s)
 
 
@@ -58,12 +60,14 @@ def step(s: State) -> None:
     if not s.verifies or not own_entry_committed(s):
         return
     top = s.sequence
-    proved = quorum_value([top if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.voting()])
+    proved = quorum_value(
+        [top if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.current_voters()]
+    )
     while s.verifies and (s.verifies[0][1] < proved or _alone(s)):
         ticket, _ = s.verifies.popleft()
         s.answer(ticket, s.commit_index)
 
 
 def _alone(s: State) -> bool:
-    voting = s.voting()
+    voting = s.current_voters()
     return len(voting) == 1 and voting[0].id == s.me.id

@@ -15,7 +15,7 @@ from pyconsul_agent.raft.types import InitialState, LogReader
 from pyconsul_agent.structs.raft import LogEntry
 
 
-def size_of(entry: LogEntry) -> int:
+def entry_size(entry: LogEntry) -> int:
     """Return the number of bytes that an entry counts toward size limits."""
     return len(entry.data or b"") + len(entry.extensions or b"") + 64
 
@@ -53,7 +53,7 @@ class Log:
         self.stable = self.last
         """The index of the last durable entry.
 
-        It increases in `stored` and `reset`, and decreases only on truncation.
+        It increases in `mark_stable` and `reset`, and decreases only on truncation.
         """
         self.offset = self.last + 1
         self._storing = self.stable
@@ -89,9 +89,9 @@ class Log:
         return chunk
 
     def bytes_of(self, entries: Sequence[LogEntry]) -> int:
-        """Return the total `size_of` for a run of entries that `entries` returned."""
+        """Return the total `entry_size` for a run of entries that `entries` returned."""
         if not entries or entries[0].index < self.offset:
-            return sum(map(size_of, entries))
+            return sum(map(entry_size, entries))
         return sum(self._sizes[entries[0].index - self.offset : entries[-1].index + 1 - self.offset])
 
     def unstable(self) -> tuple[LogEntry, ...]:
@@ -103,7 +103,7 @@ class Log:
         """Add one entry right after the last one."""
         assert entry.index == self.last + 1, (entry.index, self.last)
         assert entry.term >= self.last_term, (entry.term, self.last_term)
-        size = size_of(entry)
+        size = entry_size(entry)
         self._entries.append(entry)
         self._sizes.append(size)
         self._bytes += size
@@ -130,11 +130,11 @@ class Log:
         self.stable = min(self.stable, self.last)
         self._storing = min(self._storing, self.last)
 
-    def storing(self) -> None:
+    def mark_storing(self) -> None:
         """Record that all current entries were passed to the driver for storing."""
         self._storing = self.last
 
-    def stored(self, index: int) -> None:
+    def mark_stable(self, index: int) -> None:
         """Mark entries up to `index` as durable, except those truncated since the write began."""
         self.stable = max(self.stable, min(index, self._storing))
 

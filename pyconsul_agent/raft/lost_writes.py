@@ -14,7 +14,7 @@ from pyconsul_agent.structs.raft import AppendEntriesRequest, InstallSnapshotReq
 CONFLICT = "entry conflicts with a committed one"
 
 
-def refuses(s: State, request: AppendEntriesRequest | InstallSnapshotRequest) -> bool:
+def should_reject_leader(s: State, request: AppendEntriesRequest | InstallSnapshotRequest) -> bool:
     """Return whether this request, or an earlier one of its term, shows that the leader lacks a committed entry."""
     if s.lost_writes is not None and s.lost_writes.term == request.term:
         return True

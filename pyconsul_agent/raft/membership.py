@@ -24,20 +24,20 @@ from pyconsul_agent.wire import msgpack
 
 
 # -- configurations follow the log ------------------------------------------------------------------------------
-def took_effect(s: State, index: int, configuration: Configuration) -> None:
+def apply_configuration(s: State, index: int, configuration: Configuration) -> None:
     """Put a newly appended configuration entry into effect."""
     assert index > s.latest_index, (index, s.latest_index)
     s.configurations.append((index, configuration))
-    s.no_peers_told = False
+    s.logged_no_peers = False
 
 
-def truncated(s: State, index: int) -> None:
+def on_log_truncated(s: State, index: int) -> None:
     """Revert to the configuration before `index`, after the log was truncated there."""
     while s.configurations and s.configurations[-1][0] >= index:
         s.configurations.pop()
 
 
-def committed(s: State) -> None:
+def on_commit(s: State) -> None:
     """Forget the configurations that a newer committed one has replaced."""
     while len(s.configurations) > 1 and s.configurations[1][0] <= s.commit_index:
         s.configurations.pop(0)
@@ -81,12 +81,12 @@ def bootstrap(s: State, configuration: Configuration, now: float) -> None:
     s.hard_dirty = True
     s.complete_log()
     s.log.append(LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=msgpack.encode(configuration)))
-    took_effect(s, 1, configuration)
+    apply_configuration(s, 1, configuration)
     s.event("raft_bootstrap", peers=[server.address for server in servers_of(configuration)])
 
 
 # -- changes ----------------------------------------------------------------------------------------------------
-def change(s: State, wanted: Change, now: float) -> int:
+def queue_change(s: State, wanted: Change, now: float) -> int:
     """Queue a membership change and return its ticket."""
     ticket = s.new_ticket()
     if s.role is not Role.LEADER:
@@ -106,7 +106,7 @@ def step(s: State, now: float) -> None:
         ticket, wanted, until = s.changes[0]
         try:
             configuration = next_configuration(s.latest, s.latest_index, wanted)
-            if len(voters(configuration)) < len(s.voting()) and not _can_decide(s, configuration, now):
+            if len(voters(configuration)) < len(s.current_voters()) and not _can_decide(s, configuration, now):
                 if now < until:
                     return
                 raise CannotBeSpared
@@ -117,7 +117,7 @@ def step(s: State, now: float) -> None:
         s.changes.popleft()
         data = msgpack.encode(configuration)
         entry = replication.append(s, EntryType.CONFIGURATION, data)
-        took_effect(s, entry.index, configuration)
+        apply_configuration(s, entry.index, configuration)
         replication.sync_peers(s, now, entry.index)
         s.tickets.append(Ticket(entry.index, ticket, len(data)))
         s.tickets_bytes += len(data)
@@ -135,7 +135,7 @@ def _can_decide(s: State, configuration: Configuration, now: float) -> bool:
     wait for it, even if the removed server returns and would have completed the old quorum.
     """
     voting = voters(configuration)
-    there = [server for server in voting if server.id == s.me.id or replication.answers(s, server.id, now)]
+    there = [server for server in voting if server.id == s.me.id or replication.is_following(s, server.id, now)]
     return len(there) >= quorum_size(len(voting))
 
 
@@ -182,7 +182,7 @@ def _put(
         servers[place] = replace(server, suffrage=int(suffrage))
 
 
-def restart_allowed(s: State) -> None:
+def check_restart_allowed(s: State) -> None:
     """Raise RestoredWhileCommitting unless the latest configuration is committed, as a user restore requires."""
     if s.latest_index > s.commit_index:
         raise RestoredWhileCommitting(

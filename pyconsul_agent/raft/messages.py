@@ -49,7 +49,7 @@ def heartbeat(s: State, *, with_claim: bool = False) -> AppendEntriesRequest:
         **header(s),
         term=s.term,
         leader=s.address_bytes,
-        claim=Claim(voters=len(s.voting()), last_index=s.log.last) if with_claim else None,
+        claim=Claim(voters=len(s.current_voters()), last_index=s.log.last) if with_claim else None,
         committed=s.committed,
     )
 
@@ -96,11 +96,11 @@ def configuration_in(entry: LogEntry) -> Configuration | None:
     if entry.type == EntryType.CONFIGURATION:
         return msgpack.decode(Configuration, entry.data or b"")
     if entry.type in (EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED):
-        return old_peers(entry.data or b"")
+        return decode_legacy_peers(entry.data or b"")
     return None
 
 
-def old_peers(data: bytes) -> Configuration:
+def decode_legacy_peers(data: bytes) -> Configuration:
     """Decode a peer list of protocols 0 and 1: an array of "ip:port", which are also the IDs. Raises DecodeError."""
     listed = msgpack.decode(list[str], data)
     if not isinstance(listed, list):

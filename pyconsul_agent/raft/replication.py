@@ -17,7 +17,7 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.raft import identity, lease, messages
 from pyconsul_agent.raft.quorum import is_voter, quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower
-from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, Fitness, Peer, Sent, State
+from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, InflightRequest, LeaderHealth, Peer, State
 from pyconsul_agent.raft.types import ANOTHER_LEADER, ANOTHER_LOG, Role
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
@@ -46,7 +46,7 @@ def start(s: State, now: float) -> None:
     s.leader_address, s.leader_id = s.me.address, s.me.id
     s.term_start, s.released = s.log.last + 1, s.log.last
     s.peers.clear()
-    s.fitness, s.outranked = Fitness(), False
+    s.fitness, s.outranked = LeaderHealth(), False
     s.awaited_commit = s.current_at = s.lost_writes = None
     s.complete_log()
     sync_peers(s, now)
@@ -92,7 +92,7 @@ def sync_peers(s: State, now: float, appended: int = 0) -> None:
 
 def advance_commit(s: State) -> bool:
     """Commit up to the highest entry of our term that a quorum has stored. Return whether anything was committed."""
-    voting = s.voting()
+    voting = s.current_voters()
     if not voting:
         return False
     index = quorum_value([s.log.stable if server.id == s.me.id else s.peers[server.id].match for server in voting])
@@ -147,7 +147,7 @@ def _choose_resting(s: State, now: float) -> None:
         peer.rests_until = 0.0
     if now >= s.busy_at + config.spare_pause_s or s.transfer is not None:
         return
-    voting = s.voting()
+    voting = s.current_voters()
     others = [s.peers[server.id] for server in voting if server.id != s.me.id]
     others.sort(key=attrgetter("match", "acknowledged"))
     for peer in others[: len(voting) - quorum_size(len(voting))]:
@@ -214,7 +214,7 @@ def _send_entries(s: State, peer: Peer, now: float) -> bool:
         assert entries, f"stored entry {peer.next} is missing"
     digest = None if peer.pipelining else identity.stored_digest(s, previous)
     sequence = s.request(peer.server, messages.append(s, previous, previous_term, entries, digest))
-    sent = Sent(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))
+    sent = InflightRequest(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))
     peer.appends[sequence] = sent
     peer.appends_bytes += sent.size
     peer.served_at = now
@@ -231,7 +231,7 @@ def _send_snapshot(s: State, peer: Peer, now: float) -> None:
     sequence = s.request(peer.server, messages.install_snapshot(s, meta), snapshot_id=meta.id)
     peer.appends.clear()
     peer.appends_bytes = 0
-    peer.appends[sequence] = Sent(meta.index, meta.index, 0, now)
+    peer.appends[sequence] = InflightRequest(meta.index, meta.index, 0, now)
     peer.snapshot_sequence = sequence
 
 
@@ -241,7 +241,7 @@ def _forget(s: State, peer: Peer) -> None:
 
 
 # -- responses --------------------------------------------------------------------------------------------------
-def replied(s: State, sequence: int, reply: RaftResponse | str | None, now: float) -> bool:
+def handle_reply(s: State, sequence: int, reply: RaftResponse | str | None, now: float) -> bool:
     """Handle the response to a request sent in the current term. Return False if `sequence` is unknown."""
     for peer in s.peers.values():
         if sequence in peer.heartbeats:
@@ -259,7 +259,7 @@ def _unless_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now:
         return reply
     if reply == ANOTHER_LOG:
         peer.is_foreign, peer.match = True, 0
-        identity.met_foreign(s, peer.server.id, peer.server.address, now)
+        identity.record_foreign_server(s, peer.server.id, peer.server.address, now)
     return None if reply in (ANOTHER_LOG, ANOTHER_LEADER) else reply
 
 
@@ -272,9 +272,9 @@ def _heartbeat_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse 
     if isinstance(reply, AppendEntriesResponse) and reply.term > s.term:
         _outranked(s, reply.term, now)
         return
-    contact(peer, now)
+    record_contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
-        lease.acknowledged(peer, sequence, at)
+        lease.record_ack(peer, sequence, at)
         peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
         peer.last_log = reply.last_log
         s.fitness.has_complaints |= reply.cannot_connect
@@ -317,7 +317,7 @@ def _logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
     peer.is_foreign, peer.lacks_log_id = False, not reply.log_id
     s.foreign.pop(peer.server.id, None)
     if is_voter(s.latest, peer.server.id):
-        identity.adopt(s, reply.log_id)
+        identity.adopt_log_id(s, reply.log_id)
 
 
 def _outranked(s: State, term: int, now: float) -> None:
@@ -331,14 +331,14 @@ def _outranked(s: State, term: int, now: float) -> None:
         s.trusted_contact, s.timer_at = None, now
 
 
-def _accepted(s: State, peer: Peer, sequence: int, sent: Sent, now: float) -> None:
+def _accepted(s: State, peer: Peer, sequence: int, sent: InflightRequest, now: float) -> None:
     peer.failures, peer.retry_at = 0, now
     peer.match = max(peer.match, sent.last)
     peer.next = max(peer.next, sent.last + 1)
-    lease.acknowledged(peer, sequence, sent.at)
+    lease.record_ack(peer, sequence, sent.at)
 
 
-def _refused(s: State, peer: Peer, sent: Sent, reply: AppendEntriesResponse, now: float) -> None:
+def _refused(s: State, peer: Peer, sent: InflightRequest, reply: AppendEntriesResponse, now: float) -> None:
     _leave_pipeline(s, peer)
     peer.match = min(peer.match, reply.last_log)  # it may have lost entries that it had acknowledged
     peer.next = max(min(sent.previous, reply.last_log + 1), 1)
@@ -348,7 +348,7 @@ def _refused(s: State, peer: Peer, sent: Sent, reply: AppendEntriesResponse, now
     peer.retry_at = now + backoff(s, peer.failures)
 
 
-def _failed(s: State, peer: Peer, sent: Sent, now: float) -> None:
+def _failed(s: State, peer: Peer, sent: InflightRequest, now: float) -> None:
     if peer.leaving_index:
         _forget(s, peer)
         return
@@ -369,7 +369,7 @@ def _leave_pipeline(s: State, peer: Peer) -> None:
     peer.commit_sent = peer.commit_known
 
 
-def answers(s: State, server_id: str, now: float) -> bool:
+def is_following(s: State, server_id: str, now: float) -> bool:
     """Return whether this server's recent responses show that it follows us."""
     peer = s.peers.get(server_id)
     return peer is not None and not peer.heartbeat_failures and now - peer.leased_at < s.config.heartbeat_timeout_s
@@ -377,32 +377,32 @@ def answers(s: State, server_id: str, now: float) -> bool:
 
 def is_replica(s: State, server_id: str, now: float) -> bool:
     """Return whether this server follows us, has accepted our log, and has lost no entry that it acknowledged."""
-    if not answers(s, server_id, now):
+    if not is_following(s, server_id, now):
         return False
     peer = s.peers[server_id]
     return peer.match > 0 and peer.log_state == LogState.COMPLETE
 
 
-def contact(peer: Peer, now: float) -> None:
+def record_contact(peer: Peer, now: float) -> None:
     """Record a response from the peer, and end its backoff."""
     peer.contact = now
-    reachable(peer, now)
+    on_peer_reachable(peer, now)
 
 
-def reachable(peer: Peer, now: float) -> None:
+def on_peer_reachable(peer: Peer, now: float) -> None:
     """End the peer's backoff. This does not count as a response, so it does not contribute to a quorum."""
     peer.failures = 0
     peer.retry_at = min(peer.retry_at, now)
     _heartbeats_resume(peer, now)
 
 
-def heard_from(s: State, request: RaftRequest, now: float) -> None:
+def on_peer_request(s: State, request: RaftRequest, now: float) -> None:
     """End the backoff of a peer that sent us a request. Raft 1.3 sends no ID, so the address is matched too."""
     address = request.addr or getattr(request, "candidate", None) or getattr(request, "leader", None) or b""
     for peer in s.peers.values():
         same = peer.server.address.encode() == address or peer.server.id.encode() == request.id
         if same and (peer.failures or peer.heartbeat_failures):
-            reachable(peer, now)
+            on_peer_reachable(peer, now)
 
 
 def _heartbeats_resume(peer: Peer, now: float) -> None:
@@ -442,7 +442,7 @@ def deadline(s: State) -> float:
 
 def quorum_contact(s: State, now: float) -> float:
     """Return the time of the last contact with a quorum of voters, using `now` for this server."""
-    voting = s.voting()
+    voting = s.current_voters()
     if not voting:
         return now
     return quorum_value([now if server.id == s.me.id else s.peers[server.id].contact for server in voting])

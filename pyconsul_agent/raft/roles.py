@@ -34,7 +34,7 @@ def set_leader(s: State, address: bytes, server_id: bytes) -> None:
         s.leader_id = server_id.decode("utf-8", "replace") if server_id else known
 
 
-def heard_leader(s: State, now: float) -> None:
+def record_leader_contact(s: State, now: float) -> None:
     """Record that we accepted a request from the leader, which renews its lease and cancels our campaign."""
     s.last_contact = s.trusted_contact = now
     s.bound_until = now + s.config.read_lease_s

@@ -23,14 +23,14 @@ from pyconsul_agent.raft.types import InitialState, Role
 from pyconsul_agent.structs.raft import SnapshotMeta
 
 
-def taken(s: State, meta: SnapshotMeta, keep_after: int = 0) -> None:
+def on_snapshot_taken(s: State, meta: SnapshotMeta, keep_after: int = 0) -> None:
     """Compact the log after a snapshot is durable, keeping `trailing_logs` entries for slow followers.
 
     Entries up to `keep_after` are not kept for them, because the later ones are large enough.
     """
     if meta.index <= s.log.snapshot_index:
         return  # a newer snapshot was installed while this one was being written
-    assert meta.index <= s.handed, (meta.index, s.handed)
+    assert meta.index <= s.applying_index, (meta.index, s.applying_index)
     assert s.log.term(meta.index) == meta.term, (meta.index, meta.term)
     s.snapshot = meta
     s.log.snapshot_index, s.log.snapshot_term = meta.index, meta.term
@@ -43,7 +43,7 @@ def begin_restore(s: State) -> SnapshotMeta:
         raise NotLeader()
     if s.restoring:
         raise RestoredWhileCommitting()
-    membership.restart_allowed(s)
+    membership.check_restart_allowed(s)
     s.restoring = True
     return SnapshotMeta(
         index=s.log.last + 1,
@@ -53,7 +53,7 @@ def begin_restore(s: State) -> SnapshotMeta:
     )
 
 
-def restored(s: State, meta: SnapshotMeta | None) -> bool:
+def finish_restore(s: State, meta: SnapshotMeta | None) -> bool:
     """Finish a restore by emptying the log, so that followers need the snapshot. Return False if it was aborted."""
     if not s.restoring or s.role is not Role.LEADER:
         return False
@@ -67,7 +67,7 @@ def restored(s: State, meta: SnapshotMeta | None) -> bool:
     s.tickets_bytes = 0
     s.log.reset(meta.index, meta.term)
     s.snapshot = meta
-    s.commit_index = s.handed = s.unproven = meta.index
+    s.commit_index = s.applying_index = s.unproven = meta.index
     return True
 
 
@@ -76,19 +76,19 @@ def load(s: State, initial: InitialState) -> None:
     snapshot = initial.snapshot
     s.snapshot = snapshot
     s.configurations = []
-    s.commit_index = s.handed = s.unproven = 0
+    s.commit_index = s.applying_index = s.unproven = 0
     s.committed_before_start = min(initial.committed, s.log.last)
     if snapshot is not None:
         s.configurations.append((snapshot.configuration_index, snapshot.configuration))
-        s.commit_index = s.handed = snapshot.index
+        s.commit_index = s.applying_index = snapshot.index
         s.unproven = snapshot.index if initial.unproven else 0
     for index, configuration in initial.configurations:
         if index > s.latest_index and index <= s.log.last:
             s.configurations.append((index, configuration))
-    membership.committed(s)
+    membership.on_commit(s)
 
 
-def reverted(s: State, initial: InitialState) -> None:
+def on_restore_reverted(s: State, initial: InitialState) -> None:
     """Reload the state from `initial`, after storage has discarded the restored snapshot."""
     s.reverting = s.revert_given = s.settle = False
     lost = s.unproven

@@ -14,16 +14,16 @@ from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.raft.types import (
-    Answer,
     Change,
     Event,
     InstallSnapshot,
     LostWrites,
     Outgoing,
-    Refusal,
     Reply,
     Request,
     Role,
+    TicketResult,
+    VoteRejection,
 )
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.raft import (
@@ -41,7 +41,7 @@ VERIFIES_MAX = 65536
 HEARTBEATS_IN_FLIGHT_MAX = 8
 
 
-class Sent(MutableRecord):
+class InflightRequest(MutableRecord):
     """An AppendEntries or InstallSnapshot request in flight."""
 
     previous: int
@@ -59,7 +59,7 @@ class Sent(MutableRecord):
     If it is accepted, the lease is extended from this time, not from when the response arrives.
     """
     size: int = 0
-    """The total size of the request's entries, as measured by `log.size_of`."""
+    """The total size of the request's entries, as measured by `log.entry_size`."""
 
 
 class Peer(MutableRecord):
@@ -91,7 +91,7 @@ class Peer(MutableRecord):
     Pipelining starts when an AppendEntries is accepted, and stops at the next rejection, failure or snapshot. Otherwise
     the leader is probing, and `appends` contains at most one request.
     """
-    appends: dict[int, Sent] = field(default_factory=dict)
+    appends: dict[int, InflightRequest] = field(default_factory=dict)
     """The requests in flight, by sequence number.
 
     Cleared when one of them is rejected or fails, so that later replies are ignored.
@@ -156,7 +156,7 @@ class Peer(MutableRecord):
     """Whether the peer's last response reported that its log belongs to another cluster."""
 
 
-class Fitness(MutableRecord):
+class LeaderHealth(MutableRecord):
     """The health of this leader's commits, disk and port, as tracked by `handover` during one term of leadership."""
 
     timed_index: int = 0
@@ -209,7 +209,7 @@ class Transfer(MutableRecord):
     """`State.stalls` if the reason is that nothing commits, or 0. The target then need not have our whole log."""
 
 
-class Installing(MutableRecord):
+class PendingSnapshot(MutableRecord):
     """A received snapshot that is being installed."""
 
     effect: InstallSnapshot
@@ -313,14 +313,14 @@ class State(MutableRecord):
     """Set while we refuse the entries and snapshots of a leader that lacks committed entries."""
     caught_up_at: int = 0
     """The commit index at which this server first caught up with the cluster after startup, or 0."""
-    handed: int = 0
+    applying_index: int = 0
     """Highest index that the state machine was given, in `Ready.committed` or as a snapshot."""
     timer_at: float = 0.0
     """When the election timer fires. A leader ignores it."""
     forget_at: float | None = None
     """When to forget a leader whose process is known to be gone; never before `bound_until`. None without such
     evidence."""
-    no_peers_told: bool = False
+    logged_no_peers: bool = False
     """Whether `raft_no_peers` has been logged since the last configuration entry was appended."""
     quick_tries: int = 0
     """The number of remaining campaigns to retry after `election.QUICK_DELAY_S` instead of an election timeout.
@@ -336,7 +336,7 @@ class State(MutableRecord):
     """
     deferred: bool = False
     """Whether this leaving server has already postponed a campaign since it last heard from a leader."""
-    installing: Installing | None = None
+    installing: PendingSnapshot | None = None
     """The snapshot that is being installed, if any.
 
     During the installation, we reject entries and other snapshots, and do not campaign.
@@ -364,7 +364,7 @@ class State(MutableRecord):
     """The LogState of each other voter in `votes` that may have lost entries, by voter ID."""
     vote_requests: dict[int, str] = field(default_factory=dict)
     """The voter IDs of this election's vote requests, by sequence number."""
-    refusals: dict[str, Refusal] = field(default_factory=dict)
+    refusals: dict[str, VoteRejection] = field(default_factory=dict)
     """Each voter's most recent refusal since we last had a leader, by voter ID. Used only for diagnostics."""
     from_transfer: bool = False
     """Whether this campaign was started by a TimeoutNow.
@@ -378,7 +378,7 @@ class State(MutableRecord):
     Only entries from this index onward are committed by counting replicas. Reads and membership changes wait until
     `commit_index >= term_start`.
     """
-    fitness: Fitness = field(default_factory=Fitness)
+    fitness: LeaderHealth = field(default_factory=LeaderHealth)
     stalls: int = 0
     """How many leaders in a row have handed over because they could not commit, the last one at `stalled_at`."""
     stalled_at: float = float("-inf")
@@ -398,8 +398,8 @@ class State(MutableRecord):
     leader.
     """
     tickets: deque[Ticket] = field(default_factory=deque)
-    """Callers waiting for their entries, by ascending index, all above `handed`. When leadership ends, those at or
-    below `commit_index` stay and the others fail."""
+    """Callers waiting for their entries, by ascending index, all above `applying_index`. When leadership ends, those at
+    or below `commit_index` stay and the others fail."""
     tickets_bytes: int = 0
     """The sum of `size` over `tickets`."""
     changes: deque[tuple[int, Change, float]] = field(default_factory=deque)
@@ -451,12 +451,12 @@ class State(MutableRecord):
     """Messages that can be sent immediately: the next `Ready.before_sync`."""
     after: list[Outgoing] = field(default_factory=list)
     """Messages that can be sent only after all earlier changes are durable."""
-    answers: list[Answer] = field(default_factory=list)
+    answers: list[TicketResult] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
     """The cache for `lease.has_no_rival`: a term, a configuration, and the lease expiry computed for them."""
     _voting: tuple[Configuration, list[Server]] | None = None
-    """The cached result of `voting`, which is valid while its configuration is the same object as `latest`."""
+    """The cached result of `current_voters`, which is valid while its configuration is the same object as `latest`."""
 
     # -- views --------------------------------------------------------------------------------------------------
     @property
@@ -495,7 +495,7 @@ class State(MutableRecord):
             self.log_state = LogState.COMPLETE
             self.standing_dirty = True
 
-    def voting(self) -> list[Server]:
+    def current_voters(self) -> list[Server]:
         """Return the voters of the latest configuration. The list is cached and must not be modified."""
         latest = self.latest
         if self._voting is None or self._voting[0] is not latest:
@@ -532,4 +532,4 @@ class State(MutableRecord):
 
     def answer(self, ticket: int, index: int = 0, error: RaftError | Exception | None = None) -> None:
         """Resolve a ticket with an index or an error."""
-        self.answers.append(Answer(ticket, index, error))
+        self.answers.append(TicketResult(ticket, index, error))

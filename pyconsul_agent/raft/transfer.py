@@ -56,7 +56,7 @@ def tick(s: State, now: float) -> None:
         _fail(s, "leadership transfer timeout")
 
 
-def replied(s: State, sequence: int, error: str | None, now: float) -> bool:
+def handle_reply(s: State, sequence: int, error: str | None, now: float) -> bool:
     """Handle the response to our TimeoutNow. If it was lost, keep waiting: the target may still have acted on it."""
     if s.transfer is None or s.transfer.sequence != sequence:
         return False
@@ -68,7 +68,7 @@ def replied(s: State, sequence: int, error: str | None, now: float) -> bool:
 
 
 def _ask_next(s: State, transfer: Transfer, now: float) -> None:
-    able = [other for other in transfer.others if is_voter(s.latest, other) and replication.answers(s, other, now)]
+    able = [other for other in transfer.others if is_voter(s.latest, other) and replication.is_following(s, other, now)]
     if able:
         s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:], stalls=transfer.stalls)
     else:

@@ -71,7 +71,7 @@ LEADING = Role.LEADER
 """An alias for the read path: in Python 3.11, looking up an enum member costs as much as three calls."""
 
 
-class Refusal(Record):
+class VoteRejection(Record):
     """A record of a vote request from `asked_in_term` that was denied by a server in `term`."""
 
     asked_in_term: int
@@ -121,7 +121,7 @@ class Reply(Record):
 Outgoing = Request | Reply
 
 
-class Answer(Record, eq=False):
+class TicketResult(Record, eq=False):
     """The result of a ticket. `error` is None on success; a proposal was then committed at `index`."""
 
     ticket: int
@@ -133,8 +133,8 @@ class InstallSnapshot(Record):
     """Replace the log and the state machine with the received snapshot that the driver holds under `token`.
 
     Afterwards the stored log is empty and the next entry is `meta.index` + 1. `meta.id` is empty: the driver's store
-    assigns it. If the snapshot cannot be restored, the driver must change nothing, and must report `Done.installed` as
-    False with the reason.
+    assigns it. If the snapshot cannot be restored, the driver must change nothing, and must report
+    `CompletedWork.installed` as False with the reason.
     """
 
     token: int
@@ -161,7 +161,7 @@ class Ready(Record, eq=False):
     after_sync: tuple[Outgoing, ...] = ()
     committed: tuple[LogEntry, ...] = ()
     """The newly committed entries to apply, in order. Each entry is delivered exactly once per process."""
-    answers: tuple[Answer, ...] = ()
+    answers: tuple[TicketResult, ...] = ()
     events: tuple[Event, ...] = ()
     deadline: float | None = None
     """The latest time at which the driver must call `tick`, in monotonic seconds."""
@@ -180,7 +180,7 @@ class Ready(Record, eq=False):
         )
 
 
-class Done(Record, eq=False):
+class CompletedWork(Record, eq=False):
     """The driver's report of completed work: the highest durable index, and whether an install succeeded."""
 
     stable_index: int = 0

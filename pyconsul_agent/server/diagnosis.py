@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.raft.types import Refusal
+from pyconsul_agent.raft.types import VoteRejection
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
@@ -35,7 +35,7 @@ class DiagnosisInputs(Record, kw_only=True):
     known: Mapping[str, ServerInfo]
     expect: int = 0
     """The server count that `-bootstrap-expect` is waiting for, or 0 if bootstrapping is over or was not requested."""
-    refusals: Mapping[str, Refusal] = field(default_factory=dict)
+    refusals: Mapping[str, VoteRejection] = field(default_factory=dict)
     dial_errors: Mapping[str, str] = field(default_factory=dict)
     remembered: Mapping[str, str] = field(default_factory=dict)
     """The names of previously seen servers by raft ID, because gossip may not know the missing servers yet."""
@@ -109,7 +109,7 @@ def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> D
     )
 
 
-def _refusal(refusal: Refusal) -> str:
+def _refusal(refusal: VoteRejection) -> str:
     if refusal.is_weak:
         return "the voter has lost its log or is new, so a server that has the data must vote too"
     if refusal.term > refusal.asked_in_term:

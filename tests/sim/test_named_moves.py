@@ -331,7 +331,7 @@ def test_a_quorum_that_runs_without_a_leader_is_noticed_and_less_than_a_quorum_i
         soon = LeaderSoon(run.cluster, within_s=10)
         await watch(run, soon)
         with monkeypatch.context() as patch:
-            patch.setattr(election, "may_stand", lambda s: False)
+            patch.setattr(election, "can_campaign", lambda s: False)
             run.cluster.leader.kill()
             with pytest.raises(Violation, match="no leader for 10"):
                 await watch(run, soon)

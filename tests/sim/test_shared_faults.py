@@ -217,7 +217,7 @@ def skip_the_replay(patch):
 
 
 def overlook_lost_writes(patch):
-    patch.setattr(lost_writes, "refuses", lambda state, request: False)
+    patch.setattr(lost_writes, "should_reject_leader", lambda state, request: False)
 
 
 @pytest.mark.long

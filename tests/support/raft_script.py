@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable
 
 from pyconsul_agent.raft.config import RaftConfig
-from pyconsul_agent.raft.types import Answer, Change, Done, HardState, Outgoing, Ready, Reply, Request
+from pyconsul_agent.raft.types import Change, CompletedWork, HardState, Outgoing, Ready, Reply, Request, TicketResult
 from pyconsul_agent.record import MutableRecord, fields, replace
 from pyconsul_agent.sim.raft.invariants import InvariantChecker, Machine, Node
 from pyconsul_agent.structs.raft import (
@@ -346,10 +346,10 @@ class Script:
         if self.judge is not None:
             self.judge.stored(ready.entries)
         self.say(node, f"# {storage_text(ready)}")
-        done = Done(stable_index=node.disk.last)
+        done = CompletedWork(stable_index=node.disk.last)
         if received is not None:
             node.machine = received.copy()
-            done = Done(installed=True, snapshot_id=f"s{received.index}")
+            done = CompletedWork(installed=True, snapshot_id=f"s{received.index}")
         for effect in ready.after_sync:
             self._leave(node, effect)
         raft.advance(done, self.now)
@@ -389,7 +389,7 @@ def entry_text(entry: LogEntry) -> str:
     return f"{entry.index}/{entry.term} {EntryType(entry.type).name.lower()}{data}"
 
 
-def answer_text(answer: Answer) -> str:
+def answer_text(answer: TicketResult) -> str:
     """Format a result as `! ticket 1 ok at 5`, or with its error."""
     return f"! ticket {answer.ticket} " + (
         f"ok at {answer.index}" if answer.error is None else f"error: {answer.error}"

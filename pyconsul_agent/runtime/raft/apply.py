@@ -14,7 +14,7 @@ from typing import Protocol
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.raft.types import Answer
+from pyconsul_agent.raft.types import TicketResult
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 
@@ -50,7 +50,7 @@ class StateMachine(Protocol):
         """Build an empty state, and return a function that swaps it in as for `restore`."""
 
 
-Outcome = tuple[Answer, object]
+Outcome = tuple[TicketResult, object]
 """The result of a ticket and, for a proposal, the state machine's return value."""
 
 
@@ -64,7 +64,7 @@ def index_of(outcome: Outcome) -> int:
 
 class _Batch(MutableRecord):
     committed: tuple[LogEntry, ...]
-    answers: tuple[Answer, ...]
+    answers: tuple[TicketResult, ...]
 
 
 class AppliedBytes:
@@ -115,7 +115,7 @@ class Applier:
         self._queue: deque[_Batch] = deque()
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
-        self._tickets: dict[int, Callable[[Answer, object], None]] = {}
+        self._tickets: dict[int, Callable[[TicketResult, object], None]] = {}
         self._proposals: set[int] = set()
         self._results: dict[int, object] = {}
         self._failure: Exception | None = None
@@ -126,13 +126,13 @@ class Applier:
         self.on_end(ticket, lambda answer, result: pending.set((answer, result)), proposal=proposal)
         return pending
 
-    def on_end(self, ticket: int, ended: Callable[[Answer, object], None], *, proposal: bool = True) -> None:
+    def on_end(self, ticket: int, ended: Callable[[TicketResult, object], None], *, proposal: bool = True) -> None:
         """Register a callback that receives the outcome described in `expect`."""
         self._tickets[ticket] = ended
         if proposal:
             self._proposals.add(ticket)
 
-    def put(self, committed: tuple[LogEntry, ...], answers: tuple[Answer, ...]) -> None:
+    def put(self, committed: tuple[LogEntry, ...], answers: tuple[TicketResult, ...]) -> None:
         """Queue a batch: `committed` is applied first, then the tickets in `answers` are resolved."""
         self.put_count += 1
         self.backlog += len(committed)
@@ -204,7 +204,7 @@ class Applier:
                 await sleep(0)
                 began, count = self._clock.monotonic(), 0
 
-    def _answer(self, answer: Answer) -> None:
+    def _answer(self, answer: TicketResult) -> None:
         result = None
         if answer.ticket in self._proposals:
             self._proposals.discard(answer.ticket)
@@ -229,6 +229,6 @@ class Applier:
         self._progress.set()
         tickets, self._tickets = self._tickets, {}
         for ticket, ended in tickets.items():
-            ended(Answer(ticket, error=error), None)
+            ended(TicketResult(ticket, error=error), None)
         self._proposals.clear()
         self._results.clear()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pyconsul_agent.env.base import Clock, Worker
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, DecodeError, StorageDamaged, StorageError
-from pyconsul_agent.raft.types import Done, InitialState, InstallSnapshot, Ready
+from pyconsul_agent.raft.types import CompletedWork, InitialState, InstallSnapshot, Ready
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
 from pyconsul_agent.runtime.raft.storage import RaftStorage
@@ -88,14 +88,14 @@ class Persister:
         finally:
             await source.close()
 
-    async def store(self, ready: Ready, applier: Applier, position: int) -> Done:
+    async def store(self, ready: Ready, applier: Applier, position: int) -> CompletedWork:
         """Perform the writes of `ready`. `position` is the number of batches queued before it. Raises StorageError."""
         async with self.lock:
             if ready.install is not None:
                 return await self._install(ready, ready.install, applier, position)
             return await (self._revert(ready, applier, position) if ready.revert else self._commit(ready))
 
-    async def _commit(self, ready: Ready) -> Done:
+    async def _commit(self, ready: Ready) -> CompletedWork:
         began = self._now()
         await self.storage.commit(
             hard_state=ready.hard_state,
@@ -110,9 +110,9 @@ class Persister:
             self.stable_index = min(self.stable_index, ready.truncate_from - 1)
         if ready.entries:
             self.stable_index = ready.entries[-1].index
-        return Done(stable_index=self.stable_index)
+        return CompletedWork(stable_index=self.stable_index)
 
-    async def _install(self, ready: Ready, install: InstallSnapshot, applier: Applier, position: int) -> Done:
+    async def _install(self, ready: Ready, install: InstallSnapshot, applier: Applier, position: int) -> CompletedWork:
         await self.restored.wait()
         await applier.drained(position)
         sink = self.sinks.pop(install.token)
@@ -128,7 +128,7 @@ class Persister:
                 await self.storage.commit(hard_state=ready.hard_state)
             reason = f"failed to restore snapshot {name}: {error}"
             self._log.error("raft snapshot refused", error=reason)
-            return Done(stable_index=self.stable_index, installed=False, install_error=reason)
+            return CompletedWork(stable_index=self.stable_index, installed=False, install_error=reason)
         if install.unproven:
             await self.storage.commit(hard_state=ready.hard_state, restored=sink.meta)
             await sink.publish()
@@ -141,9 +141,9 @@ class Persister:
         self.stable_index = meta.index
         self._meter.rare("raft.fsm.restore", self._now() - began)
         self._log.info("raft snapshot installed", id=name, index=meta.index, bytes=sink.meta.size)
-        return Done(stable_index=meta.index, installed=True, snapshot_id=name)
+        return CompletedWork(stable_index=meta.index, installed=True, snapshot_id=name)
 
-    async def _revert(self, ready: Ready, applier: Applier, position: int) -> Done:
+    async def _revert(self, ready: Ready, applier: Applier, position: int) -> CompletedWork:
         """Revert a restore that was never committed; see raft.snapshotting."""
         await self.restored.wait()
         await applier.drained(position)
@@ -157,7 +157,7 @@ class Persister:
             switch()
         applier.jump(index, term)
         self.stable_index = max(before.last_index, index)
-        return Done(stable_index=self.stable_index, reverted=before)
+        return CompletedWork(stable_index=self.stable_index, reverted=before)
 
     async def close(self) -> None:
         """Discard the snapshots that were not installed, and close the storage."""

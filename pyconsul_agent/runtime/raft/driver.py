@@ -26,7 +26,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import LEADING, Answer, Change, Event, LostWrites, Outgoing, Ready, Reply
+from pyconsul_agent.raft.types import LEADING, Change, Event, LostWrites, Outgoing, Ready, Reply, TicketResult
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_of
@@ -126,7 +126,7 @@ class RaftNode(RaftStatus):
         self._stored = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
         self._requests = OpenRequests()
-        self._unproven: list[PendingResult[Answer]] = []
+        self._unproven: list[PendingResult[TicketResult]] = []
         self._admission = Admission()
         self._watch = LeadershipWatch()
         self._observed = Configuration()
@@ -184,7 +184,7 @@ class RaftNode(RaftStatus):
         self._policy, self._config = policy, replace(self._config, trailing_logs=trailing_logs)
         if self.running:
             self._snapshotter.follow(policy)
-            self._raft.keep_trailing(trailing_logs)
+            self._raft.set_trailing_logs(trailing_logs)
 
     def note_free_space(self, free_bytes: int) -> None:
         """Keep the log small enough for a disk with this much free space."""
@@ -304,7 +304,7 @@ class RaftNode(RaftStatus):
         return True
 
     def _proposal_ended(
-        self, ended: Callable[[object, float], None], size: int, began: float, answer: Answer, result: object
+        self, ended: Callable[[object, float], None], size: int, began: float, answer: TicketResult, result: object
     ) -> None:
         self._admission.release(1, size)
         seconds = self._clock.monotonic() - began
@@ -327,7 +327,7 @@ class RaftNode(RaftStatus):
         self._meter.verified.add()
         if not self._unproven:
             self._loop.call_soon(self._begin_round)
-        pending: PendingResult[Answer] = PendingResult(self._loop)
+        pending: PendingResult[TicketResult] = PendingResult(self._loop)
         self._unproven.append(pending)
         await self._applier.reached(index_of((await pending, None)))
 
@@ -335,7 +335,7 @@ class RaftNode(RaftStatus):
         """Start one heartbeat round for all `verify` calls of this event loop iteration, after the last of them."""
         waiting, self._unproven = self._unproven, []
 
-        def ended(answer: Answer, _: object) -> None:
+        def ended(answer: TicketResult, _: object) -> None:
             for pending in waiting:
                 pending.set(answer)
 
@@ -343,7 +343,7 @@ class RaftNode(RaftStatus):
             self._applier.on_end(self._raft.verify(self._clock.boottime()), ended, proposal=False)
             self.kick()
         else:
-            ended(Answer(0, error=RaftError(SHUT_DOWN)), None)
+            ended(TicketResult(0, error=RaftError(SHUT_DOWN)), None)
 
     async def bootstrap(self, configuration: Configuration) -> None:
         """Store a new server's first configuration. Raises ValueError if it has any state."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import LEADING, Refusal, Role
+from pyconsul_agent.raft.types import LEADING, Role, VoteRejection
 from pyconsul_agent.runtime.raft.apply import Applier
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
@@ -136,7 +136,7 @@ class RaftStatus:
         return self._raft.role
 
     @property
-    def refusals(self) -> Mapping[str, Refusal]:
+    def refusals(self) -> Mapping[str, VoteRejection]:
         """The servers that refused us a vote since a leader was last known, by ID."""
         return self._raft.refusals
 

@@ -16,13 +16,13 @@ from collections.abc import Callable
 from pyconsul_agent.errors import NotLeader, RestoredWhileCommitting
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import (
-    Answer,
     Change,
-    Done,
+    CompletedWork,
     Outgoing,
     Reply,
     Request,
     Role,
+    TicketResult,
 )
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.sim.raft.invariants import InvariantChecker, Machine, Node, require
@@ -192,7 +192,7 @@ class Simulation:
         ready, raft = node.storing, node.raft
         assert ready is not None and raft is not None
         node.storing = None
-        done = Done(stable_index=ready.entries[-1].index if ready.entries else 0)
+        done = CompletedWork(stable_index=ready.entries[-1].index if ready.entries else 0)
         received = node.streams.pop(ready.install.token) if ready.install else None
         restored = node.disk.snapshot, node.disk.state
         node.disk.store(ready, received)
@@ -200,18 +200,18 @@ class Simulation:
             self.judge.settled(node, restored[0], restored[1])
         if ready.revert:
             node.machine, node.seen = node.disk.state.copy(), (0, 0)
-            done = Done(reverted=node.disk.initial())
+            done = CompletedWork(reverted=node.disk.initial())
         self.judge.stored(ready.entries)
         if received is not None:
             require(received.index > node.machine.index, "state machine goes backwards", node.id, received.index)
             node.machine = received.copy()
-            done = Done(installed=True, snapshot_id=f"s{received.index}")
+            done = CompletedWork(installed=True, snapshot_id=f"s{received.index}")
         for effect in ready.after_sync:
             self.leave(node, effect)
         raft.advance(replace(done, stable_index=max(done.stable_index, node.disk.last)), self.now)
         self.pump(node)
 
-    def answered(self, node: Node, answer: Answer) -> None:
+    def answered(self, node: Node, answer: TicketResult) -> None:
         """Check the result of a completed read or write."""
         what, floor = node.asked.pop(answer.ticket, ("", 0))
         if answer.error is not None:

@@ -4,7 +4,7 @@ import random
 
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import Done, Reply, Request, Role
+from pyconsul_agent.raft.types import CompletedWork, Reply, Request, Role
 from pyconsul_agent.sim.raft.invariants import Disk, Machine
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -46,14 +46,14 @@ class One:
             self.answers.update({answer.ticket: answer for answer in ready.answers})
             self.events += [event.name for event in ready.events]
             if ready.must_sync:
-                done = Done(
+                done = CompletedWork(
                     installed=installed if ready.install else None, install_error="failed to restore snapshot x"
                 )
                 if not ready.install or installed:
                     self.disk.store(ready, Machine(9))
                 self.sent += ready.after_sync
                 reverted = self.disk.initial() if ready.revert else None
-                done = Done(self.disk.last, done.installed, done.install_error, "snap", reverted)
+                done = CompletedWork(self.disk.last, done.installed, done.install_error, "snap", reverted)
                 self.raft.advance(done, self.now)
 
     def ask(self, request, **more):

@@ -11,7 +11,16 @@ from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.membership import next_configuration
 from pyconsul_agent.raft.quorum import quorum_size, quorum_value
-from pyconsul_agent.raft.types import Change, Done, HardState, InitialState, Refusal, Reply, Request, Role
+from pyconsul_agent.raft.types import (
+    Change,
+    CompletedWork,
+    HardState,
+    InitialState,
+    Reply,
+    Request,
+    Role,
+    VoteRejection,
+)
 from pyconsul_agent.record import replace
 from pyconsul_agent.sim.raft.invariants import Disk, Machine
 from pyconsul_agent.structs.raft import (
@@ -249,7 +258,7 @@ def test_single_server_commits_only_what_its_disk_has():
     assert ready.must_sync and not ready.committed
     assert one.raft.ready(one.now) is None
     one.disk.store(ready, None)
-    one.raft.advance(Done(one.disk.last), one.now)
+    one.raft.advance(CompletedWork(one.disk.last), one.now)
     one.pump()
     assert (one.answers[ticket].index, one.answers[ticket].error) == (3, None)
 
@@ -309,7 +318,7 @@ def test_waiting_entries_join_a_transaction_that_is_due_anyway():
         for _ in range(4):
             one.raft.propose(0, b"x", one.now)
         one.raft.ready(one.now)
-    one.raft.advance(Done(one.disk.last), one.now)
+    one.raft.advance(CompletedWork(one.disk.last), one.now)
     assert len(one.raft.ready(one.now).entries) == 8
 
 
@@ -800,7 +809,7 @@ def test_batch_of_64_proposals_takes_little_time():
         best = min(best, time.perf_counter() - start)
         assert len(ready.entries) == 64
         one.disk.store(ready, None)
-        one.raft.advance(Done(one.disk.last), one.now)
+        one.raft.advance(CompletedWork(one.disk.last), one.now)
         one.follow_up()
     assert best < 0.005  # measured 0.2 ms; the bound is for busy machines
 
@@ -813,9 +822,9 @@ def test_refused_votes_are_remembered_until_a_leader_is_heard():
     asked = {e.to.id: e.sequence for e in one.sent if isinstance(e.message, RequestVoteRequest)}
     term = one.raft.term
     one.raft.received_reply(asked["n2"], RequestVoteResponse(term=term, granted=False), one.now)
-    assert one.raft.refusals == {"n2": Refusal(term, term)}
+    assert one.raft.refusals == {"n2": VoteRejection(term, term)}
     one.raft.received_reply(asked["n3"], RequestVoteResponse(term=term + 4, granted=False), one.now)
-    assert one.raft.refusals == {"n2": Refusal(term, term), "n3": Refusal(term, term + 4)}
+    assert one.raft.refusals == {"n2": VoteRejection(term, term), "n3": VoteRejection(term, term + 4)}
     one.ask(append(term + 4, previous=(1, 1)))
     assert one.raft.refusals == {}
 
@@ -872,7 +881,7 @@ def test_own_vote_waits_for_its_own_store_not_for_an_earlier_one():
     one.raft.tick(one.now)
     assert one.raft.role is Role.CANDIDATE
     one.disk.store(storing, None)
-    one.raft.advance(Done(3), one.now)
+    one.raft.advance(CompletedWork(3), one.now)
     assert one.raft.role is Role.CANDIDATE  # term and vote are not on disk yet
     one.pump()
     assert one.raft.role is Role.LEADER

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.raft import handover
 from pyconsul_agent.raft.config import RaftConfig
-from pyconsul_agent.raft.state import Fitness
+from pyconsul_agent.raft.state import LeaderHealth
 from pyconsul_agent.structs.raft import LogState
 
 STEP_S = 0.05
@@ -18,9 +18,9 @@ def leader(monkeypatch):
     servers = [SimpleNamespace(id=name) for name in "abc"]
     state = SimpleNamespace(
         config=RaftConfig(),
-        fitness=Fitness(),
+        fitness=LeaderHealth(),
         me=servers[0],
-        voting=lambda: servers,
+        current_voters=lambda: servers,
         peers={
             server.id: SimpleNamespace(
                 server=server,
@@ -47,7 +47,9 @@ def leader(monkeypatch):
         now=0.0,
     )
     monkeypatch.setattr(handover.transfer, "start", lambda state, target, now: state.handovers.append(now))
-    monkeypatch.setattr(handover.replication, "answers", lambda state, server_id, now: server_id not in state.silent)
+    monkeypatch.setattr(
+        handover.replication, "is_following", lambda state, server_id, now: server_id not in state.silent
+    )
     return state
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent.errors import DialRefused
-from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Refusal, Request, Role
+from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Request, Role, VoteRejection
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.peers import presence_check
 from pyconsul_agent.serf.consul import ServerTags, server_tags
@@ -97,7 +97,7 @@ def test_a_late_vote_wins_the_term_while_the_next_is_asked_for():
 def test_a_later_term_is_learned_from_a_refusal_and_asked_beyond_soon():
     one = One(config=ASKING)
     answer(one, next_round(one)[0], RequestPreVoteResponse(term=7))
-    assert one.raft.refusals == {"n2": Refusal(2, 7)}
+    assert one.raft.refusals == {"n2": VoteRejection(2, 7)}
     assert one.raft.deadline - one.now < 0.4
     assert next_round(one)[0].message.term == 8
 

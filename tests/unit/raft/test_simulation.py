@@ -64,15 +64,15 @@ def test_judge_sees_a_log_check_left_out(monkeypatch):
 
 
 def test_judge_sees_a_follower_that_breaks_its_lease_promise(monkeypatch):
-    monkeypatch.setattr(election, "protected", lambda s, candidate, now: False)
-    monkeypatch.setattr(election, "bound", lambda s, candidate, now: False)
-    original = election.refused
+    monkeypatch.setattr(election, "has_recent_leader", lambda s, candidate, now: False)
+    monkeypatch.setattr(election, "is_bound_by_lease", lambda s, candidate, now: False)
+    original = election.on_peer_refused
 
     def credulous(s, server_id, now):
         s.bound_until = float("-inf")
         original(s, server_id, now)
 
-    monkeypatch.setattr(election, "refused", credulous)
+    monkeypatch.setattr(election, "on_peer_refused", credulous)
     assert broken_within(40, weather=CUT_AND_SUSPECT)
 
 

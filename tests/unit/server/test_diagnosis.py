@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.raft.types import Refusal
+from pyconsul_agent.raft.types import VoteRejection
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.diagnosis import DiagnosisInputs, LeaderWatch, diagnose
 from pyconsul_agent.structs.diagnosis import DiagnosedServer
@@ -110,7 +110,7 @@ def test_one_absent_voter_of_three_is_no_reason():
 
 def test_refused_votes_are_told_with_their_terms():
     found = [info("1"), info("2"), info("3")]
-    refusals = {"id-2": Refusal(5, 5), "id-3": Refusal(5, 8)}
+    refusals = {"id-2": VoteRejection(5, 5), "id-3": VoteRejection(5, 8)}
     text = reason(raft_of("1", "2", "3"), found, refusals=refusals)
     assert text.startswith("votes refused: 2 (refused in term 5: it already has a leader, has voted for another")
     assert text.endswith("3 (refused: the voter is in term 8, but the request was for term 5)")
