@@ -22,11 +22,11 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
 from pyconsul_agent.record import replace
-from pyconsul_agent.recovery.earlier_cluster import give_way
+from pyconsul_agent.recovery.earlier_cluster import yield_to_older_cluster
 from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restored_server import RestoreRejoin
 from pyconsul_agent.recovery.service import RecoveryService
-from pyconsul_agent.recovery.surviving_node import Survivor
+from pyconsul_agent.recovery.surviving_node import SurvivingNode
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
@@ -85,7 +85,7 @@ class Enrollment:
         self._recovery: RecoveryService | None = None
         self._fatal: Callable[[BaseException], None] | None = None
         self._renewal: Renewal | None = None
-        self._survivor: Survivor | None = None
+        self._survivor: SurvivingNode | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._use)
         self.is_founding = identity.founding
@@ -150,7 +150,7 @@ class Enrollment:
         )
         census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
-        survivor = Survivor(
+        survivor = SurvivingNode(
             options, env, log, identity_store, exchange, census, lan, record, lacks_log=self._lacks_log, fatal=fatal
         )
         self._renewal, self._survivor = renewal, survivor
@@ -166,7 +166,7 @@ class Enrollment:
             self._reunion = RestoreRejoin(options, env, log, identity_store, census, lan, record, fatal=fatal)
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
-            tasks.start(give_way(identity_store, census, fatal), "search for an earlier cluster")
+            tasks.start(yield_to_older_cluster(identity_store, census, fatal), "search for an earlier cluster")
             tasks.start(self._reunion.call(self._service.hosts), "call after a restore")
             tasks.start(self._reunion.watch_for_rivals(), "search for earlier servers")
         if self._backups is not None:

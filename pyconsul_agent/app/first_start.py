@@ -22,7 +22,7 @@ from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_
 from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recovered_start, restore
-from pyconsul_agent.recovery.earlier_cluster import founded_already, refuse_living_servers
+from pyconsul_agent.recovery.earlier_cluster import check_no_running_servers, cluster_exists_message
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
@@ -62,7 +62,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         if token is not None:
             identity = await _joined(options, env, log, key, token)
         elif options.enrolled.restore:
-            identity = await restore.restored(
+            identity = await restore.restore_from_archive(
                 options,
                 options.enrolled,
                 env,
@@ -75,7 +75,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         elif options.enrolled.init_file:
             identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file, census)
         else:
-            await refuse_living_servers(census, options.node_name)
+            await check_no_running_servers(census, options.node_name)
             identity = _founded(options, env, key)
         try:
             reenrollment.keep_token(env.files, options.data_dir, identity, options.enrolled.join_token)
@@ -200,8 +200,8 @@ async def _founded_as_prepared(
     if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(f"{path} was prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
     for server in (await census.take([certificates.fingerprint_of(prepared.authority)], with_seeds=True)).greeted:
-        raise ConfigError(founded_already(server, options.node_name))
-    await refuse_living_servers(census, options.node_name)
+        raise ConfigError(cluster_exists_message(server, options.node_name))
+    await check_no_running_servers(census, options.node_name)
     if prepared.ends <= env.clock.wall_ns() // 10**9:
         raise ConfigError(
             f"{path} has expired according to this machine's clock: if its cluster exists, enroll with a new join "

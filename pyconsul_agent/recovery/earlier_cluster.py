@@ -10,10 +10,10 @@ from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 
-LOOK_S = 5.0
+POLL_INTERVAL_S = 5.0
 
 
-async def refuse_living_servers(census: Census, name: str) -> None:
+async def check_no_running_servers(census: Census, name: str) -> None:
     """Raise ConfigError if `-retry-join` names a running server, since `-init` would create a second cluster."""
     if servers := (await census.take([], with_seeds=True)).foreign:
         raise ConfigError(
@@ -23,7 +23,9 @@ async def refuse_living_servers(census: Census, name: str) -> None:
         )
 
 
-async def give_way(identity_store: IdentityStore, census: Census, fatal: Callable[[ConsulError], None]) -> None:
+async def yield_to_older_cluster(
+    identity_store: IdentityStore, census: Census, fatal: Callable[[ConsulError], None]
+) -> None:
     """Stop a server that created a new cluster if an older cluster reappears.
 
     This applies only while it is still the sole server. The older cluster may have been down when this server first
@@ -36,12 +38,12 @@ async def give_way(identity_store: IdentityStore, census: Census, fatal: Callabl
     ):
         for server, greeted in (await census.take(voucher, with_seeds=True)).greeted.items():
             if greeted.greeting.begins < identity_store.trust.begins:
-                fatal(ConsulError(founded_already(server, identity.name)))
+                fatal(ConsulError(cluster_exists_message(server, identity.name)))
                 return
-        await sleep(LOOK_S)
+        await sleep(POLL_INTERVAL_S)
 
 
-def founded_already(server: str, name: str) -> str:
+def cluster_exists_message(server: str, name: str) -> str:
     """Return the message that explains why a server refuses to create a prepared cluster, and how to fix it."""
     return (
         f"the cluster for this init.secret already exists, with a server at {server}: run `cluster retire {name}` "

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, RecoveryRequest, Ser
 POLL_S = 0.5
 LEADER_S_MAX = 300.0
 """How long the chosen server may take to restart, replay its log and commit a write."""
-RESTORE = (
+RESTORE_ADVICE = (
     "If all servers are lost, check a backup with `backup verify FILE`, start a new server with "
     "`agent -init -restore=FILE`, and run this command there"
 )
@@ -28,7 +28,7 @@ class RecoveryFailed(ConsulError):
     """The recovery cannot continue. It is safe to repeat."""
 
 
-class Operation:
+class RecoveryOperation:
     """Talks to the servers with the key in a server's data directory. Raises ConfigError."""
 
     def __init__(self, env: Env, data_dir: str, own_address: str) -> None:
@@ -37,7 +37,8 @@ class Operation:
         identity = stored_identity(env.files, data_dir)
         if identity is None or identity.grant.role != SERVER:
             raise ConfigError(
-                f"{data_dir} is not the data directory of an enrolled server: run this command on a server. {RESTORE}"
+                f"{data_dir} is not the data directory of an enrolled server: run this command on a "
+                f"server. {RESTORE_ADVICE}"
             )
         self.identity = identity
         self._trust = trust = identity.grant.trust

@@ -16,7 +16,7 @@ from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, reason_of
 from pyconsul_agent.record import replace
-from pyconsul_agent.recovery import holdings, rules
+from pyconsul_agent.recovery import recoverable_data, rules
 from pyconsul_agent.recovery.restore import AWAITED_S, Awaited
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.census import Census
@@ -41,7 +41,7 @@ async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census
     """
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
-        own = await holdings.of_stopped_server(storage)
+        own = await recoverable_data.inspect_stopped_server(storage)
         await _prepare(options, env, log, key, census, lacks_log=not own.is_complete)
     except OSError as error:
         raise ConfigError(f"cannot recover: {reason_of(error)}; fix this and restart the agent") from None
@@ -78,7 +78,7 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
     found_down = not rules.have_quorum(len(trust.servers), given_up + [False] * len(unreachable))
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
     recovery = hashlib.sha256(" ".join(sorted(each.id for each in survivors)).encode()).hexdigest()
-    trust = rules.begin_anew(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
+    trust = rules.restored_trust(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
     grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
     servers = tuple(dict.fromkeys((*(each.address for each in survivors), *identity.servers)))
     files.write_atomic(f"{data_dir}/{RESTORE_FILE}", gojson.encode(Awaited(until=now + AWAITED_S, is_unlisted=True)))

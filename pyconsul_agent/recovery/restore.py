@@ -57,7 +57,7 @@ class Awaited(GoStruct):
     """Whether the machine list still has to be read from the catalog, as is the case after `operator recover`."""
 
 
-async def restored(
+async def restore_from_archive(
     options: Options,
     asked: Enrolled,
     env: Env,
@@ -111,7 +111,7 @@ async def restored(
     trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
     servers = tuple(each.address for each in saved.meta.configuration.servers or ())
     if asked.is_trial:
-        trust, servers = rules.for_trial(trust, env.token_bytes(grants.SECRET_BYTES)), ()
+        trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
         log.warn(rules.UNCONFIRMED)
     elif others:

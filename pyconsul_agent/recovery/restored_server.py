@@ -48,7 +48,7 @@ KNOCKING_ROUNDS = 3
 
 This gives machines in a cluster that is still running time to object.
 """
-LOOK_REUSED_S = 1.0
+PROBE_CACHE_S = 1.0
 RIVALS_S = 5.0
 NAMED_AFTER_S = 120.0
 CONTESTED_S = 45.0
@@ -318,7 +318,7 @@ class RestoreRejoin:
                 authorities = authorities_in(own.trust.succession)
                 count = await self._census.take(authorities, own.identity.servers, with_seeds=True)
                 rivals = (server for server, each in count.greeted.items() if self._is_rival(each))
-                self._rival, self._reused_until = next(rivals, ""), now() + LOOK_REUSED_S
+                self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival
 
     def _is_rival(self, server: Greeted) -> bool:

@@ -23,7 +23,7 @@ UNCONFIRMED = (
 )
 
 
-def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recovery: str = "") -> Trust:
+def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, recovery: str = "") -> Trust:
     """Return the trust record with which the server whose fingerprint is `own_key` restarts the cluster.
 
     Its CA is new, so no Raft message passes between it and the earlier servers. Machines verify it through the
@@ -50,7 +50,7 @@ def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recove
     )
 
 
-def for_trial(trust: Trust, gossip_key: bytes) -> Trust:
+def trial_trust(trust: Trust, gossip_key: bytes) -> Trust:
     """Modify a trial restore's trust record so that no machine accepts it, even on a release without trial mode."""
     return replace(trust, succession=(trust.authorities[0].certificate,), gossip_keys=(gossip_key.hex(),))
 
@@ -94,7 +94,7 @@ class Verdict(enum.Enum):
     """Stay in the current cluster, and report that it is still alive."""
 
 
-def verdict(offer: Greeted, evidence: Evidence) -> Verdict:
+def decide_takeover(offer: Greeted, evidence: Evidence) -> Verdict:
     """Decide whether a machine leaves its cluster for the restored one that sent `offer`."""
     terms = offer.greeting.takeover
     if evidence.has_leader or any(each.greeting.has_leader for each in evidence.running):

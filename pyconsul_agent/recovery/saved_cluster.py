@@ -128,7 +128,7 @@ class SavedCluster(Archive):
         replaced = [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
         servers = (*(each for each in old.servers if each not in replaced), fingerprint)
         trust = replace(old, servers=servers, removed=(*old.removed, *replaced))
-        return rules.begin_anew(trust, fingerprint, now, found_down=found_down)
+        return rules.restored_trust(trust, fingerprint, now, found_down=found_down)
 
     async def put_into(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
         """Write the state into an empty `storage`, with `server` as the only voter. May also raise StorageError.

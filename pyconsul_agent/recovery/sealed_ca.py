@@ -23,7 +23,7 @@ SHARED_KEY_NAME = "consul-ca.key"
 KEY_BYTES, NONCE_BYTES = 32, 12
 KEY_FILE_BYTES_MAX = 1024
 PIECE_BYTES = 16 * 1024
-OF_CA = (CommandType.CONNECT_CA, CommandType.CONNECT_CA_PROVIDER, CommandType.CONNECT_CA_CONFIG)
+CA_RECORD_TYPES = (CommandType.CONNECT_CA, CommandType.CONNECT_CA_PROVIDER, CommandType.CONNECT_CA_CONFIG)
 
 
 def new_key_text() -> bytes:
@@ -54,7 +54,7 @@ class ArchivedCA:
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         self._meta: SnapshotMeta
-        self._records: list[tuple[int, Any, range]] = list(spans(self._state(), OF_CA))
+        self._records: list[tuple[int, Any, range]] = list(spans(self._state(), CA_RECORD_TYPES))
         self._configs = [build(CAConfiguration, each) for each in self._values(CommandType.CONNECT_CA_CONFIG)]
         rows = [build(CAConsulProviderState, each) for each in self._values(CommandType.CONNECT_CA_PROVIDER)]
         self._sealed = next((row.private_key for row in rows if row.id == SEALED_ID), "")

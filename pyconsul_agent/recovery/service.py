@@ -9,7 +9,7 @@ from functools import partial
 from pyconsul_agent.errors import DecodeError, RPCError, StartAgain, reason_of
 from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.record import replace
-from pyconsul_agent.recovery import holdings, recovered_start, rules
+from pyconsul_agent.recovery import recoverable_data, recovered_start, rules
 from pyconsul_agent.recovery.saved_cluster import Archive
 from pyconsul_agent.recovery.stopped_server import request_recovery
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
@@ -74,7 +74,7 @@ class RecoveryService:
         if report.has_leader:
             machines = await self._confirmation.machines() if raft.is_leader else ()
             return replace(report, machines=machines, awaited=self._awaited_names())
-        found = await holdings.of_open_storage(raft.storage, raft.log_state)
+        found = await recoverable_data.inspect_open_storage(raft.storage, raft.log_state)
         backup, problem = await self._env.blocking(self._newest_backup)
         return replace(
             report,

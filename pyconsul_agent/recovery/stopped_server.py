@@ -15,7 +15,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record
-from pyconsul_agent.recovery import holdings, rules
+from pyconsul_agent.recovery import recoverable_data, rules
 from pyconsul_agent.runtime.raft.storage import LOG_FILE, MARK_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.enrollment import Identity
 from pyconsul_agent.structs.raft import Suffrage
@@ -50,7 +50,7 @@ class Survivor(Record):
         return self.last_term, self.last_index
 
 
-async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
+async def inspect_data_dir(env: Env, data_dir: str, log: Log) -> Survivor:
     """Read a stopped server's data directory. Raises ConfigError, StorageError."""
     files, directory = env.files, f"{data_dir}/raft"
     if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, MARK_FILE)) or not files.exists(
@@ -60,7 +60,7 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
     unlock = lock_data_dir(files, data_dir)
     storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
     try:
-        found = await holdings.of_stopped_server(storage)
+        found = await recoverable_data.inspect_stopped_server(storage)
     finally:
         unlock()
     servers = found.best.configuration.servers or ()
@@ -79,12 +79,15 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
 
 
 async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> ServerReport | None:
-    """Describe an enrolled server's data directory, or return None if its agent is running. Raises as `examine`."""
+    """Describe an enrolled server's data directory, or return None if its agent is running.
+
+    Raises as `inspect_data_dir`.
+    """
     try:
         env.files.lock(f"{data_dir}/{LOCK_FILE}")()
     except BlockingIOError:
         return None
-    found = await examine(env, data_dir, log)
+    found = await inspect_data_dir(env, data_dir, log)
     return ServerReport(
         name=identity.name,
         id=found.node_id,

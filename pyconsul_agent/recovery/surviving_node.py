@@ -44,7 +44,7 @@ SEARCHES_PER_LOOKUP = 6
 """The number of searches per `retry_join` lookup. Lookups are less frequent because they may call a cloud API."""
 
 
-class Survivor:
+class SurvivingNode:
     """Searches for a restored cluster and decides whether to join it.
 
     `fatal` stops the agent, or restarts it if passed `StartAgain`.
@@ -182,7 +182,7 @@ class Survivor:
         trust, evidence = self._own.trust, await self._evidence()
         if self._own.trust != trust:
             return
-        verdict = rules.verdict(offer, evidence)
+        verdict = rules.decide_takeover(offer, evidence)
         self._waits_for = ""
         if verdict is Verdict.WAIT:
             if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:

@@ -270,7 +270,7 @@ def recover_with_the_old_ca(patch):
 
 
 def believe_any_restored_server(patch):
-    patch.setattr(rules, "verdict", lambda offer, evidence: rules.Verdict.JOIN)
+    patch.setattr(rules, "decide_takeover", lambda offer, evidence: rules.Verdict.JOIN)
     patch.setattr(RestoreRejoin, "_is_rival", lambda self, server: False)
     patch.setattr(rules, "is_authorized", lambda terms: True)
 

@@ -13,7 +13,7 @@ import pytest
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.raft import lost_writes
 from pyconsul_agent.recovery import plan as planning
-from pyconsul_agent.recovery.operation import Operation, RecoveryFailed
+from pyconsul_agent.recovery.operation import RecoveryFailed, RecoveryOperation
 from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.runtime.enrollment.identity_store import own_key
 from pyconsul_agent.runtime.raft import recovery
@@ -48,7 +48,7 @@ async def start_cluster(site, **flags):
 
 
 def operation_on(site, server):
-    return Operation(make_env(site.world, server.host), DATA_DIR, f"{server.ip}:8300")
+    return RecoveryOperation(make_env(site.world, server.host), DATA_DIR, f"{server.ip}:8300")
 
 
 class Outage:

@@ -19,7 +19,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.recovery import stopped_server
-from pyconsul_agent.recovery.operation import RESTORE, Operation
+from pyconsul_agent.recovery.operation import RESTORE_ADVICE, RecoveryOperation
 from pyconsul_agent.recovery.plan import Plan
 from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.structs.base import seconds
@@ -54,7 +54,7 @@ def _data_dir(context: Context) -> str:
             return directory.rstrip("/") or "/"
     raise Failure(
         f"Error: cannot read an enrolled server's data in {', '.join(candidates)}. Run this as root on a server, or "
-        f"use -data-dir. For a cluster that was not created with -init, use `operator recover`. {RESTORE}"
+        f"use -data-dir. For a cluster that was not created with -init, use `operator recover`. {RESTORE_ADVICE}"
     )
 
 
@@ -64,7 +64,7 @@ def _own_address(env: Env, data_dir: str) -> str:
 
 
 async def _recover(context: Context, env: Env, data_dir: str) -> None:
-    operation = Operation(env, data_dir, context.text("server-addr") or _own_address(env, data_dir))
+    operation = RecoveryOperation(env, data_dir, context.text("server-addr") or _own_address(env, data_dir))
     stopped = await stopped_server.report(env, data_dir, operation.identity, warnings_log(context, env))
     plan = await operation.survey(stopped)
     if plan.state is ClusterState.HAS_LEADER:
@@ -133,7 +133,7 @@ def _show_plan(context: Context, plan: Plan) -> None:
     """Print what will happen and what will be lost. Raises Failure if a recovery is needless or impossible."""
     name = plan.server.name
     if plan.state is ClusterState.NO_DATA:
-        raise Failure(f"No reachable server has a usable log or backup, so nothing was changed. {RESTORE}")
+        raise Failure(f"No reachable server has a usable log or backup, so nothing was changed. {RESTORE_ADVICE}")
     if plan.state is ClusterState.CAN_ELECT:
         raise Failure(
             "Enough servers have intact logs to elect a leader without any loss, so nothing was changed. Start those "

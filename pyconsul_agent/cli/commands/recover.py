@@ -13,7 +13,7 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, reason_of
-from pyconsul_agent.recovery.stopped_server import Survivor, examine, have_quorum, request_recovery
+from pyconsul_agent.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 
@@ -99,7 +99,7 @@ def warnings_log(context: Context, env: Env) -> Log:
 def _examined(context: Context, env: Env, path: str) -> Survivor:
     async def look() -> Survivor:
         try:
-            return await examine(env, path.rstrip("/") or "/", warnings_log(context, env))
+            return await inspect_data_dir(env, path.rstrip("/") or "/", warnings_log(context, env))
         finally:
             await env.blocking.close()
 

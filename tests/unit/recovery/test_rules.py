@@ -90,7 +90,7 @@ VERDICTS = {
 @pytest.mark.parametrize("case", VERDICTS)
 def test_verdict(case):
     offered, known, expected = VERDICTS[case]
-    assert rules.verdict(offered, known) is expected
+    assert rules.decide_takeover(offered, known) is expected
 
 
 RETURNED = evidence(has_leader=True, spans=(span(100, 900), span(1150, 1190)))

@@ -11,7 +11,7 @@ import pytest
 from pyconsul_agent.errors import RaftError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
 from pyconsul_agent.record import replace
-from pyconsul_agent.recovery import holdings
+from pyconsul_agent.recovery import recoverable_data
 from pyconsul_agent.runtime.raft import recovery, set_aside
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
@@ -142,7 +142,7 @@ def test_recovery_keeps_the_good_prefix_of_a_damaged_log(tmp_path, damage, is_se
     DAMAGES[damage](tmp_path)
     if is_set_aside:
         use(tmp_path, rebuild)
-    found, last = use(tmp_path, holdings.of_stopped_server), GOOD_PREFIXES[damage]
+    found, last = use(tmp_path, recoverable_data.inspect_stopped_server), GOOD_PREFIXES[damage]
     assert (found.best.index, found.best.reached, found.is_complete) == (last, 40, False)
     if not last:
         with pytest.raises(RaftError, match="no initial state"):
@@ -192,7 +192,7 @@ def test_diverged_log_is_kept_but_is_no_source_for_a_recovery(tmp_path):
     use(tmp_path, diverge)
     assert use(tmp_path, load) == AFTER_LOSS
     assert use(tmp_path / "diverged-1", load).last_index == 40
-    assert use(tmp_path, holdings.of_stopped_server).best.index == 0
+    assert use(tmp_path, recoverable_data.inspect_stopped_server).best.index == 0
 
 
 def test_damaged_entries_that_a_snapshot_covers_cost_nothing_else(tmp_path):

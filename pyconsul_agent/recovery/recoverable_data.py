@@ -11,7 +11,7 @@ from pyconsul_agent.structs.raft import LogState
 from pyconsul_agent.structs.recovery import DataCopy
 
 
-class Holdings(Record):
+class RecoverableData(Record):
     """What a server can contribute to a recovery."""
 
     best: LogCopy
@@ -33,14 +33,16 @@ class Holdings(Record):
         )
 
 
-async def of_stopped_server(storage: RaftStorage) -> Holdings:
+async def inspect_stopped_server(storage: RaftStorage) -> RecoverableData:
     """Examine a storage that is not in use, and close it. Raises StorageError."""
     try:
         try:
             state = await storage.load()
         except StorageDamaged:
-            return await of_open_storage(storage, LogState.LOST)
-        holdings = await of_open_storage(storage, state.hard_state.log_state if state.hard_state.term else LogState.NEW)
+            return await inspect_open_storage(storage, LogState.LOST)
+        holdings = await inspect_open_storage(
+            storage, state.hard_state.log_state if state.hard_state.term else LogState.NEW
+        )
     finally:
         await storage.close()
     snapshot = state.snapshot
@@ -48,7 +50,7 @@ async def of_stopped_server(storage: RaftStorage) -> Holdings:
     return replace(holdings, is_recovering=is_recovering)
 
 
-async def of_open_storage(storage: RaftStorage, log_state: int) -> Holdings:
+async def inspect_open_storage(storage: RaftStorage, log_state: int) -> RecoverableData:
     """Examine the storage of a server whose log has this LogState. Raises StorageError.
 
     Damaged logs count only until a leader has replaced them.
@@ -58,4 +60,4 @@ async def of_open_storage(storage: RaftStorage, log_state: int) -> Holdings:
         copies += await storage.damaged_copies()
     best = max(copies, key=lambda copy: copy.position)
     reached = max(copy.reached for copy in copies)
-    return Holdings(replace(best, reached=reached), is_complete=log_state == LogState.COMPLETE)
+    return RecoverableData(replace(best, reached=reached), is_complete=log_state == LogState.COMPLETE)
