@@ -27,11 +27,11 @@ from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restored_server import RestoreRejoin
 from pyconsul_agent.recovery.service import RecoveryService
 from pyconsul_agent.recovery.surviving_node import SurvivingNode
-from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, own_key
-from pyconsul_agent.runtime.enrollment.peers import Peers
+from pyconsul_agent.runtime.enrollment.peers import PeerAuthorizer
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backups import Backups
@@ -76,7 +76,7 @@ class Enrollment:
         self._tokens = tokens
         self._show = show
         self._lifetime_s = int(options.enrollment.certificate_ttl)
-        self._peers = Peers(trust)
+        self._peers = PeerAuthorizer(trust)
         tls.accepts, tls.accepts_user = self._peers.admit, self._peers.admit_user
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
@@ -111,7 +111,7 @@ class Enrollment:
             self._earlier,
             self._backups,
             https_names=self._options.enrollment.https_names,
-            keys_changed=self._peers.cut_refused,
+            keys_changed=self._peers.close_rejected,
             recover=self._recover,
         )
         self._recovery = RecoveryService(
@@ -148,13 +148,13 @@ class Enrollment:
             configured_seeds(options, env, find),
             create_enrollment_client(options, env, identity_store.key),
         )
-        census, record = Census(exchange, seeds), LeaderRecord(env, options.data_dir, log)
-        renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.take, fatal)
+        census, record = ServerProber(exchange, seeds), LeaderRecord(env, options.data_dir, log)
+        renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.accept_grant, fatal)
         survivor = SurvivingNode(
             options, env, log, identity_store, exchange, census, lan, record, lacks_log=self._lacks_log, fatal=fatal
         )
         self._renewal, self._survivor = renewal, survivor
-        tasks.start(renewal.keep(), "enrollment's file")
+        tasks.start(renewal.persist_changes(), "enrollment's file")
         if options.enrollment.ca_copy:
             tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, log), "copy of the CA")
         tasks.start(LeaderPolls(node, options.datacenter, record).run(), "record of leaders")
@@ -219,7 +219,7 @@ class Enrollment:
         self._show(
             IssuedCertificate(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s)
         )
-        self._peers.use(grant.trust)
+        self._peers.set_trust(grant.trust)
         self._tokens.set_enrolled_secrets({"agent": grant.agent_token, "dns": grant.dns_token})
         if self._lan is not None:
             self._lan.set_keyring(_keyring(grant.trust))

@@ -57,8 +57,8 @@ from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
 from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.denials import DenialRecorder
 from pyconsul_agent.runtime.gossip.listeners import Listeners
-from pyconsul_agent.runtime.refusals import Refusals
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 
 if TYPE_CHECKING:  # only the agents that have these parts import them
@@ -334,9 +334,9 @@ def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
     )
 
 
-def make_refusals(env: Env, metrics: Metrics, log: Log) -> Refusals:
+def make_refusals(env: Env, metrics: Metrics, log: Log) -> DenialRecorder:
     """Create the counter and logger for requests that this agent denies itself."""
-    return Refusals(log.named("acl"), metrics.parts.refused, env.clock)
+    return DenialRecorder(log.named("acl"), metrics.parts.refused, env.clock)
 
 
 def make_pipeline(
@@ -418,7 +418,7 @@ def make_dns(
 
 
 def make_ipc(
-    options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, refused: Refusals, log: Log
+    options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, refused: DenialRecorder, log: Log
 ) -> IPCServer:
     """Create the server for the legacy RPC of Consul 0.5 to 0.7."""
     from pyconsul_agent.interfaces.ipc.gate import CommandGate

@@ -24,12 +24,12 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recovered_start, restore
 from pyconsul_agent.recovery.earlier_cluster import check_no_running_servers, cluster_exists_message
 from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.runtime.enrollment.census import Census
-from pyconsul_agent.runtime.enrollment.exchange import Exchange, Unfit
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, Unfit
 from pyconsul_agent.runtime.enrollment.final_stop import refuse_if_stopped
 from pyconsul_agent.runtime.enrollment.identity_store import own_key, write_identity
 from pyconsul_agent.runtime.enrollment.init_secret import FILE_BYTES_MAX, read_prepared, token_rows, with_prepared_ca
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME, SERVER, GrantRequest, Identity
 from pyconsul_agent.wire.cloud_join import is_cloud
@@ -136,7 +136,7 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
     if identity is None:
         return None
     trust = identity.grant.trust
-    known = [*certificates.authorities_in(trust.succession), *map(certificates.fingerprint_of, trust.authorities)]
+    known = [*certificates.ca_fingerprints(trust.succession), *map(certificates.ca_fingerprint, trust.authorities)]
     if token.authority not in known:
         return (
             "the token is for another cluster or predates a restore, so this machine stays in its own cluster. To move "
@@ -147,8 +147,8 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
     return None
 
 
-def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> Census:
-    return Census(
+def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> ServerProber:
+    return ServerProber(
         create_enrollment_client(options, env, key), configured_seeds(options, env, cloud_resolver(options, env, log))
     )
 
@@ -169,9 +169,9 @@ def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
     )
 
 
-def create_enrollment_client(options: Options, env: Env, key: issuing.Key) -> Exchange:
+def create_enrollment_client(options: Options, env: Env, key: issuing.Key) -> EnrollmentClient:
     """Create the client with which this machine sends enrollment requests."""
-    return Exchange(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
+    return EnrollmentClient(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
 
 
 def configured_seeds(options: Options, env: Env, find: ResolveAddresses) -> Seeds:
@@ -181,7 +181,7 @@ def configured_seeds(options: Options, env: Env, find: ResolveAddresses) -> Seed
 
 def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
-    trust = grants.first_trust(
+    trust = grants.initial_trust(
         options.datacenter, options.domain.strip("."), certificates.fingerprint(public), now, env.token_bytes
     )
     grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
@@ -189,7 +189,7 @@ def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
 
 
 async def _founded_as_prepared(
-    options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: Census
+    options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: ServerProber
 ) -> Identity:
     try:
         prepared = read_prepared(env.files.read(path, bytes_max=FILE_BYTES_MAX))
@@ -199,7 +199,9 @@ async def _founded_as_prepared(
         raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
     if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(f"{path} was prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
-    for server in (await census.take([certificates.fingerprint_of(prepared.authority)], with_seeds=True)).greeted:
+    for server in (
+        await census.probe_servers([certificates.ca_fingerprint(prepared.authority)], with_seeds=True)
+    ).greeted:
         raise ConfigError(cluster_exists_message(server, options.node_name))
     await check_no_running_servers(census, options.node_name)
     if prepared.ends <= env.clock.wall_ns() // 10**9:
@@ -250,7 +252,7 @@ def _port_advice(options: Options) -> str:
 
 
 async def _attempt(
-    name: str, token: JoinToken, exchange: Exchange, seeds: Seeds, failures: dict[str, ConsulError]
+    name: str, token: JoinToken, exchange: EnrollmentClient, seeds: Seeds, failures: dict[str, ConsulError]
 ) -> Identity | None:
     request = GrantRequest(name=name, secret=token.secret)
     async with aclosing(seeds.addresses(failures.__setitem__)) as addresses:

@@ -18,11 +18,11 @@ from pyconsul_agent.errors import ConfigError, ConsulError, reason_of
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, vouchers
-from pyconsul_agent.runtime.enrollment.census import address_of
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE, own_key, write_identity
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
+from pyconsul_agent.runtime.enrollment.server_prober import parse_address
 from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE, SERVER, GrantReply, GrantRequest, Identity
 from pyconsul_agent.wire.join_token import parse_join_token
 
@@ -35,7 +35,7 @@ PROMOTION_ATTEMPTS_MAX = 12
 def keep_token(files: Files, data_dir: str, identity: Identity, token: str) -> None:
     """Save the join token if the machine is ephemeral, and otherwise delete a saved one. Raises OSError."""
     path = f"{data_dir}/{TOKEN_FILE}"
-    if vouchers.claimed(identity.grant.voucher).retire_after_s:
+    if vouchers.parse_unverified(identity.grant.voucher).retire_after_s:
         files.write_atomic(path, token.encode())
     elif files.exists(path):
         files.remove(path)
@@ -48,7 +48,7 @@ def is_due(options: Options, files: Files) -> bool:
 
 
 async def reenroll(
-    options: Options, env: Env, log: Log, seeds: Seeds, exchange_of: Callable[[issuing.Key], Exchange]
+    options: Options, env: Env, log: Log, seeds: Seeds, exchange_of: Callable[[issuing.Key], EnrollmentClient]
 ) -> None:
     """Ask the servers for new enrollment credentials, and save them. Raises ConfigError.
 
@@ -117,7 +117,7 @@ def _failure(options: Options, cause: str) -> str:
 
 
 async def _ask_until_answered(
-    options: Options, log: Log, seeds: Seeds, exchange: Exchange, identity: Identity, request: GrantRequest
+    options: Options, log: Log, seeds: Seeds, exchange: EnrollmentClient, identity: Identity, request: GrantRequest
 ) -> GrantReply:
     """Send the request to the last known servers and the `retry_join` servers, until one accepts or rejects it."""
     trust = identity.grant.trust
@@ -125,14 +125,14 @@ async def _ask_until_answered(
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
         async with aclosing(seeds.addresses(failures.__setitem__)) as configured:
-            addresses = [*map(address_of, identity.servers), *[each async for each in configured]]
+            addresses = [*map(parse_address, identity.servers), *[each async for each in configured]]
         for host, port in dict.fromkeys(addresses):
             try:
                 return await exchange.ask(
                     host,
                     port,
                     request,
-                    authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
+                    authorities=[certificates.ca_fingerprint(each) for each in trust.authorities],
                     wrong_clock=_pass_over,
                     accepts=partial(accepts_server, trust),
                 )

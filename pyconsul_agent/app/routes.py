@@ -137,7 +137,7 @@ def _enrolled_ui(
 
     async def certificate_ends() -> dict[str, int]:
         await findings(lambda node: False)  # this requests fresh reports from all members
-        return delegate.reports.certificate_ends()
+        return delegate.reports.certificate_expiries()
 
     return (EnrolledUI(delegate, defaults, uuid, monotonic, certificate_ends),)
 

@@ -17,7 +17,7 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.http.connect_ca import LeafSource
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.rpc.grpc_port import CONNECTIONS_MAX, ContextNow, GRPCPort
+from pyconsul_agent.runtime.rpc.grpc_port import CONNECTIONS_MAX, GRPCPort, TLSContextGetter
 from pyconsul_agent.structs.observations import ProxyFault
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ async def open_ports(port: GRPCPort, options: Options, tls: AgentTLS, log: Log) 
 
     async def listen(hosts: tuple[str, ...], number: int, *, with_tls: bool) -> int:
         mode, owner = socket_owner(options)
-        context: ContextNow | None = (lambda: tls.now.grpc) if with_tls else None
+        context: TLSContextGetter | None = (lambda: tls.now.grpc) if with_tls else None
         for host in hosts:
             number = await port.listen(host, number, context, mode=mode, owner=owner)
         return number

@@ -22,7 +22,7 @@ from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_po
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import IDLE_ON_CLIENT_S, IDLE_STREAMS_ON_CLIENT, RPCPool, ServerAddress
-from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
+from pyconsul_agent.runtime.rpc.shared_waits import SharedBlockingQueries
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, client_tags, parse_server
 from pyconsul_agent.structs.base import duration
@@ -108,7 +108,7 @@ class ClientNode(LanMember):
             admit=lambda: self._bucket.take(env.clock.monotonic()),
             hold_timeout_s=config.hold_timeout_s,
         )
-        self._waits = SharedWaits(self._router.call, env.random)
+        self._waits = SharedBlockingQueries(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.writes = ClientWrites(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)

@@ -74,9 +74,11 @@ class StreamingClient:
 
     async def retry_over_grpc(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
         """Retry a peering call over gRPC, which is how Consul servers offer it. Raises RPCError."""
-        from pyconsul_agent.runtime.rpc.grpc_peering import at_consul
+        from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
 
-        return await at_consul(unknown, method, request, self._connections(), next(iter(self._candidates()), None))
+        return await retry_over_grpc(
+            unknown, method, request, self._connections(), next(iter(self._candidates()), None)
+        )
 
     def has_calls(self, server: ServerAddress) -> bool:
         """Return whether a subscription or another call is open on this server."""

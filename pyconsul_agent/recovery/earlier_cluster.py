@@ -6,16 +6,16 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError
-from pyconsul_agent.runtime.enrollment.census import Census
-from pyconsul_agent.runtime.enrollment.certificates import authorities_in
+from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 
 POLL_INTERVAL_S = 5.0
 
 
-async def check_no_running_servers(census: Census, name: str) -> None:
+async def check_no_running_servers(census: ServerProber, name: str) -> None:
     """Raise ConfigError if `-retry-join` names a running server, since `-init` would create a second cluster."""
-    if servers := (await census.take([], with_seeds=True)).foreign:
+    if servers := (await census.probe_servers([], with_seeds=True)).foreign:
         raise ConfigError(
             f"-init: a cluster already exists, with a server at {servers[0]}: to join it, use a join token instead of "
             f"-init (first run `cluster retire {name}` there if this machine was reinstalled); "
@@ -24,7 +24,7 @@ async def check_no_running_servers(census: Census, name: str) -> None:
 
 
 async def yield_to_older_cluster(
-    identity_store: IdentityStore, census: Census, fatal: Callable[[ConsulError], None]
+    identity_store: IdentityStore, census: ServerProber, fatal: Callable[[ConsulError], None]
 ) -> None:
     """Stop a server that created a new cluster if an older cluster reappears.
 
@@ -32,11 +32,11 @@ async def yield_to_older_cluster(
     started.
     """
     identity = identity_store.identity
-    voucher = authorities_in(identity_store.trust.succession[:1])
+    voucher = ca_fingerprints(identity_store.trust.succession[:1])
     while len(identity_store.trust.servers) == 1 and any(
         identity_store.now < each.ends for each in identity.join_tokens
     ):
-        for server, greeted in (await census.take(voucher, with_seeds=True)).greeted.items():
+        for server, greeted in (await census.probe_servers(voucher, with_seeds=True)).greeted.items():
             if greeted.greeting.begins < identity_store.trust.begins:
                 fatal(ConsulError(cluster_exists_message(server, identity.name)))
                 return

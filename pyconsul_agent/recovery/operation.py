@@ -9,9 +9,9 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, NoLeader, RPCError
 from pyconsul_agent.recovery.plan import Plan, make_plan
-from pyconsul_agent.runtime.enrollment.census import address_of
-from pyconsul_agent.runtime.enrollment.exchange import Exchange, Foreign, OlderServer, Unfit
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, Foreign, OlderServer, Unfit
 from pyconsul_agent.runtime.enrollment.identity_store import own_key
+from pyconsul_agent.runtime.enrollment.server_prober import parse_address
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, MachineProgress
 from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, RecoveryRequest, ServerReport
 
@@ -44,7 +44,7 @@ class RecoveryOperation:
         self._trust = trust = identity.grant.trust
         self._now = env.clock.monotonic
         key = own_key(env.files, data_dir, make=False)
-        self._exchange = Exchange(env.net, env.clock, key, f"server.{trust.datacenter}.{trust.domain}")
+        self._exchange = EnrollmentClient(env.net, env.clock, key, f"server.{trust.datacenter}.{trust.domain}")
 
     async def survey(self, stopped: ServerReport | None = None) -> Plan:
         """Ask every known server, and return the plan. `stopped` describes the local server if it is not running.
@@ -126,6 +126,6 @@ class RecoveryOperation:
 
     async def _try(self, address: str, request: RecoveryRequest | None = None) -> ServerReport | ConsulError:
         try:
-            return await self._exchange.recover(*address_of(address), request or RecoveryRequest(), self._trust)
+            return await self._exchange.recover(*parse_address(address), request or RecoveryRequest(), self._trust)
         except ConsulError as error:
             return error

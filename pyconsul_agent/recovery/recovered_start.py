@@ -19,8 +19,8 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recoverable_data, rules
 from pyconsul_agent.recovery.restore import AWAITED_S, Awaited
 from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.identity_store import write_identity
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.raft.recovery import parse_peers
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import SERVER
@@ -34,7 +34,9 @@ def is_requested(files: Files, data_dir: str) -> bool:
     return files.exists(f"{data_dir}/{PEERS_FILE}") and files.exists(f"{data_dir}/raft/peers.info")
 
 
-async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census, storage: RaftStorage) -> None:
+async def prepare(
+    options: Options, env: Env, log: Log, key: issuing.Key, census: ServerProber, storage: RaftStorage
+) -> None:
     """Store the recovered cluster's trust record, or cancel an unnecessary recovery. Raises ConfigError.
 
     `peers.json` is removed later, so a crash in between repeats this step, which is harmless.
@@ -49,7 +51,9 @@ async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census
         unlock()
 
 
-async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census, *, lacks_log: bool) -> None:
+async def _prepare(
+    options: Options, env: Env, log: Log, key: issuing.Key, census: ServerProber, *, lacks_log: bool
+) -> None:
     files, data_dir = env.files, options.data_dir
     path = f"{data_dir}/{PEERS_FILE}"
     try:
@@ -59,7 +63,9 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
     identity = stored_identity(files, data_dir)
     assert identity is not None, "the caller already checked that the file exists"
     trust = identity.grant.trust
-    count = await census.take(certificates.authorities_in(trust.succession), identity.servers, with_seeds=True)
+    count = await census.probe_servers(
+        certificates.ca_fingerprints(trust.succession), identity.servers, with_seeds=True
+    )
     running = {server: each.greeting for server, each in count.greeted.items() if each.greeting.begins == trust.begins}
     given_up = [running[server].lacks_log for server in running.keys() - {each.address for each in survivors}]
     # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.

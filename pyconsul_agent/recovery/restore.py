@@ -19,9 +19,9 @@ from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, reason
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.saved_cluster import SavedCluster
 from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.runtime.enrollment.census import Census
-from pyconsul_agent.runtime.enrollment.certificates import authorities_in
+from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
 from pyconsul_agent.runtime.enrollment.identity_store import KEY_FILE
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.enrollment import SERVER, Identity
@@ -64,7 +64,7 @@ async def restore_from_archive(
     log: Log,
     key: issuing.Key,
     *,
-    census: Census,
+    census: ServerProber,
     storage: Callable[[Options], RaftStorage],
     raft_server: Callable[[str], Server],
 ) -> Identity:
@@ -152,7 +152,7 @@ def _naming(flag: str, path: str) -> Iterator[None]:
         raise ConfigError(f"{flag}: cannot use {path}: {error.reason}") from None
 
 
-async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bool]:
+async def _survivors(saved: SavedCluster, census: ServerProber) -> tuple[list[str], bool]:
     """Return the cluster's servers that respond, and whether those that might be running are too few for a quorum.
 
     Raises ConfigError if the cluster still has a quorum, or if its servers would be unable to join the restored
@@ -160,7 +160,7 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
     """
     await sleep(SETTLE_S)
     servers = saved.meta.configuration.servers or ()
-    count = await census.take(saved.authorities, [each.address for each in servers], with_seeds=True)
+    count = await census.probe_servers(saved.authorities, [each.address for each in servers], with_seeds=True)
     greetings = {server: each.greeting for server, each in count.greeted.items()}
     found = {server: each for server, each in greetings.items() if each.begins == saved.trust.begins}
     voters = [each.address for each in servers if each.suffrage == Suffrage.VOTER]
@@ -171,7 +171,7 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
             "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
         )
     for server, each in found.items():
-        if authorities_in(each.succession[-1:])[0] not in saved.authorities:
+        if ca_fingerprints(each.succession[-1:])[0] not in saved.authorities:
             raise ConfigError(
                 "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"

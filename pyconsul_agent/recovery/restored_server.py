@@ -24,13 +24,13 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restore import Awaited
-from pyconsul_agent.runtime.enrollment.census import Census, address_of
-from pyconsul_agent.runtime.enrollment.certificates import authorities_in
-from pyconsul_agent.runtime.enrollment.exchange import Greeted
+from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
+from pyconsul_agent.runtime.enrollment.exchange import ServerGreeting
 from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.renewal import generation_in
-from pyconsul_agent.runtime.gossip.cipher import GossipSeal
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber, parse_address
+from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.structs.enrollment import Span, is_after_restore
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -71,7 +71,7 @@ class RestoreRejoin:
         env: Env,
         log: Log,
         identity_store: IdentityStore,
-        census: Census,
+        census: ServerProber,
         lan: GossipPool,
         record: LeaderRecord,
         *,
@@ -180,11 +180,11 @@ class RestoreRejoin:
             trust = self._own.trust
             if not (trust.restored and trust.removed):
                 continue
-            hosts = {*self._lan.wrong_keys(0.0), *(address_of(server)[0] for server in self._rival_addresses)}
+            hosts = {*self._lan.wrong_keys(0.0), *(parse_address(server)[0] for server in self._rival_addresses)}
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
-            count = await self._census.take([], servers, pinned=trust.removed)
+            count = await self._census.probe_servers([], servers, pinned=trust.removed)
             self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
-            await run_all([self._call(address_of(server)[0], merges=False) for server in self._rival_addresses])
+            await run_all([self._call(parse_address(server)[0], merges=False) for server in self._rival_addresses])
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         """Contact the previous cluster's machines until all have rejoined or the deadline passes.
@@ -300,7 +300,7 @@ class RestoreRejoin:
         """
         env, bind = self._env, self._options.resolved.bind
         keyring = Keyring((env.token_bytes(SECRET_BYTES),))
-        seal = GossipSeal(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
+        seal = GossipEncryption(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
         local_host = None if bind in WILDCARDS else bind
         async with timeout(KNOCK_S_MAX):
             reader, writer = await open_stream(env.net, host, self._lan.local_address[1], local_host=local_host)
@@ -315,13 +315,13 @@ class RestoreRejoin:
         own, now = self._own, self._env.clock.monotonic
         async with self._looking:
             if now() >= self._reused_until:
-                authorities = authorities_in(own.trust.succession)
-                count = await self._census.take(authorities, own.identity.servers, with_seeds=True)
+                authorities = ca_fingerprints(own.trust.succession)
+                count = await self._census.probe_servers(authorities, own.identity.servers, with_seeds=True)
                 rivals = (server for server, each in count.greeted.items() if self._is_rival(each))
                 self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival
 
-    def _is_rival(self, server: Greeted) -> bool:
+    def _is_rival(self, server: ServerGreeting) -> bool:
         """Return whether a server has a leader in a diverged copy of this cluster, and has not been removed here."""
         trust, greeting = self._own.trust, server.greeting
         if not greeting.has_leader or greeting.begins != trust.begins:
@@ -330,4 +330,4 @@ class RestoreRejoin:
             return False
         if not trust.takeover.authority:  # restored by 0.3.0
             return greeting.restored < trust.restored
-        return trust.takeover.authority not in authorities_in(greeting.succession)
+        return trust.takeover.authority not in ca_fingerprints(greeting.succession)

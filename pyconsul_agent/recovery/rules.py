@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from pyconsul_agent.raft.quorum import can_elect
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.runtime.enrollment.exchange import Greeted
+from pyconsul_agent.runtime.enrollment.exchange import ServerGreeting
 from pyconsul_agent.structs.enrollment import GENERATIONS_SKIPPED, Span, Takeover, Trust
 
 ROUNDING_MS = 1000
@@ -29,10 +29,10 @@ def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, re
     Its CA is new, so no Raft message passes between it and the earlier servers. Machines verify it through the
     succession.
     """
-    newest = certificates.authorities_in(trust.succession[-1:])[0]
-    signers = (each for each in trust.authorities if certificates.fingerprint_of(each) == newest)
+    newest = certificates.ca_fingerprints(trust.succession[-1:])[0]
+    signers = (each for each in trust.authorities if certificates.ca_fingerprint(each) == newest)
     authority = certificates.make_authority(trust.begins, now)
-    succession = (*trust.succession, certificates.successor(authority, next(signers, trust.authorities[0])))
+    succession = (*trust.succession, certificates.cross_sign_successor(authority, next(signers, trust.authorities[0])))
     return replace(
         trust,
         generation=trust.generation + GENERATIONS_SKIPPED,
@@ -40,7 +40,7 @@ def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, re
         authorities=(authority,),
         succession=succession[-certificates.SUCCESSION_MAX :],
         takeover=Takeover(
-            authority=certificates.fingerprint_of(authority),
+            authority=certificates.ca_fingerprint(authority),
             recovery=recovery,
             began=now,
             found_down=found_down,
@@ -76,7 +76,7 @@ class Evidence(Record):
     is_server: bool
     servers: int
     """The number of enrolled servers."""
-    running: Sequence[Greeted]
+    running: Sequence[ServerGreeting]
     """The other servers that responded, and are still in this machine's cluster."""
     gone: int
     """The number of known server addresses that have no running server, or a server from another cluster."""
@@ -94,7 +94,7 @@ class Verdict(enum.Enum):
     """Stay in the current cluster, and report that it is still alive."""
 
 
-def decide_takeover(offer: Greeted, evidence: Evidence) -> Verdict:
+def decide_takeover(offer: ServerGreeting, evidence: Evidence) -> Verdict:
     """Decide whether a machine leaves its cluster for the restored one that sent `offer`."""
     terms = offer.greeting.takeover
     if evidence.has_leader or any(each.greeting.has_leader for each in evidence.running):
@@ -113,7 +113,7 @@ def decide_takeover(offer: Greeted, evidence: Evidence) -> Verdict:
     return Verdict.WAIT if may_have_quorum or is_too_little_known else Verdict.JOIN
 
 
-def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:
+def is_removal_binding(offer: ServerGreeting, evidence: Evidence) -> bool:
     """Return whether a removal by the new cluster applies even though this machine's cluster has a leader again.
 
     It applies if this machine's cluster was down from the restore until the removal. In that case, the operator removed
@@ -129,7 +129,7 @@ def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:
     return not _had_leader(evidence, began_ms, max(began_ms, _own_time(offer, terms.confirmed) - ROUNDING_MS))
 
 
-def _own_time(offer: Greeted, time: int) -> int:
+def _own_time(offer: ServerGreeting, time: int) -> int:
     """Convert a timestamp from the offering server's clock to this machine's, to cancel out clock skew."""
     return time * 1000 + offer.ahead_ms + ROUNDING_MS
 

@@ -14,7 +14,7 @@ from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules, sealed_ca
-from pyconsul_agent.runtime.enrollment.certificates import authorities_in
+from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of
 from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
@@ -120,7 +120,7 @@ class SavedCluster(Archive):
     @property
     def authorities(self) -> list[str]:
         """The fingerprints of the CAs that the cluster has had, the newest last."""
-        return authorities_in(self.trust.succession)
+        return ca_fingerprints(self.trust.succession)
 
     def trust_after(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
         """Return the trust record for the restored cluster. Its first server replaces any server of the same name."""

@@ -21,11 +21,11 @@ from pyconsul_agent.recovery.leader_record import LeaderRecord
 from pyconsul_agent.recovery.restore import NEXT_FILE
 from pyconsul_agent.recovery.rules import Evidence, Verdict
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.runtime.enrollment.census import Census, address_of
-from pyconsul_agent.runtime.enrollment.exchange import Exchange, Greeted
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, ServerGreeting
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, write_identity
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
-from pyconsul_agent.runtime.enrollment.renewal import SERVERS_KEPT_MAX, generation_of
+from pyconsul_agent.runtime.enrollment.renewal import SERVERS_KEPT_MAX, member_generation
+from pyconsul_agent.runtime.enrollment.server_prober import ServerProber, parse_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.enrollment import Grant, GrantReply, GrantRequest, Greeting, Trust, is_after_restore
@@ -56,8 +56,8 @@ class SurvivingNode:
         env: Env,
         log: Log,
         identity_store: IdentityStore,
-        exchange: Exchange,
-        census: Census,
+        exchange: EnrollmentClient,
+        census: ServerProber,
         lan: GossipPool,
         record: LeaderRecord,
         *,
@@ -109,7 +109,7 @@ class SurvivingNode:
         found = {}
         for member in self._lan.members():
             if member.status is MemberStatus.ALIVE and (info := parse_server(member)) is not None:
-                found[endpoint(info.address, info.port)] = generation_of(member)
+                found[endpoint(info.address, info.port)] = member_generation(member)
         found.pop(self._own_address(), None)
         return found
 
@@ -136,15 +136,17 @@ class SurvivingNode:
         """
         trust = self._own.trust
         if self._own.identity.is_recovering:
-            return certificates.authorities_in(trust.succession)
-        return [certificates.fingerprint_of(each) for each in trust.authorities]
+            return certificates.ca_fingerprints(trust.succession)
+        return [certificates.ca_fingerprint(each) for each in trust.authorities]
 
     async def _search(self, servers: Collection[str], with_seeds: bool) -> None:
         if not servers and not with_seeds:
             return
         trust, is_recovering = self._own.trust, self._own.identity.is_recovering
         # A recovered server that missed a rotation has no CA that this machine accepts, but its key is known.
-        count = await self._census.take(self._authorities(), servers, pinned=trust.servers, with_seeds=with_seeds)
+        count = await self._census.probe_servers(
+            self._authorities(), servers, pinned=trust.servers, with_seeds=with_seeds
+        )
         for server, greeted in count.greeted.items():
             if self._own.trust != trust or not accepts_server(trust, greeted.fingerprint):
                 continue
@@ -158,7 +160,7 @@ class SurvivingNode:
             except ConsulError as error:
                 self._throttled.say(self._log.warn, "cannot query a server", server=server, error=str(error))
 
-    async def _agree(self, server: str, greeted: Greeted) -> None:
+    async def _agree(self, server: str, greeted: ServerGreeting) -> None:
         """Adopt another survivor's trust record if it ranks higher.
 
         Each survivor has created its own CA, but Raft needs all of them to share one.
@@ -170,15 +172,15 @@ class SurvivingNode:
         if reply.is_removed:
             self._fatal(Removed(reply.refusal))
         elif reply.grant is not None and _rank(reply.grant.trust) > _rank(self._own.trust):
-            self._own.take(reply.grant)
+            self._own.accept_grant(reply.grant)
 
-    async def _stop_if_removed(self, server: str, greeted: Greeted) -> None:
+    async def _stop_if_removed(self, server: str, greeted: ServerGreeting) -> None:
         if greeted.fingerprint != self._own.fingerprint:
             reply = await self._ask(server, greeted, self._own.request())
             if reply.is_removed:
                 self._fatal(Removed(reply.refusal))
 
-    async def _consider(self, server: str, offer: Greeted) -> None:
+    async def _consider(self, server: str, offer: ServerGreeting) -> None:
         trust, evidence = self._own.trust, await self._evidence()
         if self._own.trust != trust:
             return
@@ -210,7 +212,7 @@ class SurvivingNode:
     async def _evidence(self) -> Evidence:
         trust = self._own.trust
         servers = {*self._own.identity.servers, *self._living()} - {self._own_address()}
-        count = await self._census.take(self._authorities(), servers, pinned=trust.servers)
+        count = await self._census.probe_servers(self._authorities(), servers, pinned=trust.servers)
         running = [
             each
             for each in count.greeted.values()
@@ -228,10 +230,10 @@ class SurvivingNode:
             lacks_log=self._lacks_log(),
         )
 
-    async def _ask(self, server: str, greeted: Greeted, request: GrantRequest) -> GrantReply:
+    async def _ask(self, server: str, greeted: ServerGreeting, request: GrantRequest) -> GrantReply:
         """Send a request to the same server, in the same cluster, that sent this greeting."""
         return await self._exchange.ask(
-            *address_of(server),
+            *parse_address(server),
             request,
             authorities=[],
             pinned=[greeted.fingerprint],
@@ -248,11 +250,11 @@ class SurvivingNode:
         servers = tuple(dict.fromkeys((server, *own.identity.servers)))[:SERVERS_KEPT_MAX]
         if not self._options.server:
             self._log.warn("joining the restored cluster", server=server)
-            own.change(replace(own.identity, servers=servers))
-            own.take(grant)
-            self._lan.forget_wrong_key(address_of(server)[0])  # its connection attempts were not a misconfiguration
+            own.set_identity(replace(own.identity, servers=servers))
+            own.accept_grant(grant)
+            self._lan.forget_wrong_key(parse_address(server)[0])  # its connection attempts were not a misconfiguration
             with suppress(NetError):  # the restored server also contacts this machine through gossip
-                await self._lan.contact(address_of(server)[0])
+                await self._lan.contact(parse_address(server)[0])
             return
         identity = replace(own.identity, grant=grant, servers=servers, founding=False, is_recovering=False)
         try:
@@ -268,4 +270,4 @@ def _rank(trust: Trust | Greeting) -> tuple[int, str]:
 
     The record that missed the fewest generations ranks highest.
     """
-    return trust.restored, certificates.authorities_in(trust.succession[-1:])[0]
+    return trust.restored, certificates.ca_fingerprints(trust.succession[-1:])[0]

@@ -35,7 +35,7 @@ ACLS_OFF_S = 120.0
 ATTEMPTS_MAX = 3
 """The maximum number of attempts to read a token whose links change while it is being resolved."""
 ASYNC = "async-cache"
-KEEPING = frozenset({"extend-cache", ASYNC})
+CACHE_EXTENDING_POLICIES = frozenset({"extend-cache", ASYNC})
 
 PROMPT_S = 0.25
 """How long cached responses and streams wait for a token to be looked up again."""
@@ -66,7 +66,9 @@ class RemoteTokens:
         self._look_up = look_up
         self._down_policy = policy = settings.down_policy
         rights = (
-            authorizers.authorizer_for([]) if policy in KEEPING else authorizer([], default_allow=policy == "allow")
+            authorizers.authorizer_for([])
+            if policy in CACHE_EXTENDING_POLICIES
+            else authorizer([], default_allow=policy == "allow")
         )
         self._down = ResolvedToken(rights, down_policy=policy, alias="primary-dc-down")
         self._clock = clock
@@ -109,7 +111,7 @@ class RemoteTokens:
             return found
         wanted = effective_secret(secret)
         answer, since = self._begin(wanted)
-        stand_in = self._known.get(wanted) if self._down_policy in KEEPING else None
+        stand_in = self._known.get(wanted) if self._down_policy in CACHE_EXTENDING_POLICIES else None
         stand_in = self._down if self._down_policy == "allow" else stand_in
         if stand_in is None:
             return self._found(await asyncio.shield(answer))
@@ -172,7 +174,7 @@ class RemoteTokens:
         text = "cannot resolve a token, applying the down policy"
         self._throttled.say(self._log.error, text, policy=self._down_policy, error=str(error))
         known = self._known.get(secret)
-        if known is None or self._down_policy not in KEEPING:
+        if known is None or self._down_policy not in CACHE_EXTENDING_POLICIES:
             return self._down
         self._keep(secret, known)
         return known

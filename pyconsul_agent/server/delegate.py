@@ -9,7 +9,7 @@ from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError, UnknownMember
 from pyconsul_agent.runtime.gossip.member import LanMember
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
-from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
+from pyconsul_agent.runtime.rpc.shared_waits import SharedBlockingQueries
 from pyconsul_agent.serf.consul import wan_name
 from pyconsul_agent.server.catalog_rows import CatalogRows
 from pyconsul_agent.server.core import Core
@@ -80,7 +80,7 @@ class ServerDelegate(LanMember):
         self._datacenters = core.datacenters
         self._dispatcher = dispatcher
         self._service = service
-        self._waits = SharedWaits(service.call, core.env.random)
+        self._waits = SharedBlockingQueries(service.call, core.env.random)
         self._snapshots = snapshots
         self._measures = measures
         self._leader_watch = leader_watch

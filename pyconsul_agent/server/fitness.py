@@ -28,7 +28,7 @@ leadership must not keep rotating.
 class StateWatch:
     """Detects when this server's state has stopped following the cluster, or belongs to another cluster.
 
-    `cut_callers` closes the connections of other agents, whose blocked reads and subscriptions would never be woken
+    `abort_callers` closes the connections of other agents, whose blocked reads and subscriptions would never be woken
     here. Those agents then switch to another server.
     """
 

@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.errors import RPCRateExceeded
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.structs import methods
@@ -19,7 +19,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-class Dispatch(RPCService, Protocol):
+class Dispatch(RequestDispatcher, Protocol):
     """The interface of the metered dispatcher, implemented by `server.dispatch.Dispatcher`."""
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...

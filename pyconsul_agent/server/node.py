@@ -20,7 +20,7 @@ from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
-from pyconsul_agent.runtime.rpc.requests import RPCLimits, RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RPCLimits
 from pyconsul_agent.runtime.rpc.server import RPCServer
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
@@ -99,7 +99,7 @@ class ServerNode(ServerDelegate):
         self._tasks = TaskOwner(log)
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
-        self._state_watch = state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.cut_callers())
+        self._state_watch = state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
         timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
         self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.crossed)
@@ -269,7 +269,9 @@ class ServerNode(ServerDelegate):
         if config.auto_encrypt:
             certificates = AgentCertificates(self._service.call, core.tls, config.datacenter)
             core.tls.admit(lambda: [root.root_cert for root in core.store.tables.ca_roots.scan()])
-        anonymous: RPCService = AnonymousService(connect_enabled=config.connect_enabled, certificates=certificates)
+        anonymous: RequestDispatcher = AnonymousService(
+            connect_enabled=config.connect_enabled, certificates=certificates
+        )
         rpc = RPCServer(
             env.net,
             env.clock,

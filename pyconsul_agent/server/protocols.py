@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.record import Record
-from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.observations import Lifetime
@@ -142,7 +142,7 @@ class ServerEnrollment(Protocol):
     def endpoints(self) -> list[Endpoint]:
         """Return the RPC endpoints for enrollment."""
 
-    def anonymous(self, others: RPCService) -> RPCService:
+    def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
         """Return the service for callers without a certificate, which falls back to `others`."""
 
     def refuses(self, member: Member) -> bool:

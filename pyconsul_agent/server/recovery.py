@@ -45,5 +45,5 @@ async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], 
     if files.exists(terms := f"{directory}/history/{TERMS_FILE}"):  # invalidates earlier journal positions
         files.remove(terms)
         files.sync_dir(f"{directory}/history")
-    raft_recovery.finished(files, directory)
+    raft_recovery.remove_peers_file(files, directory)
     return True

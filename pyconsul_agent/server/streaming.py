@@ -96,10 +96,10 @@ class Streaming:
         try:
             return await self._call(method, request)
         except UnknownMethod as unknown:
-            from pyconsul_agent.runtime.rpc.grpc_peering import at_consul
+            from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
 
             leader = self._servers.server_at(self._leader_address())
-            reply: ReplyT = await at_consul(unknown, method, request, self._connections(), leader)
+            reply: ReplyT = await retry_over_grpc(unknown, method, request, self._connections(), leader)
             return reply
 
     def _connections(self) -> GRPCPool:

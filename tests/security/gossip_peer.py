@@ -6,7 +6,7 @@ import os
 import socket
 import time
 
-from pyconsul_agent.runtime.gossip.cipher import GossipSeal
+from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Ack, Ping, decode_message, encode_message
 from pyconsul_agent.wire.gossip_packet import open_packet_body
@@ -26,7 +26,7 @@ class Stranger:
     def __init__(self, address: str, key: bytes | None = None) -> None:
         self.socket = socket.socket(type=socket.SOCK_DGRAM)
         self.socket.bind((address, 0))
-        self.seal = GossipSeal(None if key is None else Keyring((key,)), os.urandom)
+        self.seal = GossipEncryption(None if key is None else Keyring((key,)), os.urandom)
         self.number = 0
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import GrantRequest
 from pyconsul_agent.wire.join_token import digest_of, parse_join_token
@@ -117,7 +117,7 @@ def test_a_wrong_secret_writes_nothing_and_a_request_is_good_at_one_server_only(
         known = [parse_join_token(await site.token()).authority]
 
         def ask(key, **request):
-            exchange = Exchange(site.env.net, site.env.clock, key, "server.dc1.consul")
+            exchange = EnrollmentClient(site.env.net, site.env.clock, key, "server.dc1.consul")
             return exchange.ask(server.ip, 8300, GrantRequest(**request), authorities=known, wrong_clock=str)
 
         written = server.raft.last_index
@@ -126,8 +126,8 @@ def test_a_wrong_secret_writes_nothing_and_a_request_is_good_at_one_server_only(
         assert server.raft.last_index == written
         key = issuing.load_key(site.read(client, "enrollment.key"))
         assert (await ask(key, name="n2")).grant.role == "client"
-        for_another = certificates.request_for(key, "0" * 64)
-        monkeypatch.setattr(certificates, "request_for", lambda key, server: for_another)
+        for_another = certificates.create_signing_request(key, "0" * 64)
+        monkeypatch.setattr(certificates, "create_signing_request", lambda key, server: for_another)
         with pytest.raises(RPCError, match="is for another server"):
             await ask(key, name="n2")
 

@@ -9,7 +9,7 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.pem import certificates as der_of
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
-from pyconsul_agent.runtime.enrollment.certificates import request_for
+from pyconsul_agent.runtime.enrollment.certificates import create_signing_request
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
@@ -17,7 +17,7 @@ from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove
 
 
 def wanted(name, role, key, ttl_s=YEAR_S):
-    return {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": request_for(key, "credentials")}
+    return {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": create_signing_request(key, "credentials")}
 
 
 async def issue(site, name, role, key=None, **more):

@@ -12,7 +12,7 @@ from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, exchange
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantRequest
@@ -121,7 +121,7 @@ def test_hundreds_of_wrong_tokens_write_nothing_log_nothing_and_keep_nobody_out(
         async def guess(number):
             env = make_env(site.world, site.world.host(f"10.0.1.{1 + number % 4}"))
             request = GrantRequest(name=f"x{number}", secret=number.to_bytes(24))
-            asking = Exchange(env.net, env.clock, key, "server.dc1.consul")
+            asking = EnrollmentClient(env.net, env.clock, key, "server.dc1.consul")
             known = [parse_join_token(token).authority]
             return (await asking.ask(server.ip, 8300, request, authorities=known, wrong_clock=str)).refusal
 

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from pyconsul_agent.runtime.enrollment.init_secret import prepare
+from pyconsul_agent.runtime.enrollment.init_secret import generate_init_secret
 from pyconsul_agent.wire.go import gojson
 from tests.sim.enrollment_support import simulate
 
@@ -25,7 +25,7 @@ def founder(site, prepared, **flags):
 
 
 async def started_at_once(site):
-    prepared = prepare("dc1", "consul", now_at(site), 3600, os.urandom)
+    prepared = generate_init_secret("dc1", "consul", now_at(site), 3600, os.urandom)
     site.flags = {"retry_join": SERVERS}
     server, client = prepared.tokens
     nodes = [founder(site, prepared), *map(site.add, (server, server, client))]
@@ -65,13 +65,16 @@ def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster()
 def test_a_bad_init_file_ends_the_start_with_its_cause_and_blocks_no_later_one():
     async def scenario(site):
         now = now_at(site)
-        good = prepare("dc1", "consul", now, 3600, os.urandom)
+        good = generate_init_secret("dc1", "consul", now, 3600, os.urandom)
         node = founder(site, good)
         for content, cause in (
             (gojson.encode(good)[:-9], "is damaged"),
             (good.tokens[0].encode(), "is not an init.secret"),
-            (gojson.encode(prepare("dc2", "consul", now, 3600, os.urandom)), "prepared for -datacenter=dc2"),
-            (gojson.encode(prepare("dc1", "consul", now - 99, 9, os.urandom)), "has expired"),
+            (
+                gojson.encode(generate_init_secret("dc2", "consul", now, 3600, os.urandom)),
+                "prepared for -datacenter=dc2",
+            ),
+            (gojson.encode(generate_init_secret("dc1", "consul", now - 99, 9, os.urandom)), "has expired"),
         ):
             site.files(node).write_atomic("/init.secret", content)
             assert cause in await site.refusal(node)

@@ -10,7 +10,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, renewal
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.server.enrollment.granting import GrantService
 from pyconsul_agent.server.metadata_tables import TRUST
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -28,15 +28,17 @@ TRUST_OF_0_3_0 = {
 def ask(site, server, node, name=None):
     """Ask for a grant with the key of `node`."""
     key = issuing.load_key(site.read(node, "enrollment.key"))
-    exchange = Exchange(site.env.net, site.env.clock, key, "server.dc1.consul")
-    known = certificates.authorities_in(site.grant(server)["Trust"]["Succession"])
+    exchange = EnrollmentClient(site.env.net, site.env.clock, key, "server.dc1.consul")
+    known = certificates.ca_fingerprints(site.grant(server)["Trust"]["Succession"])
     return exchange.ask(server.ip, 8300, GrantRequest(name=name or node.name), authorities=known, wrong_clock=str)
 
 
 def as_0_3_0(patch):
     """Make machines sign no nonce, and show no tag that says they would."""
-    request_for = certificates.request_for
-    patch.setattr(certificates, "request_for", lambda key, audience: request_for(key, audience.partition("/")[0]))
+    request_for = certificates.create_signing_request
+    patch.setattr(
+        certificates, "create_signing_request", lambda key, audience: request_for(key, audience.partition("/")[0])
+    )
     patch.setattr(renewal, "PROOF_TAG", "other")
 
 
@@ -45,13 +47,13 @@ def test_a_captured_request_is_refused_on_another_connection(monkeypatch):
         server = await site.found(**QUIET)
         client = await site.join(await site.token())
         client.kill()
-        captured, request_for = [], certificates.request_for
+        captured, request_for = [], certificates.create_signing_request
 
         def first_request(key, audience):
             captured.append(request_for(key, audience))
             return captured[0]
 
-        monkeypatch.setattr(certificates, "request_for", first_request)
+        monkeypatch.setattr(certificates, "create_signing_request", first_request)
         assert (await ask(site, server, client)).grant.role == "client"
         with pytest.raises(RPCError, match="for another server or connection"):
             await ask(site, server, client)

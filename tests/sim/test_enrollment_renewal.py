@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.errors import NetError, RPCError
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import YEAR_S, simulate
 
@@ -125,7 +125,7 @@ def test_the_finding_quotes_a_servers_refusal_before_the_network_errors_of_the_o
 
     async def scenario(site):
         *_, client = await site.whole()
-        monkeypatch.setattr(Exchange, "ask", fail)
+        monkeypatch.setattr(EnrollmentClient, "ask", fail)
         await asyncio.sleep(60)
         summary = (await findings(site, client))["renewal-failing"]
         assert "(10.0.0.2:8300: refused; 10.0.0.1:8300, 10.0.0.3:8300: i/o timeout)" in summary

@@ -130,7 +130,7 @@ def test_the_ca_is_replaced_before_its_end_again_and_again():
             await asyncio.sleep(JUMP_HOLD_S + 10)
             await site.serving(server, client)
             seen += secrets(site, client)["ca"]
-        assert len({certificates.fingerprint_of(Authority(certificate=each)) for each in seen}) == len(seen) == 3
+        assert len({certificates.ca_fingerprint(Authority(certificate=each)) for each in seen}) == len(seen) == 3
 
     simulate(scenario)
 
@@ -316,6 +316,6 @@ def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
     own = certificates.sign(trust, "client", key.public_key(), 9)
     posing = replace(trust, authorities=(Authority(certificate=own, key=issuing.key_pem(key)),))
     (forged,) = der_of(certificates.sign(posing, "server", forged_key.public_key(), 9))
-    known = [certificates.fingerprint_of(authority)]
+    known = [certificates.ca_fingerprint(authority)]
     assert certificates.is_signed_by_known_ca(der_of(own)[0], [authority.certificate], known)
     assert not certificates.is_signed_by_known_ca(forged, [authority.certificate, own], known)

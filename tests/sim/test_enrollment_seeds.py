@@ -62,7 +62,7 @@ class Run:
         print(f"{self.site.world.loop.time():9.3f} {text}")
 
     def authority(self):
-        return certificates.fingerprint_of(Authority(certificate=secrets(self.site, self.members[0])["ca"][0]))
+        return certificates.ca_fingerprint(Authority(certificate=secrets(self.site, self.members[0])["ca"][0]))
 
     async def calm(self):
         """Writes at every machine, across a rotation by an operator and until the CA has renewed itself."""
@@ -213,7 +213,7 @@ def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine
         for _ in range(STORMS):
             await run.storm()
             await run.recover()
-        if certificates.end_of(secrets(site, run.members[0])["ca"][0]) > site.now + AUTHORITY_LIFE_S:
+        if certificates.expiry_time(secrets(site, run.members[0])["ca"][0]) > site.now + AUTHORITY_LIFE_S:
             await run.year(None)  # a leader whose clock was ahead has made this CA
             await run.recover()
         monkeypatch.setattr(agreed_time, "JUMP_HOLD_S", CALM_JUMP_HOLD_S)

@@ -10,7 +10,7 @@ from pyconsul_agent.app.disk_probe import PROBE_BYTES_MAX, PROBE_FILE
 from pyconsul_agent.env.base import NoHost, open_stream
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.raft import replication
-from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.server.evidence.commits import IDLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT
 from pyconsul_agent.sim.disk import SimFiles
@@ -370,7 +370,7 @@ def test_a_client_that_no_server_renews_is_named(monkeypatch):
 
     async def scenario(idle):
         with monkeypatch.context() as patch:
-            patch.setattr(Exchange, "ask", refuse)
+            patch.setattr(EnrollmentClient, "ask", refuse)
             await idle.client.stop()
             idle.client.start()
             assert "refused by the test" in await idle.found("renewal-failing", "warning", idle.client)

@@ -118,7 +118,7 @@ def test_a_write_whose_connection_breaks_is_not_sent_again():
         assert (relayed.call_count, len(commands)) == (1, 1)
 
     async def cut_callers(node):
-        node.server._rpc.cut_callers()
+        node.server._rpc.abort_callers()
 
     example(scenario)
 

@@ -17,7 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import DecodeError, naming
-from pyconsul_agent.runtime.enrollment.init_secret import Prepared, prepare, read_prepared
+from pyconsul_agent.runtime.enrollment.init_secret import Prepared, generate_init_secret, read_prepared
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson
@@ -42,7 +42,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_os_error("Error preparing the cluster: "):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
-            made = prepare(datacenter, domain, now, ttl_s, secrets.token_bytes)
+            made = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
             _create(folder / SECRET_FILE, gojson.encode(made, pretty=True))
         prepared = _completed(folder, datacenter, domain)
     ends = format_utc(prepared.ends)

@@ -28,12 +28,12 @@ def fingerprint(key: PublicKey) -> str:
     return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
-def fingerprint_of(authority: Authority) -> str:
+def ca_fingerprint(authority: Authority) -> str:
     """Return the fingerprint of a CA's key."""
     return fingerprint(issuing.load_certificate(authority.certificate).public_key())
 
 
-def end_of(certificate: str) -> int:
+def expiry_time(certificate: str) -> int:
     """Return when a certificate expires."""
     return int(issuing.load_certificate(certificate).not_valid_after_utc.timestamp())
 
@@ -61,7 +61,7 @@ def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Aut
     return Authority(certificate=issuing.issue(template, key), key=issuing.key_pem(key))
 
 
-def successor(new: Authority, old: Authority) -> str:
+def cross_sign_successor(new: Authority, old: Authority) -> str:
     """Return the new CA cross-signed by the old one, for machines that know only the old one."""
     root, parent = issuing.load_certificate(new.certificate), issuing.load_certificate(old.certificate)
     validity = root.not_valid_before_utc, root.not_valid_after_utc
@@ -103,9 +103,9 @@ def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collecti
     return _is_signed(x509.load_der_x509_certificate(der), vouched)
 
 
-def authorities_in(succession: Sequence[str]) -> list[str]:
+def ca_fingerprints(succession: Sequence[str]) -> list[str]:
     """Return the fingerprints of the CAs in a chain of successive CAs."""
-    return [fingerprint_of(Authority(certificate=each)) for each in succession]
+    return [ca_fingerprint(Authority(certificate=each)) for each in succession]
 
 
 def audience(server: str, nonce: str) -> str:
@@ -113,12 +113,12 @@ def audience(server: str, nonce: str) -> str:
     return f"{server}/{nonce}" if nonce else server
 
 
-def request_for(key: issuing.Key, server: str) -> str:
+def create_signing_request(key: issuing.Key, server: str) -> str:
     """Return a signing request that proves possession of the key to this `audience` only."""
     return issuing.signing_request(key, AUDIENCE + server)
 
 
-def proven_key(request: str, server: str) -> PublicKey:
+def verify_signing_request(request: str, server: str) -> PublicKey:
     """Verify that a signing request is addressed to `server` and signed by its key, and return that key."""
     try:
         found = x509.load_pem_x509_csr(issuing.pem_bytes(request))

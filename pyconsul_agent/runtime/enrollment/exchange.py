@@ -53,7 +53,7 @@ class OlderServer(Unfit):
         self.has_leader = has_leader
 
 
-class Greeted(Record):
+class ServerGreeting(Record):
     """A server's initial handshake message, together with the result of verifying its certificate."""
 
     greeting: Greeting
@@ -68,7 +68,7 @@ class Greeted(Record):
         return self.greeting.restored > trust.generation
 
 
-class Exchange:
+class EnrollmentClient:
     """Makes enrollment requests. `server_name` is the name that a server's certificate must have."""
 
     def __init__(self, net: Net, clock: Clock, key: issuing.Key, server_name: str) -> None:
@@ -112,7 +112,9 @@ class Exchange:
                     f"the clock of this machine is {abs(ahead_s)} s {side} that of the server at {host}: "
                     "check both clocks, and correct the one that is wrong"
                 )
-            proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
+            proof = certificates.create_signing_request(
+                self._key, certificates.audience(greeted.fingerprint, greeting.nonce)
+            )
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
         if reply.grant is not None and reply.grant.trust.format > FORMAT:
@@ -121,18 +123,22 @@ class Exchange:
 
     async def recover(self, host: str, port: int, request: RecoveryRequest, trust: Trust) -> ServerReport:
         """Send a step of `cluster recover` to a server of the cluster with this trust record. Raises ConsulError."""
-        authorities = certificates.authorities_in(trust.succession)
+        authorities = certificates.ca_fingerprints(trust.succession)
         async with self._greeted(host, port, authorities, trust.servers) as (streams, greeted):
             greeting = greeted.greeting
             if greeted.fingerprint in trust.removed or greeting.begins != trust.begins:
                 raise Foreign("the server has been removed, or belongs to another cluster")
             if not greeting.can_recover:
                 raise OlderServer(greeting.has_leader)
-            proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
+            proof = certificates.create_signing_request(
+                self._key, certificates.audience(greeted.fingerprint, greeting.nonce)
+            )
             async with timeout(RECOVERY_TIMEOUT_S):
                 return await _call(*streams, RECOVER, replace(request, csr=proof))
 
-    async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:
+    async def greet(
+        self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()
+    ) -> ServerGreeting:
         """Return a server's greeting without sending a request. Verifies the server and raises like `ask`."""
         async with self._greeted(host, port, authorities, pinned) as (_, greeted):
             return greeted
@@ -140,7 +146,7 @@ class Exchange:
     @asynccontextmanager
     async def _greeted(
         self, host: str, port: int, authorities: Collection[str], pinned: Collection[str]
-    ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], Greeted]]:
+    ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], ServerGreeting]]:
         """Connect to a server, read its greeting and verify it. I/O errors are raised as NetError."""
         reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
         try:
@@ -158,7 +164,7 @@ class Exchange:
 
     def _proven(
         self, writer: asyncio.StreamWriter, greeting: Greeting, known: Collection[str], pinned: Collection[str]
-    ) -> Greeted:
+    ) -> ServerGreeting:
         """Verify the server's certificate. Raises Unfit."""
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
@@ -176,7 +182,7 @@ class Exchange:
             raise Unfit(
                 f"the server's certificate is for {shown}, not {self._server_name}: check -datacenter and -domain"
             )
-        return Greeted(greeting, server, is_vouched, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
+        return ServerGreeting(greeting, server, is_vouched, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
 
 
 async def _call(

@@ -19,7 +19,7 @@ ADMIN, DNS = "admin", "dns"
 """The purposes from which token secrets are derived. An agent token's purpose is its key's fingerprint."""
 
 
-def first_trust(datacenter: str, domain: str, founder: str, now: int, token_bytes: Callable[[int], bytes]) -> Trust:
+def initial_trust(datacenter: str, domain: str, founder: str, now: int, token_bytes: Callable[[int], bytes]) -> Trust:
     """Return the trust record of a new cluster, whose only server has the fingerprint `founder`."""
     authority = certificates.make_authority(now - BACKDATED_S, now)
     return Trust(
@@ -55,7 +55,7 @@ def agent_secret(seed: str, machine: Machine) -> str:
     return token_secret(seed, f"{EPHEMERAL} {machine.fingerprint}" if machine.retire_after_s else machine.fingerprint)
 
 
-def proof_of(grant: Grant, fingerprint: str) -> str:
+def role_proof(grant: Grant, fingerprint: str) -> str:
     """Return the secret that proves a machine's role to a cluster restored from before it enrolled.
 
     Only servers know the seed from which it is derived.
@@ -73,7 +73,9 @@ def make_grant(
 ) -> Grant:
     """Issue a machine's credentials with a new certificate. `trust` must include the CA's private keys."""
     ends = now + lifetime_s
-    trust = replace(trust, authorities=tuple(_lasting(each, now, ends) for each in valid_now(trust, now).authorities))
+    trust = replace(
+        trust, authorities=tuple(_lasting(each, now, ends) for each in with_valid_cas(trust, now).authorities)
+    )
     return Grant(
         role=role,
         certificate=certificates.sign(trust, role, key, ends, extra_names),
@@ -95,12 +97,12 @@ def client_grant(
     return replace(grant, agent_token=agent_secret(trust.seeds[-1], machine), voucher=vouchers.issue(trust, machine))
 
 
-def valid_now(trust: Trust, now: int) -> Trust:
+def with_valid_cas(trust: Trust, now: int) -> Trust:
     """Return the trust record with any CA that is not valid yet backdated. Keys and expiration times are unchanged."""
     authorities = []
     for each in trust.authorities:
         if certificates.start_of(each.certificate) > now:
-            created = certificates.end_of(each.certificate) - certificates.AUTHORITY_LIFE_S
+            created = certificates.expiry_time(each.certificate) - certificates.AUTHORITY_LIFE_S
             each = certificates.make_authority(now - BACKDATED_S, created, issuing.load_key(each.key))
         authorities.append(each)
     return replace(trust, authorities=tuple(authorities))
@@ -111,7 +113,7 @@ def _lasting(authority: Authority, now: int, until: int) -> Authority:
 
     A CA may expire while the cluster is off. Rotating it needs a quorum, and a quorum needs working TLS.
     """
-    if certificates.end_of(authority.certificate) >= until:
+    if certificates.expiry_time(authority.certificate) >= until:
         return authority
     return certificates.make_authority(
         certificates.start_of(authority.certificate), now, issuing.load_key(authority.key)

@@ -95,24 +95,24 @@ class IdentityStore:
         """Build this machine's request for new credentials."""
         return GrantRequest(
             name=self.identity.name,
-            agent_token=grants.proof_of(self.identity.grant, self.fingerprint),
+            agent_token=grants.role_proof(self.identity.grant, self.fingerprint),
             generation=self.trust.generation,
             voucher=self.identity.grant.voucher,
         )
 
-    def take(self, grant: Grant) -> None:
+    def accept_grant(self, grant: Grant) -> None:
         """Start using new credentials, unless they were issued under an older trust record."""
         # The machine may have received a newer grant while this response was in transit. Going back would make it trust
         # a removed machine again, or drop a key that others already use.
         if grant.trust.generation >= self.trust.generation:
             self._use(grant)
-            self.change(replace(self.identity, grant=grant))
+            self.set_identity(replace(self.identity, grant=grant))
 
     def sign_own(self, trust: Trust, lifetime_s: int, https_names: Sequence[str] = ()) -> None:
         """Renew a server's certificate with its own copy of the CA key."""
-        self.take(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s, https_names))
+        self.accept_grant(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s, https_names))
 
-    def change(self, identity: Identity) -> None:
+    def set_identity(self, identity: Identity) -> None:
         """Replace the identity in memory. `store` writes it to disk."""
         if identity != self.identity:
             self.identity = identity

@@ -31,10 +31,12 @@ class Prepared(GoStruct):
     tokens: tuple[str, ...] = wire("Tokens", default=(), secret=True)
 
 
-def prepare(datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Callable[[int], bytes]) -> Prepared:
+def generate_init_secret(
+    datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Callable[[int], bytes]
+) -> Prepared:
     """Generate the contents of a new `init.secret`."""
     authority = certificates.make_authority(now, now)
-    pinned = certificates.fingerprint_of(authority)
+    pinned = certificates.ca_fingerprint(authority)
     tokens = tuple(JoinToken(role, pinned, token_bytes(SECRET_BYTES)).text() for role in (SERVER, CLIENT))
     return Prepared(datacenter=datacenter, domain=domain, ends=now + ttl_s, authority=authority, tokens=tokens)
 
@@ -45,7 +47,7 @@ def read_prepared(data: bytes) -> Prepared:
         found = decode(Prepared, parse(plain_text(data).encode()))
         pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
         tokens = [(each.role, each.authority) for each in map(parse_join_token, found.tokens)]
-        if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.fingerprint_of(found.authority) == pinned:
+        if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.ca_fingerprint(found.authority) == pinned:
             return found
     except (ValueError, DecodeError):
         pass
@@ -55,7 +57,9 @@ def read_prepared(data: bytes) -> Prepared:
 def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
     """Return the initial trust record with its CA cross-signed by the CA that the prepared join tokens pin."""
     voucher = prepared.authority
-    return replace(trust, succession=(voucher.certificate, certificates.successor(trust.authorities[0], voucher)))
+    return replace(
+        trust, succession=(voucher.certificate, certificates.cross_sign_successor(trust.authorities[0], voucher))
+    )
 
 
 def token_rows(prepared: Prepared) -> tuple[StoredJoinToken, ...]:

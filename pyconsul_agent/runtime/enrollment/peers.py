@@ -21,7 +21,7 @@ def accepts_server(trust: Trust, fingerprint: str) -> bool:
     return fingerprint in trust.servers if trust.removal == SERVER else fingerprint not in trust.removed
 
 
-class Peers:
+class PeerAuthorizer:
     """Authorizes connections on the server port and on HTTPS.
 
     A key may be retired even if the trust record does not list it as removed, because ephemeral machines leave no
@@ -65,12 +65,12 @@ class Peers:
         self._open[transport] = is_accepted
         return True
 
-    def use(self, trust: Trust) -> None:
+    def set_trust(self, trust: Trust) -> None:
         """Switch to a new trust record, and close the connections that it no longer allows."""
         self._trust = trust
-        self.cut_refused()
+        self.close_rejected()
 
-    def cut_refused(self) -> None:
+    def close_rejected(self) -> None:
         """Close all connections whose keys are no longer accepted."""
         for transport, is_accepted in list(self._open.items()):
             if not is_accepted():

@@ -16,7 +16,7 @@ from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, re
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
-from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, Exchange, Unfit
+from pyconsul_agent.runtime.enrollment.exchange import WAIT_S, EnrollmentClient, Unfit
 from pyconsul_agent.runtime.enrollment.final_stop import WasRetired
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.peers import accepts_server
@@ -37,12 +37,12 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 15.0
-LOOK_S = 5.0
+POLL_INTERVAL_S = 5.0
 SERVERS_KEPT_MAX = 16
 SUCCESSIONS_CACHED_MAX = 4
 
 
-def generation_of(member: Member | None) -> int:
+def member_generation(member: Member | None) -> int:
     """Return the trust record generation that a member reports as stored, or 0 if it reports none."""
     text = "" if member is None else member.tags.get(GENERATION_TAG, "")
     return int(text) if text.isdecimal() else 0
@@ -56,12 +56,12 @@ def generation_in(trust: Trust, member: Member | None) -> int:
     the machine looks alive and current here, although it trusts only the other cluster's CA.
     """
     authority = "" if member is None else member.tags.get(AUTHORITY_TAG, "")
-    return 0 if authority and authority not in _authority_tags(trust.succession) else generation_of(member)
+    return 0 if authority and authority not in _authority_tags(trust.succession) else member_generation(member)
 
 
 @lru_cache(maxsize=SUCCESSIONS_CACHED_MAX)
 def _authority_tags(succession: tuple[str, ...]) -> frozenset[str]:
-    return frozenset(each[:AUTHORITY_TAG_CHARACTERS] for each in certificates.authorities_in(succession))
+    return frozenset(each[:AUTHORITY_TAG_CHARACTERS] for each in certificates.ca_fingerprints(succession))
 
 
 def _summary(failures: Mapping[str, ConsulError]) -> str:
@@ -110,7 +110,7 @@ class Renewal:
     def __init__(
         self,
         identity_store: IdentityStore,
-        exchange: Exchange,
+        exchange: EnrollmentClient,
         seeds: Seeds,
         lan: GossipPool,
         env: Env,
@@ -183,7 +183,7 @@ class Renewal:
         async def overtaken() -> None:
             is_behind = False
             while not is_behind:
-                newest = max((generation_of(self._lan.member(name)) for name in servers), default=0)
+                newest = max((member_generation(self._lan.member(name)) for name in servers), default=0)
                 is_behind = newest > self._identity_store.trust.generation
                 await sleep(PAUSE_S)
 
@@ -229,7 +229,7 @@ class Renewal:
                         host,
                         port,
                         request,
-                        authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
+                        authorities=[certificates.ca_fingerprint(each) for each in trust.authorities],
                         wrong_clock=wrong_clock,
                         accepts=partial(accepts_server, trust),
                     )
@@ -252,33 +252,35 @@ class Renewal:
                 return reply
         return None
 
-    async def keep(self) -> None:
+    async def persist_changes(self) -> None:
         """Store each change and the servers' addresses, and announce the stored generation, until cancelled."""
         identity_store = self._identity_store
         while True:
             if living := tuple(sorted(endpoint(*each) for each in self._living())):
                 before = (each for each in identity_store.identity.servers if each not in living)
-                identity_store.change(replace(identity_store.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX]))
+                identity_store.set_identity(
+                    replace(identity_store.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX])
+                )
             try:
                 await identity_store.store()
             except OSError as error:
                 self._throttled.say(
                     self._log.error, "cannot store the enrollment, trying again", error=reason_of(error)
                 )
-                await sleep(LOOK_S)
+                await sleep(POLL_INTERVAL_S)
                 continue
             # Announce only what is on disk. The leader advances a rotation once all machines report the generation. If
             # this machine announced first and then crashed, it would restart with keys that the cluster has since
             # dropped.
             await self._show(identity_store.stored.grant.trust)
             await identity_store.changed.until(
-                lambda: identity_store.identity is not identity_store.stored, self._now() + LOOK_S
+                lambda: identity_store.identity is not identity_store.stored, self._now() + POLL_INTERVAL_S
             )
 
     async def _show(self, trust: Trust) -> None:
         tags, shown = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
         if trust.generation >= GENERATIONS_SKIPPED:
-            shown[AUTHORITY_TAG] = certificates.fingerprint_of(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
+            shown[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
         if not shown.items() <= tags.items():
             try:
                 await self._lan.set_tags({**tags, **shown, PROOF_TAG: "nonce"})

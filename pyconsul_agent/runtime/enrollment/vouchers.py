@@ -13,7 +13,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.enrollment import Machine, Trust
 
-FORM = patterns.pattern(r"([0-9]{1,18}):([0-9]{1,18}):([0-9a-f]*):([0-9a-f]{64}):[0-9a-f]{64}")
+VOUCHER_PATTERN = patterns.pattern(r"([0-9]{1,18}):([0-9]{1,18}):([0-9a-f]*):([0-9a-f]{64}):[0-9a-f]{64}")
 
 
 class Voucher(Record):
@@ -31,18 +31,18 @@ def issue(trust: Trust, machine: Machine) -> str:
     return f"{terms}:{_signature(trust, machine.name, terms)}"
 
 
-def claimed(text: str) -> Voucher:
+def parse_unverified(text: str) -> Voucher:
     """Return a voucher's terms without verifying them."""
-    if (match := FORM.fullmatch(text)) is None:
+    if (match := VOUCHER_PATTERN.fullmatch(text)) is None:
         return Voucher()
     return Voucher(generation=int(match[1]), retire_after_s=int(match[2]), join_token=match[3], fingerprint=match[4])
 
 
-def verified(trust: Trust, name: str, text: str) -> Voucher | None:
+def verify_voucher(trust: Trust, name: str, text: str) -> Voucher | None:
     """Return a voucher's terms, if this cluster issued it to a machine of this name."""
     terms, _, signature = text.rpartition(":")
-    if FORM.fullmatch(text) and hmac.compare_digest(signature, _signature(trust, name, terms)):
-        return claimed(text)
+    if VOUCHER_PATTERN.fullmatch(text) and hmac.compare_digest(signature, _signature(trust, name, terms)):
+        return parse_unverified(text)
     return None
 
 

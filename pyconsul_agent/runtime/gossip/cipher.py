@@ -35,7 +35,7 @@ class AESCipher:
             return None
 
 
-class GossipSeal:
+class GossipEncryption:
     """Encrypts outgoing data and decrypts incoming data. Without a keyring, it does neither."""
 
     def __init__(

@@ -13,7 +13,7 @@ from pyconsul_agent.env.base import Datagrams, Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, DialRefused, NetError
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.runtime.gossip.cipher import GossipSeal
+from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.runtime.gossip.duplicate_id import DuplicateWatch
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
 from pyconsul_agent.runtime.gossip.futures import PoolFutures
@@ -74,7 +74,7 @@ class GossipDriver:
         log: Log,
         options: GossipOptions,
         *,
-        seal: GossipSeal,
+        seal: GossipEncryption,
         snapshot_file: SnapshotFile,
         waiting: PoolFutures,
         meter: GossipMeter,
@@ -104,7 +104,7 @@ class GossipDriver:
             options.tags.get("id", ""),
             own_endpoint=lambda: self.swim.endpoint,
             members_at=self._members_at,
-            answers=self.answers,
+            answers=self.name_responds_at,
         )
         self._env = env
         self._log = log
@@ -193,7 +193,7 @@ class GossipDriver:
             self.swim.stream_answered(order.id, message, now)
         self.perform(now)
 
-    async def answers(self, name: str, to: Address) -> bool:
+    async def name_responds_at(self, name: str, to: Address) -> bool:
         """Return whether another agent with that name responds at that address."""
         if to == self.swim.endpoint:
             return False
@@ -275,9 +275,9 @@ class GossipDriver:
             case OpenStream():
                 self._spawn(self._open_stream(effect))
             case JoinFinished(number, _, error):
-                self._waiting.joined(number, error)
+                self._waiting.complete_join(number, error)
             case BroadcastFinished(ticket, timed_out):
-                self._waiting.broadcast(ticket, timed_out)
+                self._waiting.complete_broadcast(ticket, timed_out)
             case LogLine():
                 self._write_log(effect)
             case Deliver(data, _) if data.startswith(REPORT_TYPE):
@@ -303,9 +303,9 @@ class GossipDriver:
                 self._snapshot_file.write(effect)
             case QueryAnswered(number, node, payload):
                 if payload is not None:
-                    self._waiting.answered(number, (node, payload))
+                    self._waiting.deliver_response(number, (node, payload))
             case QueryFinished(number):
-                self._waiting.answered(number, None)
+                self._waiting.deliver_response(number, None)
             case KeyringChanged(keyring):
                 self._seal.set_keyring(keyring)
                 if self._options.on_keyring is not None:
@@ -316,7 +316,7 @@ class GossipDriver:
                 self._ended = True
                 self._quit()
             case IntentSent(ticket, timed_out):
-                self._waiting.intent(ticket, timed_out)
+                self._waiting.complete_intent(ticket, timed_out)
             case LogLine():
                 self._write_log(effect)
 

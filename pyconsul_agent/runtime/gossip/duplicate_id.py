@@ -57,7 +57,7 @@ class DuplicateWatch:
         """Whether another member is suspected or known to have this node's ID."""
         return not self._cleared.is_set()
 
-    async def uncontested(self) -> None:
+    async def wait_uncontested(self) -> None:
         """Wait until no duplicate node ID is suspected. Never returns if a duplicate is confirmed.
 
         An agent learns of its servers from the same member list that raises a suspicion, and that list is inspected

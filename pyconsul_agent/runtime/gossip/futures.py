@@ -9,7 +9,7 @@ from pyconsul_agent.errors import NetError
 
 STOPPED = "gossip pool is stopped"
 
-Answers = asyncio.Queue[tuple[str, bytes] | None]
+ResponseQueue = asyncio.Queue[tuple[str, bytes] | None]
 """A queue with (node, payload) for each response to a query. None marks the end."""
 
 
@@ -22,21 +22,21 @@ class PoolFutures:
         self.broadcasts: dict[int, asyncio.Future[bool]] = {}
         self.intents: dict[int, asyncio.Future[bool]] = {}
         """The pending intents. Each result is True if the broadcast timed out."""
-        self.answers: dict[int, Answers] = {}
+        self.answers: dict[int, ResponseQueue] = {}
 
-    def joined(self, number: int, error: str | None) -> None:
+    def complete_join(self, number: int, error: str | None) -> None:
         """Complete a join's future."""
         _settle(self.joins.pop(number, None), error)
 
-    def broadcast(self, ticket: int, timed_out: bool) -> None:
+    def complete_broadcast(self, ticket: int, timed_out: bool) -> None:
         """Complete the future of a memberlist broadcast that was sent or has timed out."""
         _settle(self.broadcasts.get(ticket), timed_out)
 
-    def intent(self, ticket: int, timed_out: bool) -> None:
+    def complete_intent(self, ticket: int, timed_out: bool) -> None:
         """Complete the future of a serf intent that was sent or has timed out."""
         _settle(self.intents.get(ticket), timed_out)
 
-    def answered(self, number: int, answer: tuple[str, bytes] | None) -> None:
+    def deliver_response(self, number: int, answer: tuple[str, bytes] | None) -> None:
         """Deliver a response to a query. None means that no more will follow."""
         if number in self.answers:
             self.answers[number].put_nowait(answer)

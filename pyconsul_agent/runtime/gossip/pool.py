@@ -18,7 +18,7 @@ from pyconsul_agent.errors import ConsulError, IDTaken, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.address import JoinTarget, errors_text, parse_join_address
-from pyconsul_agent.runtime.gossip.cipher import GossipSeal
+from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.runtime.gossip.driver import GossipDriver
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription
 from pyconsul_agent.runtime.gossip.futures import PoolFutures
@@ -42,7 +42,7 @@ from pyconsul_agent.wire.serf import KeyRequest, encode
 
 JOIN_PARALLEL_MAX = 16
 JOIN_GRACE_S = 10.0
-LOOKUP_PATIENCE_S = (1.0, 9.0)
+LOOKUP_TIMEOUTS_S = (1.0, 9.0)
 """The two waits for name lookups. Addresses resolved during the first are joined before the second begins."""
 
 __all__ = ["GossipOptions", "GossipPool", "PoolEvent", "Subscription"]
@@ -57,7 +57,7 @@ class GossipPool:
         self._log = log
         self._options = options
         self._stopping = asyncio.Event()
-        self._seal = GossipSeal(
+        self._seal = GossipEncryption(
             options.keyring,
             env.token_bytes,
             verify_incoming=options.verify_incoming,
@@ -194,7 +194,7 @@ class GossipPool:
         looking = {asyncio.get_running_loop().create_task(self._look_up(address)): address for address in addresses}
         self._driver.serf.begin_join()
         try:
-            for patience_s in LOOKUP_PATIENCE_S:
+            for patience_s in LOOKUP_TIMEOUTS_S:
                 if looking:
                     await asyncio.wait(looking, timeout=patience_s)
                 targets: list[tuple[str, Address]] = []
@@ -214,10 +214,10 @@ class GossipPool:
             self._driver.perform(now)
         if not count and errors:
             twin = self._driver.serf.twin
-            is_copy = twin is not None and await self._driver.answers(*twin)
+            is_copy = twin is not None and await self._driver.name_responds_at(*twin)
             raise (IDTaken if is_copy else NetError)(errors_text(errors))
         owner = self._driver.serf.name_taken_by
-        if owner is not None and not await self._driver.answers(self._options.name, owner):
+        if owner is not None and not await self._driver.name_responds_at(self._options.name, owner):
             self._driver.serf.name_is_free()
         self._has_joined |= count > 0
         return count
@@ -450,7 +450,7 @@ class GossipPool:
 
     async def wait_until_id_is_uncontested(self) -> None:
         """Wait until no other live member may own this node's ID. Another task must be running `wait_for_twin`."""
-        await self._driver.twins.uncontested()
+        await self._driver.twins.wait_uncontested()
 
     async def wait_for_twin(self) -> str:
         """Wait until another live member is proven to own this node's ID, and return its name and address."""

@@ -71,7 +71,7 @@ class Reports:
         self.on_orders: Callable[[], None] | None = None
         """Called when a member signals that maintenance or deregistration requests are waiting for this agent."""
 
-    def announce_orders(self, member: Member) -> None:
+    def announce_operations(self, member: Member) -> None:
         """Ask a member to fetch its pending maintenance and deregistration requests from the leader."""
         packet = REPORT_TYPE + msgpack.encode(Report(sender=self._name, has_orders=True))
         self._send((member.address, member.port), packet)
@@ -141,7 +141,7 @@ class Reports:
             del self._probes[responded]
         return responded.is_set()
 
-    def certificate_ends(self) -> dict[str, int]:
+    def certificate_expiries(self) -> dict[str, int]:
         """Return each member's certificate expiry, from this agent's report and the last ones received."""
         reports = [self._own, *(each.report for each in self.heard.values())]
         return {each.sender: each.certificate_ends for each in reports if each and each.certificate_ends}

@@ -24,7 +24,7 @@ from pyconsul_agent.structs.member import MemberEvent
 from pyconsul_agent.wire import known_servers, server_search
 from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
-GROUP: Address = ("239.255.83.3", 8303)
+MULTICAST_GROUP: Address = ("239.255.83.3", 8303)
 """The multicast group for searching the local network: UDP, one hop, IPv4."""
 ANY_HOST = "0.0.0.0"  # noqa: S104 -- only senders that prove cluster membership get a response
 ROUND_S = 2.0
@@ -212,7 +212,7 @@ class ServerSearch:
             if self._voice is None:
                 self._voice = await self._env.net.datagrams(self._answered, host, 0)
             if self._options.is_server:
-                self._ear = await self._env.net.group(self._asked, GROUP, host)
+                self._ear = await self._env.net.group(self._asked, MULTICAST_GROUP, host)
         except NetError as error:
             self._log.warn("Cannot ask the local network for known servers", error=str(error))
 
@@ -225,7 +225,7 @@ class ServerSearch:
         if self._voice is not None:
             self._nonce = self._env.token_bytes(server_search.NONCE_BYTES)
             secrets = self._secrets(server.id for server in missing)
-            self._voice.send(server_search.question(secrets, self._nonce), GROUP)
+            self._voice.send(server_search.question(secrets, self._nonce), MULTICAST_GROUP)
 
     def _asked(self, data: bytes, from_: Address) -> None:
         """Respond to another agent's search for servers."""

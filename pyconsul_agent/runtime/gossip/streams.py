@@ -18,7 +18,7 @@ from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.runtime.gossip.cipher import GossipSeal
+from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.swim.config import PUSH_PULL_STREAMS_MAX
 from pyconsul_agent.swim.effects import OpenStream
 from pyconsul_agent.telemetry.net_meters import GossipMeter
@@ -35,7 +35,7 @@ OPENED_MAX = 128
 
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
 """A function that starts a task owned by the pool."""
-Answer = Callable[[StreamMessage, Address], bytes | None]
+StreamResponder = Callable[[StreamMessage, Address], bytes | None]
 """A function that returns the response to a peer's stream message, or None for no response."""
 
 
@@ -46,12 +46,12 @@ class GossipStreams:
         self,
         net: Net,
         log: Log,
-        seal: GossipSeal,
+        seal: GossipEncryption,
         *,
         timeout_s: float,
         compress: bool,
         spawn: Spawn,
-        answer: Answer,
+        answer: StreamResponder,
         meter: GossipMeter,
     ) -> None:
         self._meter = meter

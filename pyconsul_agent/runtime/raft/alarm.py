@@ -20,7 +20,7 @@ class Alarm:
         self._timer: asyncio.TimerHandle | None = None
         self._due = 0.0
 
-    def no_later_than(self, due: float) -> None:
+    def schedule_by(self, due: float) -> None:
         """Schedule the callback to run no later than `due`, measured on the boot clock.
 
         Event loop timers pause during suspend, so an overdue one is reset.

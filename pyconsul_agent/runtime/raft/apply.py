@@ -54,7 +54,7 @@ Outcome = tuple[TicketResult, object]
 """The result of a ticket and, for a proposal, the state machine's return value."""
 
 
-def index_of(outcome: Outcome) -> int:
+def index_or_raise(outcome: Outcome) -> int:
     """Return the log index of a successful outcome, or raise the outcome's error."""
     answer, _ = outcome
     if answer.error is not None:
@@ -96,7 +96,7 @@ class Applier:
     """The queue between consensus and state machine."""
 
     def __init__(self, machine: StateMachine, clock: Clock, on_room: Callable[[], None]) -> None:
-        """Create the queue. `on_room` is called when the backlog has shrunk after `room` returned False."""
+        """Create the queue. `on_room` is called when the backlog has shrunk after `has_room` returned False."""
         self._machine = machine
         self._clock = clock
         self._loop = asyncio.get_running_loop()  # cached, because the lookup makes a system call in Python 3.11
@@ -139,17 +139,17 @@ class Applier:
         self._queue.append(_Batch(committed, answers))
         self._wake.set()
 
-    async def drained(self, count: int) -> None:
+    async def wait_drained(self, count: int) -> None:
         """Wait until the first `count` batches have been applied."""
         while self.done_count < count:
             await self._next_progress()
 
-    def room(self) -> bool:
+    def has_room(self) -> bool:
         """Return whether the backlog is short enough to accept more entries."""
         self._full = self.backlog > BACKLOG_MAX
         return not self._full
 
-    async def reached(self, index: int) -> None:
+    async def wait_applied(self, index: int) -> None:
         """Wait until `index` has been applied."""
         while self.index < index:
             await self._next_progress()
@@ -176,7 +176,7 @@ class Applier:
             self._tell_room()
 
     def _tell_room(self) -> None:
-        if self._full and self.room():
+        if self._full and self.has_room():
             self._on_room()
 
     async def _apply(self, entries: tuple[LogEntry, ...]) -> None:
@@ -215,7 +215,7 @@ class Applier:
         if ended is not None:
             ended(answer, result)
 
-    def jump(self, index: int, term: int) -> None:
+    def skip_to_snapshot(self, index: int, term: int) -> None:
         """Record that a snapshot at (index, term) has replaced the state."""
         self.index, self.term = index, term
         self.bytes.forget_marks()

@@ -71,7 +71,7 @@ class Persister:
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:
         """Load the snapshot found at startup, before any entry is applied. Raises StorageError."""
         await self._restore_stored(snapshot)
-        applier.jump(snapshot.index, snapshot.term)
+        applier.skip_to_snapshot(snapshot.index, snapshot.term)
         self.restored.set()
         self._log.info("raft snapshot restored", id=snapshot.id, index=snapshot.index, bytes=snapshot.size)
 
@@ -114,7 +114,7 @@ class Persister:
 
     async def _install(self, ready: Ready, install: InstallSnapshot, applier: Applier, position: int) -> CompletedWork:
         await self.restored.wait()
-        await applier.drained(position)
+        await applier.wait_drained(position)
         sink = self.sinks.pop(install.token)
         name, meta = sink.meta.id, install.meta
         began = self._now()
@@ -137,7 +137,7 @@ class Persister:
             await self.storage.commit(hard_state=ready.hard_state, clear_log=True)
         if switch is not None:
             switch()
-        applier.jump(meta.index, meta.term)
+        applier.skip_to_snapshot(meta.index, meta.term)
         self.stable_index = meta.index
         self._meter.rare("raft.fsm.restore", self._now() - began)
         self._log.info("raft snapshot installed", id=name, index=meta.index, bytes=sink.meta.size)
@@ -146,7 +146,7 @@ class Persister:
     async def _revert(self, ready: Ready, applier: Applier, position: int) -> CompletedWork:
         """Revert a restore that was never committed; see raft.snapshotting."""
         await self.restored.wait()
-        await applier.drained(position)
+        await applier.wait_drained(position)
         if ready.hard_state is not None:
             await self.storage.commit(hard_state=ready.hard_state)
         before = await self.storage.revert()
@@ -155,7 +155,7 @@ class Persister:
             await self._restore_stored(before.snapshot)
         elif (switch := self._machine.blank()) is not None:
             switch()
-        applier.jump(index, term)
+        applier.skip_to_snapshot(index, term)
         self.stable_index = max(before.last_index, index)
         return CompletedWork(stable_index=self.stable_index, reverted=before)
 

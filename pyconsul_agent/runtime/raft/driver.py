@@ -29,12 +29,12 @@ from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import LEADING, Change, Event, LostWrites, Outgoing, Ready, Reply, TicketResult
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.alarm import Alarm
-from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_of
+from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_or_raise
 from pyconsul_agent.runtime.raft.disk import Persister
-from pyconsul_agent.runtime.raft.incoming import Incoming, OpenRequests, request_kind
+from pyconsul_agent.runtime.raft.incoming import IncomingConnections, OpenRequests, request_kind
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
-from pyconsul_agent.runtime.raft.peers import LivesAt, Peers, close_writer
-from pyconsul_agent.runtime.raft.proposals import Admission, appended_at, in_pieces, pieces_of
+from pyconsul_agent.runtime.raft.peers import AddressCheck, Peers, close_writer
+from pyconsul_agent.runtime.raft.proposals import ProposalLimiter, appended_at, needs_chunking, split_command
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSource
 from pyconsul_agent.runtime.raft.snapshots import DEFAULT_POLICY, SnapshotPolicy, Snapshotter
 from pyconsul_agent.runtime.raft.status import RaftStatus
@@ -77,7 +77,7 @@ class RaftNode(RaftStatus):
         log: Log,
         resolve: Callable[[Server], tuple[str, int]],
         fatal: Callable[[BaseException], None],
-        lives_at: LivesAt = lambda server_id, host, port: True,
+        lives_at: AddressCheck = lambda server_id, host, port: True,
         knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
         policy: SnapshotPolicy = DEFAULT_POLICY,
         meter: RaftMeter | None = None,
@@ -112,7 +112,7 @@ class RaftNode(RaftStatus):
             log=log,
             answered=meter.replied,
         )
-        self._incoming = Incoming(
+        self._incoming = IncomingConnections(
             submit=self._submit,
             identify=self._identify,
             receive_snapshot=storage.receive_snapshot,
@@ -127,7 +127,7 @@ class RaftNode(RaftStatus):
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
         self._requests = OpenRequests()
         self._unproven: list[PendingResult[TicketResult]] = []
-        self._admission = Admission()
+        self._admission = ProposalLimiter()
         self._watch = LeadershipWatch()
         self._observed = Configuration()
         self._alarm = Alarm(clock, self.kick)
@@ -183,7 +183,7 @@ class RaftNode(RaftStatus):
         """Change the snapshot policy and the number of entries kept after a snapshot. Called on reload."""
         self._policy, self._config = policy, replace(self._config, trailing_logs=trailing_logs)
         if self.running:
-            self._snapshotter.follow(policy)
+            self._snapshotter.set_policy(policy)
             self._raft.set_trailing_logs(trailing_logs)
 
     def note_free_space(self, free_bytes: int) -> None:
@@ -264,11 +264,11 @@ class RaftNode(RaftStatus):
     async def apply(self, kind: int, body: bytes) -> Any:
         """Commit a command and return the state machine's result, which may be an error value. Raises RaftError."""
         data = bytes((kind,)) + body
-        pieces = pieces_of(kind, data, self._random.getrandbits(64) if in_pieces(kind, data) else 0)
+        pieces = split_command(kind, data, self._random.getrandbits(64) if needs_chunking(kind, data) else 0)
         clock, count, size = self._clock, len(pieces), len(data)
         began = clock.monotonic()
         self._meter.applied.add(count)
-        if not self._admission.take(count, size):
+        if not self._admission.reserve(count, size):
             await self._admission.wait_and_take(count, size)
         try:
             self.check_running()
@@ -295,7 +295,7 @@ class RaftNode(RaftStatus):
         `ended` is called later with what `apply` would return or raise, and the elapsed seconds. It must not raise.
         """
         clock, size = self._clock, len(data)
-        if not self.running or not self._admission.take(1, size):
+        if not self.running or not self._admission.reserve(1, size):
             return False
         self._meter.applied.add(1)
         ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), extensions, appended_at(clock))
@@ -329,7 +329,7 @@ class RaftNode(RaftStatus):
             self._loop.call_soon(self._begin_round)
         pending: PendingResult[TicketResult] = PendingResult(self._loop)
         self._unproven.append(pending)
-        await self._applier.reached(index_of((await pending, None)))
+        await self._applier.wait_applied(index_or_raise((await pending, None)))
 
     def _begin_round(self) -> None:
         """Start one heartbeat round for all `verify` calls of this event loop iteration, after the last of them."""
@@ -394,7 +394,7 @@ class RaftNode(RaftStatus):
     async def _answered(self, ticket: int) -> int:
         future = self._applier.expect(ticket)
         self.kick()
-        return index_of(await future)
+        return index_or_raise(await future)
 
     def check_running(self) -> None:
         """Raise RaftError if Raft has stopped or failed."""
@@ -406,7 +406,7 @@ class RaftNode(RaftStatus):
     async def take_snapshot(self) -> SnapshotMeta:
         """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
         self.check_running()
-        return await self._snapshotter.take()
+        return await self._snapshotter.take_snapshot()
 
     async def open_snapshot(self) -> SnapshotSource:
         """Take a fresh snapshot and open it; the caller closes it. Raises RaftError."""
@@ -443,7 +443,7 @@ class RaftNode(RaftStatus):
             if not self.running:
                 return  # the disk failed: stop responding even to heartbeats, so that the leader notices
             self._kicked.clear()
-            ready = self._raft.ready(self._clock.boottime(), room=self._applier.room())
+            ready = self._raft.ready(self._clock.boottime(), room=self._applier.has_room())
             if ready is not None:
                 self._perform(ready)
                 self._observe()
@@ -452,14 +452,14 @@ class RaftNode(RaftStatus):
                 await self._keep_lost_writes(loss)
             deadline = self._raft.deadline
             if deadline is not None:
-                self._alarm.no_later_than(deadline)
+                self._alarm.schedule_by(deadline)
             await self._kicked.wait()
             now = self._clock.boottime()
             if deadline is not None and now >= deadline:
                 self._raft.tick(now)
                 if now >= self._contact_due:
                     self._measure_contact(now)
-            if self.running and self._applier.room() and (ready := self._raft.ready_to_apply(now)) is not None:
+            if self.running and self._applier.has_room() and (ready := self._raft.ready_to_apply(now)) is not None:
                 await self._apply_first(ready)
 
     async def _keep_lost_writes(self, loss: LostWrites) -> None:
@@ -543,10 +543,10 @@ class RaftNode(RaftStatus):
         self._log.event(event.name, **dict(event.fields))
 
     def _observe(self) -> None:
-        self._watch.look(self._raft, able=self._disk.restored.is_set())
+        self._watch.notify_changes(self._raft, able=self._disk.restored.is_set())
         if (configuration := self._raft.configuration) is not self._observed:
             self._observed = configuration
-            self._peers.members(frozenset(server.id for server in configuration.servers or ()))
+            self._peers.set_members(frozenset(server.id for server in configuration.servers or ()))
 
     # -- input from peers -----------------------------------------------------------------------------------------
 
@@ -581,7 +581,7 @@ class RaftNode(RaftStatus):
     def reachable(self, server_id: str) -> None:
         """Report that a server is reachable (PeerEvents). Gossip calls this too."""
         if self.running:
-            self._peers.hurry(server_id)
+            self._peers.reset_backoff(server_id)
             self._raft.peer_reachable(server_id, self._clock.boottime())
             self.kick()
 

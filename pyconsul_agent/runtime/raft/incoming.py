@@ -16,7 +16,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
 from pyconsul_agent.raft.types import Reply
 from pyconsul_agent.record import MutableRecord
-from pyconsul_agent.runtime.raft.peers import LOST, READ_BYTES, Peers, close_writer, describe, read_some
+from pyconsul_agent.runtime.raft.peers import CONNECTION_ERRORS, READ_BYTES, Peers, close_writer, describe, read_some
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -76,7 +76,7 @@ class OpenRequests:
             future.set_result(reply)
 
 
-class Incoming:
+class IncomingConnections:
     """Serves the connections that peers opened."""
 
     def __init__(
@@ -101,13 +101,13 @@ class Incoming:
         replies: asyncio.Queue[asyncio.Future[Reply]] = asyncio.Queue(UNANSWERED_MAX)
         try:
             await run_until_first_done(self._read(reader, peer, replies), _write(writer, replies))
-        except LOST as error:
+        except CONNECTION_ERRORS as error:
             level = self._log.debug if isinstance(error, ConnectionLost | OSError) else self._log.warn
             level("incoming raft connection ended", peer=peer.text, error=describe(error))
         finally:
             await close_writer(writer)
             if peer.server is not None:
-                self._peers.ended(peer.server)
+                self._peers.on_disconnected(peer.server)
 
     async def _read(
         self, reader: asyncio.StreamReader, peer: _Peer, replies: asyncio.Queue[asyncio.Future[Reply]]
@@ -131,7 +131,7 @@ class Incoming:
             address = address or request.candidate or b""
         peer.server = self._identify(request.id or b"", address)
         if peer.server is not None:
-            self._peers.opened(peer.server.id)
+            self._peers.on_connected(peer.server.id)
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 

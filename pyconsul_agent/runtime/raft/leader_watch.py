@@ -19,7 +19,7 @@ class LeadershipWatch:
         self._leading_in: int | None = None
         self._leader = ("", "")
 
-    def look(self, raft: Raft, *, able: bool) -> None:
+    def notify_changes(self, raft: Raft, *, able: bool) -> None:
         """Call the subscribers for each change. A loss of leadership is reported even if it was regained in a new term.
 
         While `able` is False, this server is not reported as the leader.

@@ -120,7 +120,7 @@ def is_intact(row: tuple[Any, ...]) -> bool:
         return False
 
 
-def entry_of(row: tuple[Any, ...]) -> LogEntry:
+def row_to_entry(row: tuple[Any, ...]) -> LogEntry:
     """Convert a row of COLUMNS to an entry. Raises StorageDamaged if its checksum is wrong."""
     index, term, kind, data, extensions, appended, _ = row
     if not is_intact(row):
@@ -154,7 +154,7 @@ class SqliteLogReader:
                 (low, high),
             )
             for row in cursor:
-                entry = entry_of(row)
+                entry = row_to_entry(row)
                 size += len(entry.data or b"") + len(entry.extensions or b"")
                 if entry.index != low + len(result) or (result and size > bytes_max):
                     break

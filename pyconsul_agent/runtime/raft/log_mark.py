@@ -47,12 +47,12 @@ class HighWater(Record):
         return self.index >= other.index and self.term >= other.term and self.vote_term >= other.vote_term
 
 
-def reached(index: int, term: int, vote_term: int, voted_for: bytes) -> HighWater:
+def high_water_at(index: int, term: int, vote_term: int, voted_for: bytes) -> HighWater:
     """Return the high-water mark for a log that ends at `index`, with this term and vote."""
     return HighWater(index, term, vote_term, zlib.crc32(voted_for))
 
 
-class Mark:
+class HighWaterFile:
     """The file that holds the mark. Its methods block, so call them on the worker thread. They raise OSError."""
 
     def __init__(self, path: str) -> None:
@@ -76,7 +76,7 @@ class Mark:
         """The mark that was last written."""
         return self._reached
 
-    def rise(self, to: HighWater) -> None:
+    def raise_to(self, to: HighWater) -> None:
         """Raise the mark to newly durable values. Values below the current mark are ignored."""
         before = self._reached
         vote = to if to.vote_term > before.vote_term else before
@@ -84,7 +84,7 @@ class Mark:
         if after != before:
             self._write(after)
 
-    def fall(self, index: int) -> None:
+    def lower_to(self, index: int) -> None:
         """Durably lower the mark, before the log is truncated after `index`."""
         self.committed = min(self.committed, index)
         if index < self._reached.index:

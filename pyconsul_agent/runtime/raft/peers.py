@@ -36,9 +36,9 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire.netrpc import FirstByte
 from pyconsul_agent.wire.raft import ReplyDecoder, RequestEncoder, encode_request
 
-Answered = Callable[[str, str, int, float], None]
+ReplyCallback = Callable[[str, str, int, float], None]
 
-LivesAt = Callable[[str, str, int], bool]
+AddressCheck = Callable[[str, str, int], bool]
 """A function of (server ID, host, port) that returns whether the server was ever seen at that address."""
 
 DIAL_TIMEOUT_S = 2.0
@@ -67,7 +67,7 @@ SNAPSHOT_TIMEOUT_MIN_S = 10.0
 SNAPSHOT_BYTES_PER_TIMEOUT = 256 * 1024
 """The number of snapshot bytes for which the send timeout allows 10 s. The timeout is never less than 10 s."""
 
-LOST = (NetError, OSError, DecodeError, TimeoutError)
+CONNECTION_ERRORS = (NetError, OSError, DecodeError, TimeoutError)
 """The errors that mean that a connection was lost."""
 
 
@@ -100,8 +100,8 @@ class Peers:
         open_snapshot: Callable[[str], Awaitable[SnapshotSource]],
         events: PeerEvents,
         log: Log,
-        answered: Answered = lambda peer, kind, entries, seconds: None,
-        lives_at: LivesAt = lambda server_id, host, port: True,
+        answered: ReplyCallback = lambda peer, kind, entries, seconds: None,
+        lives_at: AddressCheck = lambda server_id, host, port: True,
         knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
     ) -> None:
         """Create the pool.
@@ -153,7 +153,7 @@ class Peers:
             lane.start()
         lane.put(request)
 
-    def members(self, server_ids: frozenset[str]) -> None:
+    def set_members(self, server_ids: frozenset[str]) -> None:
         """Update the set of cluster members. Connections to removed servers are closed after a grace period."""
         if server_ids == self._members:
             return
@@ -176,11 +176,11 @@ class Peers:
             lane.end()
             self._servers.pop(key[0], None)
 
-    def hurry(self, server_id: str) -> None:
+    def reset_backoff(self, server_id: str) -> None:
         """End the dial backoff for a server that showed signs of life or changed its address."""
         for key in ((server_id, True), (server_id, False)):
             if (lane := self._lanes.get(key)) is not None:
-                lane.hurry()
+                lane.reset_backoff()
 
     def has_moved(self, server_id: str) -> bool:
         """Return whether the server's address has changed since it was last dialed."""
@@ -193,12 +193,12 @@ class Peers:
 
     # -- counting connections as signs of life -------------------------------------------------------------------
 
-    def opened(self, server_id: str) -> None:
+    def on_connected(self, server_id: str) -> None:
         """Record a working connection with this server, in either direction."""
         self._open[server_id] = self._open.get(server_id, 0) + 1
         self.events.reachable(server_id)
 
-    def ended(self, server: Server) -> None:
+    def on_disconnected(self, server: Server) -> None:
         """Record that a connection with this server closed. After the last one, probe whether the server is alive."""
         left = self._open.get(server.id, 0) - 1
         if left > 0:
@@ -230,7 +230,7 @@ class Peers:
         except DialRefused as error:
             self.log.debug("raft probe failed", peer=server.id, error=str(error))
             return True  # `connect` has reported the refusal, so the probe is done
-        except LOST as error:
+        except CONNECTION_ERRORS as error:
             self.log.debug("raft probe failed", peer=server.id, error=str(error))
             return False
         try:
@@ -238,7 +238,7 @@ class Peers:
                 await reader.read(1)
         except TimeoutError:
             return True
-        except LOST as error:
+        except CONNECTION_ERRORS as error:
             self.log.debug("raft probe lost its connection", peer=server.id, error=str(error))
         finally:
             await close_writer(writer)
@@ -252,7 +252,7 @@ class Peers:
             host, port = self._resolve(server)
             self._dialed[server.id] = host, port
             dialed = await self._dialer.open(FirstByte.RAFT, host, port, timeout_s=timeout_s)
-        except LOST as error:
+        except CONNECTION_ERRORS as error:
             self.dial_errors[server.id] = describe(error)
             if isinstance(error, DialRefused) and not self._open.get(server.id):
                 self.events.refused(server.id)
@@ -302,7 +302,7 @@ class Peers:
                 self.answered(request.to.id, "installSnapshot", 0, asyncio.get_running_loop().time() - began)
             finally:
                 await source.close()
-        except (*LOST, StorageError) as error:
+        except (*CONNECTION_ERRORS, StorageError) as error:
             self.log.warn("failed to send a snapshot", peer=request.to.id, error=describe(error))
         self.events.replied(request.sequence, reply)
 
@@ -348,7 +348,7 @@ class Lane(MutableRecord, eq=False):
         self._queue.append(_Item(request))
         self._wake.set()
 
-    def hurry(self) -> None:
+    def reset_backoff(self) -> None:
         """End the backoff, and abort a dial to an address that the server no longer has."""
         self._hurry.set()
         if self._dial is not None and not self._dial.expired() and self.peers.has_moved(self.server_id):
@@ -360,7 +360,7 @@ class Lane(MutableRecord, eq=False):
         Otherwise the core would wait for their responses forever, and the peer would receive no more entries.
         """
         self.task = self.peers.tasks.start_task(self.run(), f"raft lane to {self.server_id}")
-        self.task.add_done_callback(lambda _: self.lose_all())
+        self.task.add_done_callback(lambda _: self.fail_all())
 
     def end(self) -> None:
         """Cancel the task that sends requests to the peer."""
@@ -378,7 +378,7 @@ class Lane(MutableRecord, eq=False):
             try:
                 async with timeout(None) as self._dial:
                     reader, writer = await self.peers.connect(server)
-            except LOST as error:
+            except CONNECTION_ERRORS as error:
                 self.peers.log.debug("raft dial failed", peer=self.server_id, error=describe(error))
                 self._failures += 1
                 self._lose(self._queue)
@@ -396,11 +396,11 @@ class Lane(MutableRecord, eq=False):
 
     async def _serve(self, server: Server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._answered = False
-        self.peers.opened(server.id)
+        self.peers.on_connected(server.id)
         try:
             async with timeout(None) as self._deadline:
                 await run_until_first_done(self._write(writer), self._read(reader, server))
-        except LOST as error:
+        except CONNECTION_ERRORS as error:
             self.peers.log.debug("raft connection ended", peer=server.id, error=describe(error))
             if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, AnotherServer):
                 self._closed_by_peer()
@@ -408,7 +408,7 @@ class Lane(MutableRecord, eq=False):
             self._deadline = None
             await close_writer(writer)
             self._after_loss()
-            self.peers.ended(server)
+            self.peers.on_disconnected(server)
 
     def _closed_by_peer(self) -> None:
         """Fall back to a presence check if a pre-vote made the peer close a new connection, as Raft before 1.7 does."""
@@ -434,7 +434,7 @@ class Lane(MutableRecord, eq=False):
         if not self._answered:
             self._failures += 1
 
-    def lose_all(self) -> None:
+    def fail_all(self) -> None:
         """Report all queued and in-flight requests as lost."""
         self._lose(self._in_flight)
         self._lose(self._queue)
@@ -522,7 +522,7 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
     if not transport.is_closing() and transport.get_write_buffer_size():
         transport.abort()
     writer.close()
-    with suppress(*LOST):
+    with suppress(*CONNECTION_ERRORS):
         await writer.wait_closed()
 
 

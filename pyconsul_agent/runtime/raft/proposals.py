@@ -43,7 +43,7 @@ def current_actor() -> str:
     return _CAUSE.get()[0]
 
 
-class Admission:
+class ProposalLimiter:
     """Limits the number and total size of pending proposals."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Admission:
         self._bytes = 0
         self._released = asyncio.Event()
 
-    def take(self, count: int, size: int) -> bool:
+    def reserve(self, count: int, size: int) -> bool:
         """Reserve capacity for `count` entries of `size` bytes in total, until `release`.
 
         Return False if it is full.
@@ -66,7 +66,7 @@ class Admission:
         """Wait for capacity, then reserve it. Raises EnqueueTimeout."""
         try:
             async with timeout(ENQUEUE_TIMEOUT_S):
-                while not self.take(count, size):
+                while not self.reserve(count, size):
                     self._released.clear()
                     await self._released.wait()
         except TimeoutError as error:
@@ -86,15 +86,15 @@ def appended_at(clock: Clock) -> GoTime:
     return GoTime(seconds, nanoseconds, 0)
 
 
-def in_pieces(kind: int, data: bytes) -> bool:
+def needs_chunking(kind: int, data: bytes) -> bool:
     """Return whether a command must be split into several entries."""
     return len(data) > CHUNK_BYTES and kind == CommandType.KVS
 
 
-def pieces_of(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
+def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
     """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
     actor, forgets = _CAUSE.get() if kind in _NOTED else ("", b"")
-    if not forgets and not in_pieces(kind, data):
+    if not forgets and not needs_chunking(kind, data):
         return [(data, one_piece(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)
     notes = [b""] * (count - 1) + [encode_note(actor, forgets) if actor or forgets else b""]

@@ -54,7 +54,7 @@ def requested_configuration(files: Files, directory: str) -> Configuration | Non
     return parse_peers(files.read(peers)) if files.exists(peers) else None
 
 
-def finished(files: Files, directory: str) -> None:
+def remove_peers_file(files: Files, directory: str) -> None:
     """Remove peers.json, once the recovery is durable."""
     files.remove(f"{directory}/peers.json")
     files.sync_dir(directory)

@@ -15,8 +15,8 @@ from urllib.parse import quote
 from pyconsul_agent.errors import DecodeError, StorageDamaged
 from pyconsul_agent.runtime.raft.hard_state_rows import read_hard_state
 from pyconsul_agent.runtime.raft.log_copy import LogCopy, describe
-from pyconsul_agent.runtime.raft.log_file import COLUMNS, entry_of, storage_errors
-from pyconsul_agent.runtime.raft.log_mark import Mark
+from pyconsul_agent.runtime.raft.log_file import COLUMNS, row_to_entry, storage_errors
+from pyconsul_agent.runtime.raft.log_mark import HighWaterFile
 from pyconsul_agent.runtime.raft.snapshot_files import CHUNK_BYTES, SnapshotFiles
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 
@@ -31,7 +31,7 @@ def good_prefix(directory: str, log_path: str, mark_path: str, snapshots: Snapsh
     snapshot = snapshots.newest() if os.path.isdir(snapshot_directory) else None
     reached, log_id = max(snapshots.damaged.values(), default=0), b""
     if os.path.exists(mark_path):
-        with storage_errors(f"read {mark_path}"), closing(Mark(mark_path)) as mark:
+        with storage_errors(f"read {mark_path}"), closing(HighWaterFile(mark_path)) as mark:
             reached = max(reached, mark.reached.index)
     if os.path.exists(log_path):
         with suppress(StorageDamaged), storage_errors(f"read {log_path}"), closing(_read_only(log_path)) as connection:
@@ -60,11 +60,11 @@ def _intact_entries(path: str, snapshot: SnapshotMeta) -> Iterator[LogEntry]:
     query = f"SELECT {COLUMNS} FROM log WHERE idx = ?"  # noqa: S608 -- a constant
     with suppress(StorageDamaged, DecodeError), storage_errors(f"read {path}"), closing(_read_only(path)) as connection:
         with suppress(StorageDamaged), storage_errors(f"read {path}"):  # the snapshot replaces a damaged entry
-            if (row := connection.execute(query, (index,)).fetchone()) and entry_of(row).term != term:
+            if (row := connection.execute(query, (index,)).fetchone()) and row_to_entry(row).term != term:
                 return  # these entries are from before the snapshot was installed
         # Fetch each row separately. A cursor reads ahead, and would fail one row before a damaged page.
         while row := connection.execute(query, (index + 1,)).fetchone():
-            entry = entry_of(row)
+            entry = row_to_entry(row)
             if entry.term < term:
                 return
             index, term = entry.index, entry.term

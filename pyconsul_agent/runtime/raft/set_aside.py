@@ -35,7 +35,7 @@ class Move(Record):
     term: int
 
 
-def begin(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> Move:
+def begin_move(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> Move:
     """Choose the target directory and write the marker. Raises StorageError if there are too many already."""
     names = (f"{prefix}{number}" for number in range(1, DIRECTORIES_MAX + 1))
     free = next((name for name in names if not os.path.exists(os.path.join(raft_directory, name))), None)
@@ -55,7 +55,7 @@ def begin(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> Move:
     return Move(free, term)
 
 
-def unfinished(raft_directory: str) -> Move | None:
+def unfinished_move(raft_directory: str) -> Move | None:
     """Return the move that the marker describes, or None without a marker."""
     marker = os.path.join(raft_directory, MARKER_FILE)
     if not os.path.exists(marker):
@@ -88,7 +88,7 @@ def move_files(raft_directory: str, move: Move, names: tuple[str, ...]) -> None:
     sync_directory(target)
 
 
-def finish(raft_directory: str) -> None:
+def finish_move(raft_directory: str) -> None:
     """Remove the marker."""
     os.remove(os.path.join(raft_directory, MARKER_FILE))
     sync_directory(raft_directory)

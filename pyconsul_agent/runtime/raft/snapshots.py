@@ -114,7 +114,7 @@ class Snapshotter:
             return wanted
         return min(wanted, max(self.disk_free_bytes // FREE_SPACE_PARTS, MIB))
 
-    def follow(self, policy: SnapshotPolicy) -> None:
+    def set_policy(self, policy: SnapshotPolicy) -> None:
         """Use a new policy, starting with the next check."""
         self._policy = policy
 
@@ -140,14 +140,14 @@ class Snapshotter:
 
     async def _try_to_take(self) -> bool:
         try:
-            await self.take()
+            await self.take_snapshot()
         except (RaftError, StorageError) as error:
             # The log still has every entry, and its next write will detect a broken disk.
             self._log.warn("raft snapshot not taken", error=str(error))
             return False
         return True
 
-    async def take(self) -> SnapshotMeta:
+    async def take_snapshot(self) -> SnapshotMeta:
         """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
         async with self._one_at_a_time:
             self._driver.check_running()
@@ -200,7 +200,7 @@ class Snapshotter:
                 self._driver.kick()
                 # Restored rows keep their saved indexes, so all future writes need higher ones.
                 meta = replace(meta, index=max(meta.index, saved.index + 1))
-                await self._applier.drained(self._applier.put_count)
+                await self._applier.wait_drained(self._applier.put_count)
                 await self._replace_state(meta, chunks)
             # Committing an entry proves that a quorum has the restored state.
             await self._driver.noop()
@@ -234,7 +234,7 @@ class Snapshotter:
             self._driver.kick()
         if switch is not None:
             switch()
-        self._applier.jump(stored.index, stored.term)
+        self._applier.skip_to_snapshot(stored.index, stored.term)
         self._disk.stable_index = stored.index
 
     async def _publish(self, sink: SnapshotSink) -> None:

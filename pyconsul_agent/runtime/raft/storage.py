@@ -28,13 +28,13 @@ from pyconsul_agent.runtime.raft.log_file import (
     ROWS_PER_STATEMENT,
     SqliteLogReader,
     connect,
-    entry_of,
     insert,
     is_intact,
+    row_to_entry,
     storage_errors,
     transaction,
 )
-from pyconsul_agent.runtime.raft.log_mark import HighWater, Mark, reached
+from pyconsul_agent.runtime.raft.log_mark import HighWater, HighWaterFile, high_water_at
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, SnapshotSink, SnapshotSource, sync_directory
 from pyconsul_agent.structs.raft import DAMAGED_PREFIX, Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers
@@ -160,7 +160,7 @@ class SqliteRaftStorage:
         )
         self._writer: sqlite3.Connection | None = None
         self._reader: SqliteLogReader | None = None
-        self._mark: Mark | None = None
+        self._mark: HighWaterFile | None = None
         self._order = asyncio.Lock()
         self._failure = ""
         """The error of the first failed commit or revert. All later ones are refused."""
@@ -194,7 +194,7 @@ class SqliteRaftStorage:
             with storage_errors(f"set aside {self._path}"):
                 # A term above 0 also prevents the server from bootstrapping a cluster.
                 term = max(self._mark.reached.term if self._mark else 0, 1)
-                return os.path.join(self._directory, set_aside.begin(self._directory, term, prefix).directory)
+                return os.path.join(self._directory, set_aside.begin_move(self._directory, term, prefix).directory)
 
         async with self._order:
             return await self._blocking(work)
@@ -249,13 +249,13 @@ class SqliteRaftStorage:
                 with storage_errors(self._commit):
                     insert(writer, entries)
                     if entries:
-                        mark.rise(HighWater(entries[-1].index))
+                        mark.raise_to(HighWater(entries[-1].index))
                 return
             with storage_errors(self._commit):
                 if clear_log or truncate_from is not None:
-                    mark.fall(0 if clear_log or truncate_from is None else truncate_from - 1)
+                    mark.lower_to(0 if clear_log or truncate_from is None else truncate_from - 1)
                 if restored is not None:
-                    mark.fall(restored.index - 1)
+                    mark.lower_to(restored.index - 1)
             with storage_errors(self._commit), transaction(writer):
                 if hard_state is not None:
                     write_hard_state(writer, hard_state)
@@ -276,7 +276,7 @@ class SqliteRaftStorage:
                     writer.execute("DELETE FROM log WHERE idx <= ?", (compact_to,))
             with storage_errors(self._commit):
                 last = entries[-1].index if entries else 0
-                mark.rise(HighWater(last) if hard_state is None else _reached(last, hard_state))
+                mark.raise_to(HighWater(last) if hard_state is None else _reached(last, hard_state))
 
         await self._exclusively(work)
 
@@ -289,7 +289,7 @@ class SqliteRaftStorage:
                 row = writer.execute("SELECT snapshot FROM restored").fetchone()
                 if row is not None:
                     if self._mark is not None:
-                        self._mark.fall(0)
+                        self._mark.lower_to(0)
                     # Remove the snapshot first. After a crash, a marker without its snapshot makes startup finish the
                     # revert.
                     self._snapshots.remove(row[0])
@@ -384,13 +384,13 @@ class SqliteRaftStorage:
             if not os.path.isdir(self._directory):
                 os.makedirs(self._directory, mode=0o700, exist_ok=True)
                 sync_directory(os.path.dirname(os.path.abspath(self._directory)))
-            if (move := set_aside.unfinished(self._directory)) is not None:
+            if (move := set_aside.unfinished_move(self._directory)) is not None:
                 set_aside.move_files(self._directory, move, RAFT_FILES)
             fresh = not os.path.exists(self._path)
             if fresh:
                 self._refuse_log_of_consul()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-            mark = self._mark = Mark(os.path.join(self._directory, MARK_FILE))
+            mark = self._mark = HighWaterFile(os.path.join(self._directory, MARK_FILE))
             try:
                 writer = connect(self._path)
             except BaseException:
@@ -402,12 +402,12 @@ class SqliteRaftStorage:
                     with transaction(writer):
                         write_hard_state(writer, HardState(term=move.term, log_state=LogState.LOST))
                     sync_directory(self._directory)
-                    set_aside.finish(self._directory)
+                    set_aside.finish_move(self._directory)
                 self._snapshots.prepare()
                 snapshot = self._snapshots.newest()
                 self._check_entries(writer, snapshot)
                 state = replace(self._state(writer, snapshot), committed=mark.committed)
-                mark.rise(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
+                mark.raise_to(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
                 if not fresh:
                     self._rebuild_if_mostly_free(writer)
             except BaseException:
@@ -475,7 +475,7 @@ class SqliteRaftStorage:
         if first > (snapshot.index if snapshot else 0) + 1:
             raise StorageDamaged(f"raft storage: no readable snapshot covers the entries before {first}")
         # Votes depend on the last entry's term, so verify its checksum.
-        last_entry = entry_of(writer.execute(f"SELECT {COLUMNS} FROM log WHERE idx = ?", (last,)).fetchone())  # noqa: S608
+        last_entry = row_to_entry(writer.execute(f"SELECT {COLUMNS} FROM log WHERE idx = ?", (last,)).fetchone())  # noqa: S608
         marks = ",".join("?" * len(_CONFIGURATION_TYPES))
         rows = writer.execute(
             f"SELECT {COLUMNS} FROM log WHERE type IN ({marks}) AND idx >= ? ORDER BY idx",  # noqa: S608 -- constants
@@ -487,7 +487,7 @@ class SqliteRaftStorage:
             first_index=first,
             last_index=last,
             last_term=last_entry.term,
-            configurations=tuple((entry.index, _configuration(entry)) for entry in map(entry_of, rows)),
+            configurations=tuple((entry.index, _configuration(entry)) for entry in map(row_to_entry, rows)),
             unproven=unproven,
         )
 
@@ -500,7 +500,7 @@ class SqliteRaftStorage:
         if snapshot is not None and snapshot.id == name:
             return True
         if self._mark is not None:
-            self._mark.fall(0)
+            self._mark.lower_to(0)
         with transaction(writer):
             if snapshot is not None and snapshot.index > index:
                 writer.execute("DELETE FROM log")  # a leader's snapshot was installed over it
@@ -532,7 +532,9 @@ class SqliteRaftStorage:
                     f"from {self._directory} to continue with what is left"
                 )
 
-    def _refuse_loss(self, mark: Mark, last: int, hard_state: HardState, snapshot: SnapshotMeta | None) -> None:
+    def _refuse_loss(
+        self, mark: HighWaterFile, last: int, hard_state: HardState, snapshot: SnapshotMeta | None
+    ) -> None:
         """Raise StorageDamaged if the log ends before the high-water mark, which means that durable data was lost.
 
         This must run before any entries are dropped on purpose, because that lowers the mark (see `log_mark`).
@@ -558,13 +560,13 @@ class SqliteRaftStorage:
         if last is not None and (last < snapshot.index or (here is not None and here[0] != snapshot.term)):
             self._log.warn("raft log ends before the newest snapshot, dropping it", last_index=last, id=snapshot.id)
             if self._mark is not None:
-                self._mark.fall(0)
+                self._mark.lower_to(0)
             with transaction(writer):
                 writer.execute("DELETE FROM log")
 
 
 def _reached(index: int, state: HardState) -> HighWater:
-    return reached(index, state.term, state.vote_term, state.voted_for)
+    return high_water_at(index, state.term, state.vote_term, state.voted_for)
 
 
 def _configuration(entry: LogEntry) -> Configuration:

@@ -40,7 +40,7 @@ class PortProtocol(StreamProtocol):
             self.on_lost()
 
 
-class Accepted(Record):
+class AcceptedConnection(Record):
     """An accepted connection and its protocol. If `anonymous`, the peer did not have to present a certificate."""
 
     protocol: int
@@ -63,7 +63,7 @@ class Acceptor:
 
     async def begin(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str, timeout_s: float
-    ) -> Accepted | None:
+    ) -> AcceptedConnection | None:
         """Negotiate a new connection. Returns None, after logging why, if it is rejected.
 
         Raises TimeoutError, IncompleteReadError or OSError.
@@ -76,7 +76,7 @@ class Acceptor:
             return None if secured is None else await self._inner(*secured, peer, timeout_s)
         if first == FirstByte.TLS_INSECURE:
             secured = await self._secure(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
-            return None if secured is None else Accepted(FirstByte.CONSUL, *secured, anonymous=True)
+            return None if secured is None else AcceptedConnection(FirstByte.CONSUL, *secured, anonymous=True)
         if first == HANDSHAKE_RECORD and contexts.rpc_native is not None:
             secured = await self._secure(contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first]))
             return None if secured is None else self._named(*secured, peer)
@@ -85,7 +85,7 @@ class Acceptor:
             return None
         if contexts.rpc is not None:
             self._note_plain(peer)
-        return Accepted(first, reader, writer)
+        return AcceptedConnection(first, reader, writer)
 
     def _note_plain(self, peer: str) -> None:
         """Log an unencrypted connection, once an hour for each host, to show what `verify_incoming` would reject."""
@@ -135,7 +135,7 @@ class Acceptor:
 
     async def _inner(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str, timeout_s: float
-    ) -> Accepted | None:
+    ) -> AcceptedConnection | None:
         """Read the protocol byte inside TLS, and accept the connection if the peer may use that protocol."""
         try:
             async with timeout(timeout_s):
@@ -146,18 +146,20 @@ class Acceptor:
         if inner in (FirstByte.TLS, FirstByte.TLS_INSECURE):
             self._refused("TLS connection attempting to establish inner TLS connection", peer=peer)
         elif self._may_speak(inner, writer, peer):
-            return Accepted(inner, reader, writer)
+            return AcceptedConnection(inner, reader, writer)
         writer.close()
         return None
 
-    def _named(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> Accepted | None:
+    def _named(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
+    ) -> AcceptedConnection | None:
         """Accept a connection that started directly with TLS, where ALPN selects the protocol."""
         name = writer.get_extra_info("ssl_object").selected_alpn_protocol()
         protocol = RPC_PROTOCOLS.get(name or "")
         if protocol is None:
             self._refused("TLS connection did not negotiate an ALPN protocol", peer=peer)
         elif self._may_speak(protocol, writer, peer):
-            return Accepted(protocol, reader, writer)
+            return AcceptedConnection(protocol, reader, writer)
         writer.close()
         return None
 

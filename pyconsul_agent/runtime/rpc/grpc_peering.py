@@ -56,7 +56,7 @@ _CALLS: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = 
 }
 
 
-async def at_consul(
+async def retry_over_grpc(
     unknown: UnknownMethod, method: Method[Any, Any], request: Any, pool: GRPCPool, server: ServerAddress | None
 ) -> Any:
     """Retry over gRPC a call that the server did not recognize as an RPC.

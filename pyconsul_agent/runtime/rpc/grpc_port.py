@@ -27,7 +27,7 @@ HANDSHAKE_TIMEOUT_S = 10.0
 UNIX = "unix://"
 TLS_HANDSHAKE, RECORD_HEADER_BYTES = 0x16, 5
 
-ContextNow = Callable[[], ssl.SSLContext | None]
+TLSContextGetter = Callable[[], ssl.SSLContext | None]
 Claim = Callable[[bytes], "tuple[ssl.SSLContext, GRPCServer] | None"]
 """Inspects the first TLS record, and returns another context and server if the connection is meant for them."""
 
@@ -51,7 +51,9 @@ class GRPCPort:
         """The addresses that the port listens on."""
         return [listener.local for listener in self._listeners]
 
-    async def listen(self, host: str, port: int, tls: ContextNow | None, *, mode: int, owner: tuple[int, int]) -> int:
+    async def listen(
+        self, host: str, port: int, tls: TLSContextGetter | None, *, mode: int, owner: tuple[int, int]
+    ) -> int:
         """Listen on TCP, or on a host `unix:///path` with `mode` and `owner`, and return the port. Raises NetError."""
 
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -80,7 +82,9 @@ class GRPCPort:
             await self._listeners.pop().close()
         await self._connections.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: ContextNow | None) -> None:
+    async def _serve(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: TLSContextGetter | None
+    ) -> None:
         peer = peer_address(writer)
         name = f"{peer[0]}:{peer[1]}"
         try:

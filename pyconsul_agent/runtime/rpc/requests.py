@@ -17,7 +17,7 @@ from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader
 Read = Callable[[], Awaitable[bytes]]
 
 
-class RPCService(Protocol):
+class RequestDispatcher(Protocol):
     """Serves requests. Implemented by `server.dispatch.Dispatcher`."""
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
@@ -45,7 +45,7 @@ class RPCLimits(Record):
     """The total size of all partially received requests."""
 
 
-class Requests:
+class RequestProcessor:
     """The request handling and limits that all connections and streams of a port share."""
 
     def __init__(self, limits: RPCLimits, log: Log) -> None:
@@ -56,7 +56,7 @@ class Requests:
 
     async def serve_all(
         self,
-        service: RPCService,
+        service: RequestDispatcher,
         read: Read,
         write: Callable[[bytes], Awaitable[None]],
         peer: Address,
@@ -96,7 +96,7 @@ class Requests:
             self._incomplete_bytes -= counted
         return request
 
-    async def answer(self, service: RPCService, method: str, body: bytes, peer: Address) -> bytes | RPCError:
+    async def answer(self, service: RequestDispatcher, method: str, body: bytes, peer: Address) -> bytes | RPCError:
         """Return the encoded reply, or the error to send instead."""
         try:
             return await service.serve(method, body, peer)

@@ -10,7 +10,7 @@ from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
-from pyconsul_agent.runtime.rpc.requests import Requests, RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.read_shortcuts import Answered
 from pyconsul_agent.wire.sliced import LARGE_BYTES
@@ -24,8 +24,8 @@ class ServedSession:
 
     def __init__(
         self,
-        requests: Requests,
-        service: RPCService,
+        requests: RequestProcessor,
+        service: RequestDispatcher,
         shortcut: ServePlain | None,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
@@ -65,7 +65,7 @@ class ServedSession:
             self.requests.log.warn("stream limit reached", peer=self.name)
             stream.reset()
 
-    def over(self, served: _ServedStream, job: inline.Job | None = None) -> None:
+    def release_stream(self, served: _ServedStream, job: inline.Job | None = None) -> None:
         """Release a stream that has ended, and cancel `job`, its request in progress."""
         if job is not None and job.cancel():
             self._ending[job] = None
@@ -127,7 +127,7 @@ class _ServedStream:
 
     def _lost(self) -> None:
         job, self._job, self._stream.tap = self._job, None, None
-        self._session.over(self, job)
+        self._session.release_stream(self, job)
 
     async def _serve(self, data: bytes) -> None:
         """Serve the requests that have arrived, until the stream is idle or closed."""
@@ -166,7 +166,7 @@ class _ServedStream:
             log.debug("RPC stream lost", peer=session.name, error=str(error))
             stream.reset()
         self._job = None
-        session.over(self)
+        session.release_stream(self)
 
     async def _write(self, data: bytes) -> None:
         self._stream.write(data)

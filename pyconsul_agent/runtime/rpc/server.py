@@ -1,7 +1,7 @@
 """The listener of the server port (8300), which selects a connection's protocol by its first byte.
 
 It serves net/rpc directly (0) and inside yamux (4), and passes raft (1), snapshots (5) and gRPC (8) to their handlers.
-It knows nothing about methods or the cluster: a request goes to `RPCService.serve` as a name and bytes. See
+It knows nothing about methods or the cluster: a request goes to `RequestDispatcher.serve` as a name and bytes. See
 docs/internals/rpc.md#connection-types.
 """
 
@@ -18,9 +18,9 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError
-from pyconsul_agent.runtime.rpc.accept import Accepted, Acceptor, PortProtocol
+from pyconsul_agent.runtime.rpc.accept import AcceptedConnection, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, close_writer
-from pyconsul_agent.runtime.rpc.requests import Requests, RPCLimits, RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, RPCLimits
 from pyconsul_agent.runtime.rpc.served_streams import ServedSession, ServePlain
 from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -43,7 +43,7 @@ class RPCServer:
         net: Net,
         clock: Clock,
         log: Log,
-        service: RPCService,
+        service: RequestDispatcher,
         *,
         raft_accept: ConnectionHandler | None = None,
         snapshot: ConnectionHandler | None = None,
@@ -53,7 +53,7 @@ class RPCServer:
         plain: ServePlain | None = None,
         tls: AgentTLS | None = None,
         datacenter: str = "",
-        anonymous: RPCService | None = None,
+        anonymous: RequestDispatcher | None = None,
     ) -> None:
         """Create a server. `accepted` is called for each connection. `anonymous` serves peers with no certificate."""
         self._accepted = accepted
@@ -77,7 +77,7 @@ class RPCServer:
         self._listener: Listener | None = None
         self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
-        self._requests = Requests(self._limits, log)
+        self._requests = RequestProcessor(self._limits, log)
 
     @property
     def connection_count(self) -> int:
@@ -107,7 +107,7 @@ class RPCServer:
         """Change the limit on connections from one address, on reload. 0 means no limit."""
         self._connections.each_max = count
 
-    def cut_callers(self) -> None:
+    def abort_callers(self) -> None:
         """Abort the connections that carry calls or subscriptions. Raft connections stay open."""
         for writer in list(self._callers):
             writer.transport.abort()
@@ -154,7 +154,7 @@ class RPCServer:
             self._callers.discard(writer)
         await close_writer(writer)
 
-    async def _speak(self, accepted: Accepted, peer: Address) -> None:
+    async def _speak(self, accepted: AcceptedConnection, peer: Address) -> None:
         handler = self._handlers.get(accepted.protocol)
         if accepted.anonymous:
             handler = None if self._anonymous is None else partial(self._serve_single, self._anonymous)
@@ -166,7 +166,7 @@ class RPCServer:
     # --- net/rpc directly on the connection -----------------------------------------------------------------------
 
     async def _serve_single(
-        self, service: RPCService, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address
+        self, service: RequestDispatcher, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address
     ) -> None:
         async def read() -> bytes:
             return await reader.read(READ_BYTES)

@@ -26,7 +26,7 @@ BURST_STREAMS_MAX = 256
 BURST_S = 2.0
 """How many extra idle streams are kept, and for how long. Calls finish in batches, and new streams are costly."""
 
-Done = Callable[[bytes | RPCError], None]
+DoneCallback = Callable[[bytes | RPCError], None]
 """Receives the encoded reply or the error, exactly once. It must not raise."""
 Failure = TimeoutError | ConnectionLost | DecodeError
 
@@ -69,7 +69,7 @@ class ServerSession:
             if timer is not None:
                 timer.cancel()
 
-    def call(self, name: str, body: bytes, timeout_s: float, done: Done, *, shared: bool) -> Call:
+    def call(self, name: str, body: bytes, timeout_s: float, done: DoneCallback, *, shared: bool) -> Call:
         """Queue a call. `done` is invoked in a later callback. If `shared`, it may be merged with equal calls."""
         unsent = self._unsent
         if shared and (call := unsent.get((name, body))) is not None:
@@ -108,7 +108,7 @@ class ServerSession:
         self.is_backlogged = bool(unsent)
         self.connection.flush()
         for call, reason in refused:
-            self.loop.call_soon(call.tell, RPCError(netrpc.stream_failed(reason)))
+            self.loop.call_soon(call.deliver, RPCError(netrpc.stream_failed(reason)))
 
     def _begin(self, call: Call, now: float) -> bool:
         self._sequence += 1
@@ -126,7 +126,7 @@ class ServerSession:
             self._arm(deadline)
         return True
 
-    def answered(self, call: Call, stream: MuxStream, error: str, body: bytes, code: str = "") -> None:
+    def complete_call(self, call: Call, stream: MuxStream, error: str, body: bytes, code: str = "") -> None:
         """Complete a call whose whole reply has arrived."""
         stream.tap = None
         # compat: like Consul, close a stream that carried an error, although it is still usable.
@@ -137,9 +137,9 @@ class ServerSession:
         if self._burst_end is None and len(self._idle) > self._idle_streams_max:
             self._burst_end = self.loop.call_later(BURST_S, self._end_burst)
         self._call_over(call)
-        call.tell(received_error(netrpc.call_failed(error), code) if error else body)
+        call.deliver(received_error(netrpc.call_failed(error), code) if error else body)
 
-    def failed(self, call: Call, failure: Failure | None) -> None:
+    def fail_call(self, call: Call, failure: Failure | None) -> None:
         """Fail a call that will get no reply. A `failure` of None means that all its callers have left."""
         if call.stream is None:
             for key in (call, (call.name, call.body)):
@@ -152,7 +152,7 @@ class ServerSession:
         error = self._error_of(failure)
         call.stream.reset()
         self._call_over(call)
-        call.tell(error)
+        call.deliver(error)
 
     def _end_burst(self) -> None:
         self._burst_end = None
@@ -168,7 +168,7 @@ class ServerSession:
         self._timer, now = None, max(self.loop.time(), self._timer_due)
         for call, deadline in list(self._deadlines.items()):
             if deadline <= now:
-                self.failed(call, TimeoutError())
+                self.fail_call(call, TimeoutError())
         if self._deadlines:
             self._arm(min(self._deadlines.values()))
 
@@ -202,7 +202,7 @@ class Call:
 
     __slots__ = ("_messages", "_session", "_success", "askers", "body", "name", "stream", "timeout_s")
 
-    def __init__(self, session: ServerSession, name: str, body: bytes, timeout_s: float, done: Done) -> None:
+    def __init__(self, session: ServerSession, name: str, body: bytes, timeout_s: float, done: DoneCallback) -> None:
         self._session = session
         self._messages: MessageReader[ResponseHeader] | None = None
         self.stream: MuxStream | None = None
@@ -216,14 +216,14 @@ class Call:
         self.stream, self._success, self.body = stream, success, b""
         stream.tap = self._received
 
-    def leave(self, done: Done) -> None:
+    def leave(self, done: DoneCallback) -> None:
         """Remove a caller. When the last one leaves, the stream is reset, which ends a blocking query on the server."""
         if done in self.askers:
             self.askers.remove(done)
             if not self.askers:
-                self._session.failed(self, None)
+                self._session.fail_call(self, None)
 
-    def tell(self, outcome: bytes | RPCError) -> None:
+    def deliver(self, outcome: bytes | RPCError) -> None:
         """Deliver the outcome to every caller."""
         askers, self.askers = self.askers, []
         for done in askers:
@@ -234,7 +234,7 @@ class Call:
         assert stream is not None, "sent"
         if self._messages is None:
             if data.startswith(self._success) and session.scanner.is_whole(body := data[len(self._success) :]):
-                session.answered(self, stream, "", body)
+                session.complete_call(self, stream, "", body)
                 return
             self._messages = MessageReader(ResponseHeader)
         try:
@@ -245,7 +245,7 @@ class Call:
             if answer is not None and self._messages.in_message:
                 raise DecodeError("unexpected bytes after the response")
         except (ConnectionLost, DecodeError) as error:
-            session.failed(self, error)
+            session.fail_call(self, error)
             return
         if answer is not None:
-            session.answered(self, stream, answer[0].error, answer[1], answer[0].code)
+            session.complete_call(self, stream, answer[0].error, answer[1], answer[0].code)

@@ -51,7 +51,7 @@ class _Follower:
         self.woken.set(_NoReply.READ_NOW)
 
 
-class SharedWaits:
+class SharedBlockingQueries:
     """Wraps `call`, and merges identical blocking queries."""
 
     def __init__(self, call: Call, draw: random.Random) -> None:

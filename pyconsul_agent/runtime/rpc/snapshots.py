@@ -36,13 +36,13 @@ LINGER_S = 5.0
 LINGER_BYTES_MAX = 64 * 1024 * 1024
 """How much of a rejected archive is read, so that its sender is likely to receive the error."""
 
-Answer = Callable[[SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
+SnapshotHandler = Callable[[SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 
 
 class SnapshotPort:
     """Serves snapshot connections, whose first byte is 5."""
 
-    def __init__(self, answer: Answer, log: Log) -> None:
+    def __init__(self, answer: SnapshotHandler, log: Log) -> None:
         self._answer = answer
         self._log = log
 

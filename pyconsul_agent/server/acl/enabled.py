@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pyconsul_agent.acl.policies import AuthorizerCache
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.runtime.refusals import Refusals
+from pyconsul_agent.runtime.denials import DenialRecorder
 from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.serf.consul import ACLS_OFF
@@ -59,7 +59,7 @@ def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) 
         agreed_ns=AgreedTime(env.clock, lambda: server_clocks(core.lan), log).now_ns,
     )
 
-    refused = Refusals(log, core.meters.refused, env.clock)
+    refused = DenialRecorder(log, core.meters.refused, env.clock)
     guard = Guard(
         tokens,
         refused=refused,

@@ -153,7 +153,7 @@ class AgentOrders(Family):
     async def _through_agent(self, member: Member, pending: Pending, who: ResolvedToken) -> OrderOutcome:
         node, order = pending.node, pending.order
         for _ in range(round(FETCH_TIMEOUT_S / WAKE_INTERVAL_S)):
-            self._lan.reports.announce_orders(member)
+            self._lan.reports.announce_operations(member)
             if await _is_set_within(pending.fetched, WAKE_INTERVAL_S):
                 break
         else:

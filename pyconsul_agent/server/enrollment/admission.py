@@ -165,7 +165,10 @@ class Admission(Family):
             return self._enrolled(request, trust, holder)
         if request.secret:
             return self._by_token(request, trust, holder)
-        if request.name.lower() in trust.takeover.barred and not vouchers.claimed(request.voucher).retire_after_s:
+        if (
+            request.name.lower() in trust.takeover.barred
+            and not vouchers.parse_unverified(request.voucher).retire_after_s
+        ):
             return REMOVED
         return self._returning(request, trust, holder)
 
@@ -181,10 +184,10 @@ class Admission(Family):
 
     def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
         """Evaluate a request from a returning machine whose row was lost in a restore or deleted on retirement."""
-        voucher = vouchers.verified(trust, request.name, request.voucher)
+        voucher = vouchers.verify_voucher(trust, request.name, request.voucher)
         if trust.removal == SERVER or (voucher is not None and voucher.fingerprint != request.fingerprint):
             voucher = None
-        if vouchers.claimed(request.voucher).retire_after_s:
+        if vouchers.parse_unverified(request.voucher).retire_after_s:
             if voucher is None or not self._is_lost_by_restore(request, trust, voucher, holder):
                 return RETIRED
             return replace(_row(request, CLIENT), join_token=voucher.join_token, retire_after_s=voucher.retire_after_s)
@@ -227,7 +230,7 @@ class Admission(Family):
         self, token: StoredJoinToken, request: AdmitRequest, trust: Trust, holder: Machine | None
     ) -> str | None:
         is_successor = holder is not None and token.retire_after_s > 0 and holder.join_token == token.id
-        voucher = vouchers.verified(trust, request.name, request.voucher)
+        voucher = vouchers.verify_voucher(trust, request.name, request.voucher)
         is_returning = voucher is not None and token.retire_after_s > 0 and voucher.join_token == token.id
         if token.ends <= self._now() and not is_returning:
             return f"the join token has expired: {NEW_TOKEN}"

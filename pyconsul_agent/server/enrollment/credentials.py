@@ -50,7 +50,7 @@ class Issuer(Family):
                 "and a TTL of at least 1s"
             )
         try:
-            key = certificates.proven_key(request.csr, CREDENTIALS_AUDIENCE)
+            key = certificates.verify_signing_request(request.csr, CREDENTIALS_AUDIENCE)
         except ValueError as error:
             raise RPCError(str(error)) from None
         fingerprint = certificates.fingerprint(key)

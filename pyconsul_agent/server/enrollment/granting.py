@@ -22,7 +22,7 @@ from pyconsul_agent.runtime.enrollment.exchange import WAIT_S
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.runtime.rpc.requests import RPCLimits, RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RPCLimits
 from pyconsul_agent.server.enrollment.admission import REMOVED, is_server_proof
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.protocols import Remote
@@ -84,7 +84,7 @@ class EarlierCluster(Protocol):
 
 
 class GrantService:
-    """Serves the greeting and grant RPCs, and passes all other methods to `others`. Implements `RPCService`."""
+    """Serves the greeting and grant RPCs, and passes all other methods to `others`. Implements `RequestDispatcher`."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class GrantService:
         identity_store: IdentityStore,
         rows: Rows,
         remote: Remote,
-        others: RPCService,
+        others: RequestDispatcher,
         *,
         lifetime_s: int,
         https_names: Sequence[str],
@@ -177,8 +177,8 @@ class GrantService:
         server = self._identity_store.fingerprint
         if nonce:
             with suppress(ValueError):  # the second check raises the error
-                return certificates.proven_key(csr, certificates.audience(server, nonce)), True
-        return certificates.proven_key(csr, server), False
+                return certificates.verify_signing_request(csr, certificates.audience(server, nonce)), True
+        return certificates.verify_signing_request(csr, server), False
 
     async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
         own, fingerprint = self._identity_store, certificates.fingerprint(key)

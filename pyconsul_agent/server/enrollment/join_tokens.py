@@ -10,7 +10,7 @@ from pyconsul_agent.capabilities import (
 )
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.enrollment.certificates import fingerprint_of
+from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprint
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.presence import Presence
@@ -104,7 +104,7 @@ class JoinTokenEndpoints(Family):
                 await self._roll.count_ephemeral_token()
         # During the switch, some servers still present the old CA. Pin that one, since it also signs the new CA.
         authority = trust.authorities[:2][-1] if trust.stage == SWITCH else trust.authorities[0]
-        return replace(_shown(row, 0), token=JoinToken(row.role, fingerprint_of(authority), secret).text())
+        return replace(_shown(row, 0), token=JoinToken(row.role, ca_fingerprint(authority), secret).text())
 
     async def _delete_expired(self) -> None:
         stored, uses = self._rows.join_tokens(), self._uses()

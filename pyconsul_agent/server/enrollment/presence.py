@@ -12,7 +12,7 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.errors import LivenessUnknown, Unsupported
 from pyconsul_agent.record import MutableRecord
-from pyconsul_agent.runtime.enrollment.renewal import generation_of
+from pyconsul_agent.runtime.enrollment.renewal import member_generation
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.enrollment.rows import Rows
@@ -72,7 +72,7 @@ class Presence:
 
     def generation(self, machine: Machine) -> int:
         """Return the trust record generation that the machine advertises through gossip, or 0 if there is none."""
-        return generation_of(self._lan.member(machine.name))
+        return member_generation(self._lan.member(machine.name))
 
     def absent_s(self, machine: Machine) -> float:
         """Return a lower bound on how long the machine has been gone."""

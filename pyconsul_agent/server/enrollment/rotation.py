@@ -202,7 +202,7 @@ class Rotation(Family):
         Their keys are unchanged, so no machine loses access.
         """
         async with self._roll.changing() as trust:
-            await self._roll.publish(grants.valid_now(trust, self._identity_store.now))
+            await self._roll.publish(grants.with_valid_cas(trust, self._identity_store.now))
         self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
 
     async def _publish_following(self, trust: Trust) -> None:

@@ -10,7 +10,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.grants import admin_secret
 from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, IdentityStore
-from pyconsul_agent.runtime.rpc.requests import RPCService
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE, servers_of
@@ -172,7 +172,7 @@ class EnrollmentService:
         found = servers_of(self._core.lan.members(), self._core.config.datacenter)
         return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
 
-    def anonymous(self, others: RPCService) -> RPCService:
+    def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
         """Return the RPC service for callers without a certificate, which falls back to `others`."""
         return GrantService(
             self._core.env,
@@ -241,9 +241,9 @@ class EnrollmentService:
             elif own.renewal_in_s == 0:
                 own.sign_own(own.trust, self._lifetime_s, self._https_names)
             if stated.generation and own.identity.founding:
-                own.change(replace(own.identity, founding=False))
+                own.set_identity(replace(own.identity, founding=False))
             if own.identity.is_recovering and stated.generation >= own.trust.generation:
-                own.change(replace(own.identity, is_recovering=False))
+                own.set_identity(replace(own.identity, is_recovering=False))
             if stated.format > FORMAT:
                 self._throttled.say(self._log.error, NewerFormat("the cluster's trust record", stated.format).reason)
             if not own.identity.founding:

@@ -28,7 +28,7 @@ AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
 
 def rotation_due(trust: Trust) -> int:
     """Return the time at which the leader will rotate the CA automatically."""
-    return certificates.end_of(trust.authorities[0].certificate) - AUTHORITY_LEFT_S_MIN
+    return certificates.expiry_time(trust.authorities[0].certificate) - AUTHORITY_LEFT_S_MIN
 
 
 def secrets_digest(trust: Trust, role: str) -> str:
@@ -38,7 +38,7 @@ def secrets_digest(trust: Trust, role: str) -> str:
     """
     if trust.stage == SHUT and (role == CONSUL or trust.removal == SERVER):
         return ""
-    held = (*map(certificates.fingerprint_of, trust.authorities), *(trust.gossip_keys if role == CONSUL else ()))
+    held = (*map(certificates.ca_fingerprint, trust.authorities), *(trust.gossip_keys if role == CONSUL else ()))
     return hashlib.sha256(" ".join(held).encode()).hexdigest()
 
 
@@ -94,7 +94,7 @@ def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = 
         trust = replace(trust, gossip_keys=(*trust.gossip_keys, token_bytes(SECRET_BYTES).hex()))
     if ca or len(trust.authorities) > 1:
         authority = certificates.make_authority(certificates.start_of(trust.authorities[0].certificate), now)
-        succession = (*trust.succession, certificates.successor(authority, trust.authorities[0]))
+        succession = (*trust.succession, certificates.cross_sign_successor(authority, trust.authorities[0]))
         trust = replace(
             trust, authorities=(*trust.authorities, authority), succession=succession[-certificates.SUCCESSION_MAX :]
         )

@@ -98,7 +98,7 @@ def test_a_lost_syn_does_not_hide_a_death_for_a_second():
     async def scene(world):
         events = Events()
         peers = peers_of(Deaf(accepted=0), events)
-        peers.ended(LEADER)
+        peers.on_disconnected(LEADER)
         await asyncio.sleep(0.11)
         assert events.refusals == ["n1"]
         await peers.close()

@@ -197,12 +197,12 @@ def test_applier_tells_when_there_is_room_again(monkeypatch):
     async def main():
         applier = Applier(ListMachine(), Still(), lambda: told.append(applier.backlog))
         entries = tuple(LogEntry(index=n, term=1, type=EntryType.COMMAND, data=b"x") for n in range(1, 6))
-        assert applier.room()
+        assert applier.has_room()
         applier.put(entries, ())
-        assert not applier.room() and not told
+        assert not applier.has_room() and not told
         task = asyncio.ensure_future(applier.run())
-        await applier.reached(5)
+        await applier.wait_applied(5)
         task.cancel()
-        assert told == [0] and applier.room()
+        assert told == [0] and applier.has_room()
 
     run_async(main())

@@ -5,7 +5,7 @@ import pytest
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.rules import Evidence, Verdict
-from pyconsul_agent.runtime.enrollment.exchange import Greeted
+from pyconsul_agent.runtime.enrollment.exchange import ServerGreeting
 from pyconsul_agent.structs.enrollment import Greeting, Span, Takeover
 
 RESTORED_S, CONFIRMED_S, NOW_S = 1000, 1100, 1200
@@ -16,7 +16,7 @@ def span(first_s, last_s):
 
 
 def server(*, ahead_ms=0, **greeting):
-    return Greeted(Greeting(**greeting), "fingerprint", is_vouched=True, ahead_ms=ahead_ms)
+    return ServerGreeting(Greeting(**greeting), "fingerprint", is_vouched=True, ahead_ms=ahead_ms)
 
 
 def offer(*, has_leader=True, has_followers=True, ahead_ms=0, **terms):

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.errors import DecodeError, NetError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
-from pyconsul_agent.runtime.gossip.cipher import AESCipher, GossipSeal
+from pyconsul_agent.runtime.gossip.cipher import AESCipher, GossipEncryption
 from pyconsul_agent.runtime.gossip.driver import GossipDriver
 from pyconsul_agent.runtime.gossip.events import EVENTS_MAX, Subscription
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
@@ -525,8 +525,8 @@ def test_plain_packets_are_dropped_unless_the_operator_lets_them_in():
         drawn.append(size)
         return bytes(size)
 
-    strict = GossipSeal(Keyring((KEY,)), token)
-    lenient = GossipSeal(Keyring((KEY,)), token, verify_incoming=False, verify_outgoing=False)
+    strict = GossipEncryption(Keyring((KEY,)), token)
+    lenient = GossipEncryption(Keyring((KEY,)), token, verify_incoming=False, verify_outgoing=False)
     with pytest.raises(DecodeError):
         strict.unpack(b"\x00plain")
     assert lenient.unpack(b"\x00plain") == b"\x00plain"

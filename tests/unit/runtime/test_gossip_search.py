@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
-from pyconsul_agent.runtime.gossip.search import GROUP, SearchOptions, ServerSearch
+from pyconsul_agent.runtime.gossip.search import MULTICAST_GROUP, SearchOptions, ServerSearch
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.sim.env import make_env
@@ -36,7 +36,7 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
         await search.start()
         other = make_env(world, world.host("10.0.0.2"))
         voice = await other.net.datagrams(lambda data, from_: answers.append(data), "10.0.0.2", 0)
-        voice.send(server_search.question([b"id-a"], NONCE), GROUP)
+        voice.send(server_search.question([b"id-a"], NONCE), MULTICAST_GROUP)
         await asyncio.sleep(1)
         voice.close()
         await search.stop()

@@ -218,7 +218,7 @@ def test_verify_and_barrier_pass_on_the_leader_and_fail_elsewhere():
 def test_read_that_waits_for_the_state_machine_ends_when_raft_stops():
     async def main():
         applier = Applier(ListMachine(), Slept(None, 0), lambda: None)
-        waiting = asyncio.ensure_future(applier.reached(5))
+        waiting = asyncio.ensure_future(applier.wait_applied(5))
         await asyncio.sleep(0)
         applier.fail(RaftError("stopped"))
         with pytest.raises(RaftError):

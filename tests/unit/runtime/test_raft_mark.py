@@ -10,7 +10,7 @@ import pytest
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft.log_mark import SIZE, HighWater, Mark
+from pyconsul_agent.runtime.raft.log_mark import SIZE, HighWater, HighWaterFile
 from pyconsul_agent.runtime.raft.storage import MARK_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
@@ -135,8 +135,8 @@ def test_a_log_that_was_cut_for_another_leaders_entries_is_whole(tmp_path):
 
 def test_the_mark_falls_before_the_log_is_cut(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 9)})
-    mark = Mark(str(folder / MARK_FILE))
-    mark.fall(3)  # and then the machine died before the transaction
+    mark = HighWaterFile(str(folder / MARK_FILE))
+    mark.lower_to(3)  # and then the machine died before the transaction
     mark.close()
     assert opened(folder).last_index == 9
 
@@ -210,19 +210,19 @@ def test_a_reverted_restore_is_no_loss(tmp_path):
 
 def test_the_mark_only_rises_and_falls_as_told(tmp_path):
     path = str(tmp_path / "mark")
-    mark = Mark(path)
-    mark.rise(HighWater(7, 3))
-    mark.rise(HighWater(5, 0, 2, 99))
-    mark.rise(HighWater(1, 1, 1, 98))
+    mark = HighWaterFile(path)
+    mark.raise_to(HighWater(7, 3))
+    mark.raise_to(HighWater(5, 0, 2, 99))
+    mark.raise_to(HighWater(1, 1, 1, 98))
     mark.close()
     mark.close()
-    mark = Mark(path)
+    mark = HighWaterFile(path)
     assert mark.reached == HighWater(7, 3, 2, 99)
-    mark.fall(9)
+    mark.lower_to(9)
     assert mark.reached == HighWater(7, 3, 2, 99)
-    mark.fall(4)
+    mark.lower_to(4)
     assert mark.reached == HighWater(4, 3, 2, 99)
     mark.close()
-    mark = Mark(path)
+    mark = HighWaterFile(path)
     assert mark.reached == HighWater(4, 3, 2, 99)
     mark.close()

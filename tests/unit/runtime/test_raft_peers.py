@@ -38,8 +38,8 @@ def test_a_dial_that_a_dying_host_accepts_does_not_hide_its_death():
     async def scene(world):
         host, events = Dying(accepted=2), Events()
         peers = peers_of(host, events)
-        peers.opened("n1")
-        peers.ended(LEADER)
+        peers.on_connected("n1")
+        peers.on_disconnected(LEADER)
         await asyncio.sleep(1)
         assert events.refusals == ["n1"]
         assert host.dials == 3
@@ -52,8 +52,8 @@ def test_a_dial_that_stays_open_is_a_sign_of_life():
     async def scene(world):
         host, events = Alive(accepted=0), Events()
         peers = peers_of(host, events)
-        peers.opened("n1")
-        peers.ended(LEADER)
+        peers.on_connected("n1")
+        peers.on_disconnected(LEADER)
         await asyncio.sleep(4 * PROBE_WATCH_S)
         assert events.refusals == []
         assert host.dials == 1

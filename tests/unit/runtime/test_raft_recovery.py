@@ -52,7 +52,7 @@ def test_file_found_later_is_the_request_until_finished(tmp_path):
     (tmp_path / "peers.json").write_bytes(peers_json({"id": "a", "address": "10.0.0.1:8300", "non_voter": False}))
     for _ in range(2):
         assert raft_recovery.requested_configuration(files, directory) == ONE
-    raft_recovery.finished(files, directory)
+    raft_recovery.remove_peers_file(files, directory)
     assert raft_recovery.requested_configuration(files, directory) is None
 
 

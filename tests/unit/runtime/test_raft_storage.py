@@ -18,7 +18,7 @@ from pyconsul_agent.raft.types import HardState, InitialState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import snapshot_files as raft_snapshots
 from pyconsul_agent.runtime.raft import storage as raft_storage
-from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT, entry_of
+from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT, row_to_entry
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
@@ -779,7 +779,7 @@ def test_t_snapshot_vanishes(tmp_path, monkeypatch):
     [(None, None, 2137128483), (b"", b"", 1740154197), (b"data", None, 3869909154), (None, b"more", 1558579883)],
 )
 def test_the_checksums_of_format_1_stay(data, extensions, crc):
-    assert entry_of((7, 2, 0, data, extensions, b"", crc)) == LogEntry(
+    assert row_to_entry((7, 2, 0, data, extensions, b"", crc)) == LogEntry(
         index=7, term=2, data=data, extensions=extensions
     )
 

@@ -43,7 +43,7 @@ class Leader:
             self._apply(CommandType.REGISTER, RegisterRequest(node="n1", address="10.0.0.1", service=service))
         self.writes, self.failure = [], None
         member = None if tags is None else Member(name="n1", address="10.0.0.1", port=8301, tags=tags, status=status)
-        lan = SimpleNamespace(member=lambda _: member, reports=SimpleNamespace(announce_orders=lambda _: None))
+        lan = SimpleNamespace(member=lambda _: member, reports=SimpleNamespace(announce_operations=lambda _: None))
         self.orders = AgentOrders(store, self, lan, lambda: f"order-{next(self._indexes)}")
 
     def _apply(self, kind, request):

@@ -7,26 +7,26 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.telemetry.registry import Series
 
-TOLD_AGAIN_S = 60.0
+LOG_INTERVAL_S = 60.0
 """The minimum interval between log lines for the same caller and method."""
-TOLD_MAX = 1024
+LOGGED_MAX = 1024
 
 
-class Refusals:
+class DenialRecorder:
     """A callback that counts and logs ACL denials by method and accessor ID. Implements `guard.Refused`."""
 
     def __init__(self, log: Log, count: Series, clock: Clock) -> None:
         self._log = log
         self._count = count
         self._clock = clock
-        self._told = BoundedCache[tuple[str, str], float](TOLD_MAX)
+        self._told = BoundedCache[tuple[str, str], float](LOGGED_MAX)
 
     def __call__(self, method: str, accessor_id: str) -> None:
         self._count.add()
         now = self._clock.monotonic()
         if now < self._told.get((method, accessor_id), 0.0):
             return
-        self._told.put((method, accessor_id), now + TOLD_AGAIN_S)
+        self._told.put((method, accessor_id), now + LOG_INTERVAL_S)
         # An unknown token has usually just been logged out while calls were still in flight.
         write = self._log.warn if accessor_id else self._log.info
         write("request denied by ACLs", method=method, accessor_id=accessor_id or "none")

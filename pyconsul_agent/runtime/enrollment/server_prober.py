@@ -11,17 +11,17 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DialRefused
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record
-from pyconsul_agent.runtime.enrollment.exchange import Exchange, Greeted, Unfit
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, ServerGreeting, Unfit
 from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 
 LOOKUP_S_MAX = 5.0
 
 
-class Count(Record):
+class ProbeResult(Record):
     """The result of probing the known servers. Each field is a sorted tuple of `host:port` addresses."""
 
-    greeted: Mapping[str, Greeted]
+    greeted: Mapping[str, ServerGreeting]
     foreign: tuple[str, ...]
     """The addresses at which a server from another cluster responded."""
     down: tuple[str, ...]
@@ -30,50 +30,50 @@ class Count(Record):
     """The addresses that could not be reached. A server may still be running there."""
 
 
-class Census:
+class ServerProber:
     """Probes servers to find out which are running. `seeds` are the servers listed in the configuration."""
 
-    def __init__(self, exchange: Exchange, seeds: Seeds) -> None:
+    def __init__(self, exchange: EnrollmentClient, seeds: Seeds) -> None:
         self._exchange = exchange
         self._seeds = seeds
 
-    async def take(
+    async def probe_servers(
         self,
         authorities: Collection[str],
         known: Collection[str] = (),
         *,
         pinned: Collection[str] = (),
         with_seeds: bool = False,
-    ) -> Count:
+    ) -> ProbeResult:
         """Contact the `known` servers concurrently, and classify them.
 
         A server counts as foreign unless one of `authorities` signed its certificate or its key is `pinned`.
         """
-        addresses = {address_of(text) for text in known}
+        addresses = {parse_address(text) for text in known}
         if with_seeds:
             with suppress(TimeoutError):  # skip seed names that do not resolve in time
                 async with timeout(LOOKUP_S_MAX), aclosing(self._seeds.addresses(lambda name, error: None)) as seeds:
                     async for address in seeds:
                         addresses.add(address)
 
-        async def greet(address: Address) -> tuple[str, Greeted | ConsulError]:
+        async def greet(address: Address) -> tuple[str, ServerGreeting | ConsulError]:
             try:
                 return endpoint(*address), await self._exchange.greet(*address, authorities, pinned)
             except ConsulError as error:
                 return endpoint(*address), error
 
         results = dict(await asyncio.gather(*map(greet, sorted(addresses))))
-        return Count(
-            greeted={server: each for server, each in results.items() if isinstance(each, Greeted)},
+        return ProbeResult(
+            greeted={server: each for server, each in results.items() if isinstance(each, ServerGreeting)},
             foreign=tuple(server for server, each in results.items() if isinstance(each, Unfit)),
             down=tuple(server for server, each in results.items() if isinstance(each, DialRefused)),
             unreachable=tuple(
-                server for server, each in results.items() if not isinstance(each, Greeted | Unfit | DialRefused)
+                server for server, each in results.items() if not isinstance(each, ServerGreeting | Unfit | DialRefused)
             ),
         )
 
 
-def address_of(server: str) -> Address:
+def parse_address(server: str) -> Address:
     """Split `host:port`."""
     target = parse_join_address(server, 0)
     return target.host, target.port
