@@ -8,13 +8,13 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.serf.table import member_of, tags_of
+from pyconsul_agent.serf.table import node_tags, node_to_member
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.swim.effects import Node
 from pyconsul_agent.wire.gossip import VERSIONS_LENGTH, NodeState
 from pyconsul_agent.wire.serf import META_BYTES_MAX
 
-GONE = {NodeState.DEAD: MemberStatus.FAILED, NodeState.LEFT: MemberStatus.LEFT}
+DEPARTED_STATUSES = {NodeState.DEAD: MemberStatus.FAILED, NodeState.LEFT: MemberStatus.LEFT}
 
 Veto = Callable[[Sequence[Member]], str | None]
 """A pure function that returns why these members may not be in the pool, or None if they may."""
@@ -45,7 +45,7 @@ class Admission:
         for node in nodes:
             if len(node.meta or b"") > META_BYTES_MAX:
                 return f"Encoded length of tags exceeds limit of {META_BYTES_MAX} bytes"
-            members.append(member_of(node, GONE.get(node.state, MemberStatus.NONE)))
+            members.append(node_to_member(node, DEPARTED_STATUSES.get(node.state, MemberStatus.NONE)))
         return None if self._veto is None else self._veto(members)
 
     def address_allowed(self, address: str) -> bool:
@@ -58,5 +58,5 @@ class Admission:
 
 def same_identity(old_meta: bytes | None, new_meta: bytes | None) -> bool:
     """Return whether both nodes' metadata contains the same, non-empty node ID."""
-    old = tags_of(old_meta or b"").get("id", "")
-    return bool(old) and old == tags_of(new_meta or b"").get("id", "")
+    old = node_tags(old_meta or b"").get("id", "")
+    return bool(old) and old == node_tags(new_meta or b"").get("id", "")

@@ -30,7 +30,7 @@ class _Window(MutableRecord):
     def is_on(self) -> bool:
         return self.period_s > 0.0
 
-    def touched(self, now: float) -> None:
+    def extend(self, now: float) -> None:
         """Extend the window for a new event, opening it if necessary."""
         if self.ends_at is None:
             self.ends_at = now + self.period_s
@@ -39,7 +39,7 @@ class _Window(MutableRecord):
     def due(self) -> float | None:
         return None if self.ends_at is None else min(self.ends_at, self.quiet_at)
 
-    def take(self, now: float) -> bool:
+    def close_if_due(self, now: float) -> bool:
         """Return whether the window has ended, and if so close it until the next event."""
         due = self.due()
         if due is None or now < due:
@@ -70,7 +70,7 @@ class Coalescer(MutableRecord):
         if not self._member_window.is_on:
             return [event]
         self._members[event.member.name] = event
-        self._member_window.touched(now)
+        self._member_window.extend(now)
         return []
 
     def user(self, event: UserEvent, now: float) -> list[UserEvent]:
@@ -82,7 +82,7 @@ class Coalescer(MutableRecord):
             self._user[event.name] = [event]
         elif waiting[0].lamport_time == event.lamport_time:
             waiting.append(event)
-        self._user_window.touched(now)
+        self._user_window.extend(now)
         return []
 
     @property
@@ -112,7 +112,7 @@ class Coalescer(MutableRecord):
     def flush(self, now: float) -> list[MemberEvent | UserEvent]:
         """Return the events that are due: member events sorted by kind, then user events."""
         told: list[MemberEvent | UserEvent] = []
-        if self._member_window.take(now):
+        if self._member_window.close_if_due(now):
             for event in sorted(self._members.values(), key=lambda event: event.kind.value):
                 name = event.member.name
                 if event.kind is MemberEventKind.UPDATE or self._told.get(name) is not event.kind:
@@ -122,7 +122,7 @@ class Coalescer(MutableRecord):
                 else:
                     self._told[name] = event.kind
             self._members.clear()
-        if self._user_window.take(now):
+        if self._user_window.close_if_due(now):
             told += [event for waiting in self._user.values() for event in waiting]
             self._user.clear()
         return told

@@ -55,7 +55,7 @@ class NameConflicts:
         self._emit = emit
         self._vote: NameVote | None = None
 
-    def seen(self, existing: Node, other: Node, now: float) -> None:
+    def on_conflict(self, existing: Node, other: Node, now: float) -> None:
         """Handle `other` claiming the name of `existing`."""
         if existing.name == self._name:
             text = "Node name conflicts with another node. Names must be unique!"
@@ -70,7 +70,7 @@ class NameConflicts:
                 log_line(LogLevel.WARN, "Name conflict: two nodes claim the same name", node=other.name, **pairs)
             )
 
-    def told(self, effect: SerfEffect) -> None:
+    def filter_effect(self, effect: SerfEffect) -> None:
         """Pass on an effect from the query handler, unless it belongs to this node's name vote."""
         vote = self._vote
         if vote is None or not isinstance(effect, QueryAnswered | QueryFinished) or effect.id != vote.id:

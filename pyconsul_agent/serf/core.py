@@ -22,7 +22,7 @@ from pyconsul_agent.serf.events import UserEvents
 from pyconsul_agent.serf.intents import IntentHandler, SerfState
 from pyconsul_agent.serf.queries import CONFLICT_QUERY, QueryHandler
 from pyconsul_agent.serf.reconnect import Reconnector
-from pyconsul_agent.serf.rounds import Rounds
+from pyconsul_agent.serf.rounds import PeriodicSchedule
 from pyconsul_agent.serf.snapshot import SnapshotRecorder, known_addresses
 from pyconsul_agent.serf.table import MemberTable
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
@@ -102,7 +102,7 @@ class Serf:
         self._intents = IntentHandler(name, self._table, self._broadcasts, emit)
         ask_owner = self._ask_owner if config.resolve_name_conflicts else None
         self._names = NameConflicts(name, ask_owner, emit)
-        self._queries = QueryHandler(name, self._table, rng, self._names.told)
+        self._queries = QueryHandler(name, self._table, rng, self._names.filter_effect)
         self._queries.answers_key_queries = config.answers_key_queries
         self._coalescer = Coalescer(
             config.coalesce_period_s,
@@ -116,7 +116,7 @@ class Serf:
         self._joins_ignoring_old = 0
         self._recorder: SnapshotRecorder | None = None
         self._reconnector = Reconnector(config, self._table, rng)
-        self._rounds = Rounds()
+        self._rounds = PeriodicSchedule()
         self._started_at = 0.0
         if snapshot is not None:
             self._recorder = SnapshotRecorder(config, snapshot, snapshot_bytes)
@@ -182,11 +182,11 @@ class Serf:
             if now - self._started_at > self.config.reconnect_timeout_s:
                 self._table.lost.clear()
         if is_due("reconnect", now) and self.state is SerfState.ALIVE:
-            self._effects += self._reconnector.any()
+            self._effects += self._reconnector.reconnect_any()
         if is_due("reconnect soon", now) and self.state is SerfState.ALIVE:
-            self._effects += self._reconnector.recent(now)
+            self._effects += self._reconnector.reconnect_recent(now)
         if is_due("leavers", now):
-            self._intents.ask_leavers()
+            self._intents.repeat_leave_intents()
         if is_due("queues", now):
             self._effects += self._broadcasts.check_depth(len(self._table.records))
         self._effects += self._broadcasts.expired(now)
@@ -198,15 +198,15 @@ class Serf:
         self._now = now
         match effect:
             case NotifyJoin(node):
-                self._table.joined(node, now)
+                self._table.handle_join(node, now)
             case NotifyLeave(node):
-                if not self._table.gone(node, now):
+                if not self._table.handle_leave(node, now):
                     self._log(LogLevel.WARN, "Bad state when leave", node=node.name)
                 self._intents.drop_unsendable()
             case NotifyUpdate(node):
-                self._table.updated(node)
+                self._table.handle_update(node)
             case NotifyConflict(existing, other):
-                self._names.seen(existing, other, now)
+                self._names.on_conflict(existing, other, now)
             case Deliver(data):
                 self.receive(data, now)
             case MergeRemoteState(data, join):
@@ -250,7 +250,7 @@ class Serf:
             case LeaveIntent():
                 self._intents.receive_leave(message, data, now)
             case UserEventMessage():
-                if self._events.hear(message):
+                if self._events.deliver(message):
                     self._broadcasts.events.queue(data)
             case Query():
                 if self._queries.receive(message, self._tags, now):
@@ -258,7 +258,7 @@ class Serf:
             case Relay():
                 self._queries.forward(message)
             case QueryResponse():
-                self._queries.answered(message)
+                self._queries.handle_response(message)
             case _:
                 self._log(LogLevel.WARN, "ignored a serf message whose type is valid only as a payload", type=data[0])
 
@@ -360,8 +360,8 @@ class Serf:
     def user_event(self, name: str, payload: bytes, *, coalesce: bool = False) -> None:
         """Broadcast a user event and deliver it locally. Raises UserEventTooLong."""
         limit = self.config.user_event_bytes_max
-        message, data = self._events.stamp(name, payload, coalesce=coalesce, bytes_max=limit)
-        self._events.hear(message)
+        message, data = self._events.create_event(name, payload, coalesce=coalesce, bytes_max=limit)
+        self._events.deliver(message)
         self._broadcasts.events.queue(data)
 
     def set_tags(self, tags: Mapping[str, str]) -> None:

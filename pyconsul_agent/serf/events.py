@@ -40,7 +40,7 @@ class UserEvents:
         """Return whether `ltime` has fallen out of the window."""
         return self.clock.time > EVENT_SLOTS and ltime < self.clock.time - EVENT_SLOTS
 
-    def hear(self, message: UserEventMessage) -> bool:
+    def deliver(self, message: UserEventMessage) -> bool:
         """Deliver an event from any node, including this one, if it is new. Return True if it must be rebroadcast."""
         if self.is_too_old(message.ltime):
             text = "received old event from the past"
@@ -56,9 +56,11 @@ class UserEvents:
             if slot is None:
                 continue
             for body in slot.events or ():
-                self.hear(UserEventMessage(ltime=slot.ltime, name=body.name, payload=body.payload))
+                self.deliver(UserEventMessage(ltime=slot.ltime, name=body.name, payload=body.payload))
 
-    def stamp(self, name: str, payload: bytes, *, coalesce: bool, bytes_max: int) -> tuple[UserEventMessage, bytes]:
+    def create_event(
+        self, name: str, payload: bytes, *, coalesce: bool, bytes_max: int
+    ) -> tuple[UserEventMessage, bytes]:
         """Create and encode a new event, and advance the clock. Raises UserEventTooLong."""
         size = len(name.encode("utf-8", "surrogateescape")) + len(payload)
         if size > bytes_max:

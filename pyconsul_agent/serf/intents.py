@@ -96,7 +96,7 @@ class IntentHandler:
             self._emit(IntentSent(ticket, timed_out=False))
         return ticket
 
-    def ask_leavers(self) -> None:
+    def repeat_leave_intents(self) -> None:
         """Repeat the leave intents of members that are marked as leaving but are still present.
 
         Other nodes ignore the repeat, but the member itself refutes it. Without this, a node that missed the refutation

@@ -18,7 +18,7 @@ KEY_PREFIX = "_serf_"
 
 NO_KEYRING = "No keyring to modify (encryption not enabled)"
 EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
-MANAGED = "Enrollment manages the gossip keys: use `cluster rotate gossip`"
+MANAGED_KEYS_ERROR = "Enrollment manages the gossip keys: use `cluster rotate gossip`"
 
 _CHANGES: Mapping[str, Callable[[Keyring, bytes], Keyring]] = {
     KEY_PREFIX + INSTALL: Keyring.add,
@@ -33,7 +33,7 @@ def key_text(key: bytes) -> str:
     return base64.b64encode(key).decode("ascii")
 
 
-def carry_out(name: str, payload: bytes, keyring: Keyring | None) -> tuple[KeyResponse, Keyring | None]:
+def execute_key_query(name: str, payload: bytes, keyring: Keyring | None) -> tuple[KeyResponse, Keyring | None]:
     """Execute the key query `name`, and return the response and the resulting keyring."""
     try:
         key = decode_as(KeyRequest, payload).key or b""

@@ -227,9 +227,9 @@ class QueryHandler:
 
     def _answer_key_query(self, query: Query) -> None:
         if not self.answers_key_queries:
-            self._answer(query, encode(KeyResponse(message=keys.MANAGED)))
+            self._answer(query, encode(KeyResponse(message=keys.MANAGED_KEYS_ERROR)))
             return
-        response, keyring = keys.carry_out(query.name, query.payload or b"", self.keyring)
+        response, keyring = keys.execute_key_query(query.name, query.payload or b"", self.keyring)
         if keyring is not None and keyring is not self.keyring:
             self.keyring = keyring
             self._emit(KeyringChanged(keyring))
@@ -274,7 +274,7 @@ class QueryHandler:
         self._asked[query.id] = _OwnQuery(query.ltime, now + timeout_s)
         return query, data
 
-    def answered(self, response: QueryResponse) -> None:
+    def handle_response(self, response: QueryResponse) -> None:
         """Handle a response or an ack, ignoring duplicates from the same node."""
         asked = self._asked.get(response.id)
         if asked is None or asked.ltime != response.ltime:

@@ -26,12 +26,12 @@ class Reconnector:
         self._table = table
         self._rng = rng
 
-    def any(self) -> list[Reconnect]:
+    def reconnect_any(self) -> list[Reconnect]:
         """Run a round for all missing members. On average, the pool makes one attempt per missing member."""
         missing = self._table.missing(-math.inf)
         return self._attempt(missing, len(missing))
 
-    def recent(self, now: float) -> list[Reconnect]:
+    def reconnect_recent(self, now: float) -> list[Reconnect]:
         """Run a round for the members that failed recently."""
         missing = self._table.missing(now - self._config.reconnect_soon_s)
         return self._attempt(missing, min(len(missing), RECONNECTS_SOON_MAX))

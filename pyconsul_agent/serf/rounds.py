@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 
-class Rounds:
+class PeriodicSchedule:
     """The due times of periodic tasks. A late run delays the next one, so runs are always a full interval apart."""
 
     def __init__(self) -> None:

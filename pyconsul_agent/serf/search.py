@@ -48,7 +48,7 @@ class Search:
         self._pause_s = PAUSE_MIN_S
 
     @property
-    def memory(self) -> KnownServers:
+    def saved_state(self) -> KnownServers:
         """The state to save for the next start."""
         return KnownServers(tuple(self._servers.values()), self._left)
 
@@ -78,7 +78,7 @@ class Search:
         self._servers.put(info.id, row)
         return True
 
-    def look(self, members: Sequence[Member], now: float, *, is_settled: bool) -> Round:
+    def plan_round(self, members: Sequence[Member], now: float, *, is_settled: bool) -> Round:
         """Plan a round for the servers missing from `members`.
 
         `is_settled` means that a leader is known or, on a client agent, that a server is known.

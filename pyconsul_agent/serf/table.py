@@ -29,7 +29,7 @@ TAGS_REMEMBERED = 2048
 
 
 @lru_cache(maxsize=TAGS_REMEMBERED)
-def tags_of(meta: bytes) -> Mapping[str, str]:
+def node_tags(meta: bytes) -> Mapping[str, str]:
     """Decode the tags in a node's meta, or return none if it is unreadable. The result is cached: do not modify it."""
     try:
         return decode_tags(meta)
@@ -37,14 +37,14 @@ def tags_of(meta: bytes) -> Mapping[str, str]:
         return {}
 
 
-def member_of(node: Node, status: MemberStatus) -> Member:
+def node_to_member(node: Node, status: MemberStatus) -> Member:
     """Convert a node record to a serf member. Unreadable tags are treated as empty."""
     versions = node.versions if len(node.versions) >= 6 else bytes(6)
     return Member(
         name=node.name,
         address=node.address,
         port=node.port,
-        tags=tags_of(node.meta or b""),
+        tags=node_tags(node.meta or b""),
         status=status,
         protocol_min=versions[0],
         protocol_max=versions[1],
@@ -107,13 +107,13 @@ class MemberTable(MutableRecord):
 
     # --- memberlist's word ------------------------------------------------------------------------------------
 
-    def joined(self, node: Node, now: float) -> None:
+    def handle_join(self, node: Node, now: float) -> None:
         """Handle memberlist's notification that `node` is alive."""
         record = self.records.get(node.name)
         status = MemberStatus.ALIVE
         self.lost.pop(node.name, None)
         if record is None:
-            record = self.records[node.name] = Record(member_of(node, status))
+            record = self.records[node.name] = Record(node_to_member(node, status))
             intent = self.intents.get(node.name)
             if intent is not None:
                 record.status_ltime = intent.ltime
@@ -121,11 +121,11 @@ class MemberTable(MutableRecord):
                     status = MemberStatus.LEAVING
         else:
             self._unlist(node.name)
-        record.member = member_of(node, status)
+        record.member = node_to_member(node, status)
         record.gone_at = 0.0
         self._changed(MemberEventKind.JOIN, record)
 
-    def gone(self, node: Node, now: float) -> bool:
+    def handle_leave(self, node: Node, now: float) -> bool:
         """Handle memberlist's notification that `node` is gone.
 
         Return False for an unexpected status ("Bad state when leave").
@@ -147,12 +147,12 @@ class MemberTable(MutableRecord):
         self._changed(kind, record)
         return True
 
-    def updated(self, node: Node) -> None:
+    def handle_update(self, node: Node) -> None:
         """Handle memberlist's notification of new tags or versions."""
         record = self.records.get(node.name)
         if record is None:
             return
-        record.member = member_of(node, record.status)
+        record.member = node_to_member(node, record.status)
         self._changed(MemberEventKind.UPDATE, record)
 
     # --- intents ----------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
-from pyconsul_agent.serf.table import tags_of
+from pyconsul_agent.serf.table import node_tags
 from pyconsul_agent.wire.gossip import Address, NodeState, PushNodeState, address_text
 
 CONFIRMATIONS = 5
@@ -100,7 +100,7 @@ class DuplicateWatch:
         return self._twin_in(await self._members_at(twin.endpoint)) == twin
 
     def _has_our_id(self, member: PushNodeState) -> bool:
-        return tags_of(member.meta or b"").get("id") == self._node_id
+        return node_tags(member.meta or b"").get("id") == self._node_id
 
     def _twin_in(self, members: Sequence[PushNodeState]) -> Duplicate | None:
         own = self._own_endpoint()

@@ -120,7 +120,7 @@ class ServerSearch:
 
     def names(self) -> dict[str, str]:
         """Return the names of the known servers, by ID."""
-        return {server.id: server.name for server in self._search.memory.servers}
+        return {server.id: server.name for server in self._search.saved_state.servers}
 
     # --- the file -------------------------------------------------------------------------------------------------
 
@@ -138,7 +138,7 @@ class ServerSearch:
             return KnownServers()
 
     async def _save(self) -> None:
-        path, memory = self._path, self._search.memory
+        path, memory = self._path, self._search.saved_state
         data = known_servers.encode(memory.servers, left=memory.left)
         if path is None or data == self._stored:
             return
@@ -153,7 +153,9 @@ class ServerSearch:
     async def _run(self) -> None:
         while True:
             self._news.clear()
-            found = self._search.look(self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled())
+            found = self._search.plan_round(
+                self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled()
+            )
             await self._save()
             # Before the first successful join, `retry_join` handles a stranded agent.
             if found.missing or (found.is_stranded and self._pool.is_joined):

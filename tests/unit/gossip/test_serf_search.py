@@ -28,7 +28,7 @@ def started(*servers, own=1, left=False, is_server=True):
 
 
 def look(agent, *members, now=1.0, is_settled=False):
-    return agent.look(members, now, is_settled=is_settled)
+    return agent.plan_round(members, now, is_settled=is_settled)
 
 
 def names(found):
@@ -51,34 +51,34 @@ def test_those_who_left_are_remembered_and_looked_for_after_the_next_start():
     agent = started()
     agent.member_event(MemberEvent(JOIN, member(2)))
     agent.member_event(MemberEvent(MemberEventKind.LEAVE, member(2, LEFT)))
-    assert names(look(started(*agent.memory.servers), member(1))) == ["server2"]
+    assert names(look(started(*agent.saved_state.servers), member(1))) == ["server2"]
 
 
 def test_who_is_reaped_is_forgotten():
     agent = started(known(2))
     agent.member_event(MemberEvent(MemberEventKind.REAP, member(2, FAILED)))
-    assert agent.memory.servers == ()
+    assert agent.saved_state.servers == ()
 
 
 @pytest.mark.parametrize("other", [member(2, role="node"), member(2, dc="dc2"), member(1)], ids=str)
 def test_clients_other_datacenters_and_oneself_are_no_servers_to_look_for(other):
     agent = started()
     assert not agent.member_event(MemberEvent(JOIN, other))
-    assert agent.memory.servers == ()
+    assert agent.saved_state.servers == ()
 
 
 def test_a_new_address_is_news_and_the_same_one_is_none():
     agent = started()
     assert [agent.member_event(MemberEvent(JOIN, member(2, at=at))) for at in (2, 2, 7)] == [True, False, True]
-    assert agent.memory.servers == (known(2, at=7),)
+    assert agent.saved_state.servers == (known(2, at=7),)
 
 
 def test_the_own_place_is_remembered_once_nobody_is_missing():
     agent = started(known(1), known(2))
     look(agent, member(1, at=9))
-    assert known(1) in agent.memory.servers, "somebody else may be there, and tell where the second is"
+    assert known(1) in agent.saved_state.servers, "somebody else may be there, and tell where the second is"
     look(agent, member(1, at=9), member(2))
-    assert known(1, at=9) in agent.memory.servers
+    assert known(1, at=9) in agent.saved_state.servers
 
 
 def test_rounds_follow_each_other_ever_more_slowly_while_somebody_is_missing():
@@ -95,7 +95,7 @@ def test_a_server_with_a_leader_gives_up_and_forgets_whom_nobody_knows_any_more(
     assert names(look(agent, *members, is_settled=True)) == ["server2", "server3"]
     assert names(look(agent, *members, now=late)) == ["server2", "server3"], "without a leader it goes on"
     assert names(look(agent, *members, now=late, is_settled=True)) == []
-    assert [server.name for server in agent.memory.servers] == ["server1", "server3"]
+    assert [server.name for server in agent.saved_state.servers] == ["server1", "server3"]
 
 
 def test_a_client_with_a_server_looks_for_no_other():
@@ -108,7 +108,7 @@ def test_a_client_with_a_server_looks_for_no_other():
 def test_who_left_on_purpose_returns_by_itself_only_when_it_shall(returns, missing):
     agent = started(known(2))
     agent.leave(returns=returns)
-    next_life = started(*agent.memory.servers, left=agent.memory.left)
+    next_life = started(*agent.saved_state.servers, left=agent.saved_state.left)
     assert names(look(next_life, member(1))) == missing
     next_life.member_event(MemberEvent(JOIN, member(3)))
     assert names(look(next_life, member(1), member(3))) == ["server2"], "it was told to join"
@@ -118,8 +118,8 @@ def test_the_memory_is_bounded_and_the_oldest_goes():
     agent = started()
     for number in range(search.SERVERS_MAX + 3):
         agent.member_event(MemberEvent(JOIN, member(number + 2)))
-    assert len(agent.memory.servers) == search.SERVERS_MAX
-    assert agent.memory.servers[0].id == "id-5"
+    assert len(agent.saved_state.servers) == search.SERVERS_MAX
+    assert agent.saved_state.servers[0].id == "id-5"
 
 
 # --- the file -----------------------------------------------------------------------------------------------------
