@@ -22,7 +22,7 @@ from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import Request
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules, Target
 from pyconsul_agent.interfaces.http.server.routes import RouteTable
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.ca.duty import CADuty
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints import catalog as rpc_catalog
@@ -39,7 +39,7 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.protocols import unguarded
+from pyconsul_agent.server.protocols import unguarded_handler
 from pyconsul_agent.state.store import Store
 
 
@@ -133,7 +133,9 @@ class Bench:
         leading: Any = Leading()
         log: Any = Silent()
         store, proposer, ttl = self.store, self.proposals, self._session_ttl_min_s
-        blocking = Blocking(store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1))
+        blocking = BlockingQueries(
+            store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
+        )
         near = DistanceSorter(store, datacenter)
         remote: Any = None
         # The recorded CA is only read.
@@ -170,7 +172,7 @@ class Bench:
 
     async def call(self, method: Any, request: Any) -> Any:
         """Handle an RPC from the HTTP layer."""
-        return await unguarded(self._endpoints[method.name])(request)
+        return await unguarded_handler(self._endpoints[method.name])(request)
 
     def body_limit(self, path: str) -> tuple[int, str]:
         """Return the body size limit for a path in bytes, and the setting that controls it."""

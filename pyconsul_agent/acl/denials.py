@@ -21,15 +21,15 @@ def require_allowed(is_allowed: bool, permission: str = "", on: str | bytes = ""
         raise PermissionDenied(lacks=permission, on=on)
 
 
-def explain_denial(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDenied:
+def explain_denial(error: ErrorT, caller: ResolvedToken | None) -> ErrorT | PermissionDenied:
     """Add the token and the missing permission to a denial's text. Other errors are returned unchanged."""
-    if not isinstance(error, PermissionDenied) or not error.lacks or who is None:
+    if not isinstance(error, PermissionDenied) or not error.lacks or caller is None:
         return error
     name = error.on if isinstance(error.on, str) else error.on.decode("utf-8", "surrogateescape")
     lack = f"lacks permission '{error.lacks}'" + (f" on {quote(name)}" if name else "")
-    if who.is_anonymous:
+    if caller.is_anonymous:
         return PermissionDenied(f"Permission denied: anonymous token {lack}{IMPLICIT}")
-    return PermissionDenied(f"Permission denied: token with AccessorID '{who.accessor_id or who.alias}' {lack}")
+    return PermissionDenied(f"Permission denied: token with AccessorID '{caller.accessor_id or caller.alias}' {lack}")
 
 
 def missing_permission(

@@ -224,7 +224,7 @@ class Cache:
         if tokens is None or not request.min_query_index:
             return await fetched
         try:
-            return await tokens.run_while_authorized(request.token, lambda who: _may_keep(who, rights), fetched)
+            return await tokens.run_while_authorized(request.token, lambda caller: _may_keep(caller, rights), fetched)
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
 
@@ -271,18 +271,18 @@ class Cache:
         another datacenter.
         """
         try:
-            who = tokens.resolve_nowait(secret) or await (
+            caller = tokens.resolve_nowait(secret) or await (
                 tokens.resolve_promptly if key in self._slots else tokens.resolve
             )(secret)
         except TokenNotFound:
-            who = None
+            caller = None
         slot = self._slots.get(key)
         if slot is not None:
-            if who is not None and _may_keep(who, slot.rights):
+            if caller is not None and _may_keep(caller, slot.rights):
                 return slot.rights
             self._table.drop(slot.entry)
             self._forget([slot.entry])
-        return None if who is None else who.authorizer
+        return None if caller is None else caller.authorizer
 
     def _fetching(
         self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
@@ -439,9 +439,9 @@ class Cache:
                 connected.cancel()
 
 
-def _may_keep(who: ResolvedToken, rights: Authorizer | None) -> bool:
+def _may_keep(caller: ResolvedToken, rights: Authorizer | None) -> bool:
     """Return whether this caller may still use an entry that was created with the permissions in `rights`."""
-    return who.authorizer is rights or who.down_policy == "allow"
+    return caller.authorizer is rights or caller.down_policy == "allow"
 
 
 def _connected(entry: CacheEntry) -> None:

@@ -21,12 +21,12 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     rows = given if isinstance(given, list | tuple) else [given]
     if not rows:
         return ()
-    from pyconsul_agent.server.leader.entries import judged
+    from pyconsul_agent.server.leader.entries import prepare_entry
 
     entries = []
     for place, row in enumerate(rows):
         try:
-            entries.append(judged(decode_entry(_single(row))))
+            entries.append(prepare_entry(decode_entry(_single(row))))
         except (ValueError, RPCError) as error:
             raise ConfigError(f"{KEY}[{place}]: {error}") from None
     return tuple(entries)

@@ -36,7 +36,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.service import EnrollmentService
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.enrollment import SERVER, Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus
 from pyconsul_agent.structs.recovery import RecoveryRequest, ServerReport
@@ -99,7 +99,7 @@ class Enrollment:
         """The gossip keys."""
         return _keyring(self._identity_store.trust)
 
-    def service(self, core: Core, remote: Remote, is_ready: Callable[[], bool]) -> EnrollmentService:
+    def service(self, core: Core, remote: RemoteCaller, is_ready: Callable[[], bool]) -> EnrollmentService:
         """Create the server's side of enrollment."""
         self._backups = make_backups(self._options, core, self._identity_store)
         self._service = EnrollmentService(

@@ -69,7 +69,7 @@ if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
     from pyconsul_agent.interfaces.ipc.server import IPCServer
     from pyconsul_agent.runtime.raft.storage import RaftStorage
-    from pyconsul_agent.server.node import MakeEnrolling, ServerNode
+    from pyconsul_agent.server.node import EnrollmentFactory, ServerNode
     from pyconsul_agent.swim.keyring import Keyring
 
     StorageFactory = Callable[[Options], RaftStorage]
@@ -85,7 +85,7 @@ class Enrollment(Protocol):
     def keyring(self) -> Keyring: ...
 
     @property
-    def service(self) -> MakeEnrolling: ...
+    def service(self) -> EnrollmentFactory: ...
 
 
 def make_node(
@@ -293,8 +293,8 @@ def make_containers(
     from pyconsul_agent.interfaces.http.agent_rights import require_registration
 
     async def judge_of(secret: str) -> ServiceAuthorizer:
-        who = await resolver.resolve(registry.state.secret_of(secret, from_config=False))
-        return lambda service, checks: require_registration(who.authorizer, registry.state, service, checks)
+        caller = await resolver.resolve(registry.state.secret_of(secret, from_config=False))
+        return lambda service, checks: require_registration(caller.authorizer, registry.state, service, checks)
 
     direct = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())  # never through a proxy
     return ContainerRegistrar(

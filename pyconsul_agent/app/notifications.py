@@ -18,7 +18,7 @@ from pyconsul_agent.errors import DeliveryError, NetError, NetTimeout
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.server.notifications.channel import Sender
 from pyconsul_agent.server.notifications.heartbeat import Heartbeat
-from pyconsul_agent.server.notifications.last_message import LastMessage
+from pyconsul_agent.server.notifications.last_message import FatalErrorNotifier
 from pyconsul_agent.server.notifications.messages import Message
 from pyconsul_agent.server.notifications.notifier import Notifier, Sources
 from pyconsul_agent.structs.diagnosis import Finding
@@ -58,7 +58,7 @@ class Notifications:
         sources = Sources(problems=monitor.detect, findings=findings, members=node.lan_members)
         self._notifier = monitor.notifier = Notifier(sender, monitor.raft, sources, options.data_dir)
         self._heartbeat = Heartbeat(monitor.raft, env.clock, log, self._get)
-        self._last_message = LastMessage(sender, options.data_dir, lambda: self._receivers)
+        self._last_message = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
         self._tasks = TaskOwner(log)
         self._tasks.start(self._heartbeat.run(), "heartbeat")
         self._tasks.start(self._last_message.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution")
@@ -66,7 +66,7 @@ class Notifications:
     def apply_options(self, options: Options) -> None:
         """Apply new options."""
         self._receivers = configured_receivers(options)
-        self._notifier.use(self._receivers)
+        self._notifier.set_receivers(self._receivers)
         self._heartbeat.url, self._heartbeat.interval_s = options.heartbeat.url, options.heartbeat.interval
 
     def failing_receivers(self) -> dict[str, str]:

@@ -117,7 +117,7 @@ class Discovery:
     async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
         """Authorize the token and return the proxy, or None if its ID is not registered. Raises GRPCError."""
         try:
-            who = await self._tokens.resolve_promptly(token)
+            caller = await self._tokens.resolve_promptly(token)
         except TokenNotFound as error:
             raise GRPCError(Status.UNAUTHENTICATED, f"unauthenticated: {error}") from None
         except ConsulError as error:
@@ -125,8 +125,8 @@ class Discovery:
         service = self.state.service(proxy_id)
         if service is None:
             return None
-        if not who.authorizer.service_write(_judged_name(service)):
-            if who.down_policy:
+        if not caller.authorizer.service_write(_judged_name(service)):
+            if caller.down_policy:
                 raise GRPCError(Status.UNAVAILABLE, "the servers are unavailable, so the token cannot be checked")
             raise GRPCError(Status.PERMISSION_DENIED, "permission denied")
         if not service.kind:
@@ -138,9 +138,9 @@ class Discovery:
     async def wait(self, proxy_id: str, token: str, wait: Awaitable[object]) -> None:
         """Wait on behalf of a proxy, but stop as soon as its token is no longer authorized for it."""
 
-        def holds(who: ResolvedToken) -> bool:
+        def holds(caller: ResolvedToken) -> bool:
             service = self.state.service(proxy_id)
-            return service is None or who.authorizer.service_write(_judged_name(service))
+            return service is None or caller.authorizer.service_write(_judged_name(service))
 
         with suppress(PermissionRevoked):  # the next call to `authorized` reports the cause
             await self._tokens.run_while_authorized(token, holds, wait)

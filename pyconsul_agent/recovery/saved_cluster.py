@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules, sealed_ca
 from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.server.enrollment.backup_folder import pieces_of
+from pyconsul_agent.server.enrollment.backup_folder import read_chunks
 from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
 from pyconsul_agent.server.metadata_tables import MACHINES, TRUST
 from pyconsul_agent.state.table import fold
@@ -51,7 +51,7 @@ class Archive:
 
     def _plain(self) -> Iterator[bytes]:
         """Return the snapshot archive, decrypted if the file is a backup."""
-        pieces = pieces_of(self._files, self._path)
+        pieces = read_chunks(self._files, self._path)
         first = next(pieces, b"")
         pieces = itertools.chain([first], pieces)
         if first.startswith(backup.MAGIC):

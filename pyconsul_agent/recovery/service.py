@@ -15,7 +15,7 @@ from pyconsul_agent.recovery.stopped_server import request_recovery
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backups import Backups
-from pyconsul_agent.server.enrollment.confirmation import Confirmation
+from pyconsul_agent.server.enrollment.confirmation import TakeoverConfirmation
 from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, REPORT, DataCopy, RecoveryRequest, ServerReport
 from pyconsul_agent.wire.backup import KEY_FILE, KEY_FILE_BYTES_MAX, decode_keys
@@ -31,7 +31,7 @@ class RecoveryService:
         core: Core,
         identity_store: IdentityStore,
         backups: Backups,
-        confirmation: Confirmation,
+        confirmation: TakeoverConfirmation,
         awaited_names: Callable[[], tuple[str, ...]],
         fatal: Callable[[BaseException], None],
     ) -> None:

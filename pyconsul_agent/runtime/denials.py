@@ -13,7 +13,7 @@ LOGGED_MAX = 1024
 
 
 class DenialRecorder:
-    """A callback that counts and logs ACL denials by method and accessor ID. Implements `guard.Refused`."""
+    """A callback that counts and logs ACL denials by method and accessor ID. Implements `guard.DenialCallback`."""
 
     def __init__(self, log: Log, count: Series, clock: Clock) -> None:
         self._log = log

@@ -56,8 +56,8 @@ class TokenWatch:
             if not limit.expired():
                 raise
             raise PermissionRevoked from None
-        who = await self._resolved(secret)
-        if who is None or not holds(who):
+        caller = await self._resolved(secret)
+        if caller is None or not holds(caller):
             raise PermissionRevoked
         return result
 
@@ -76,15 +76,15 @@ class TokenWatch:
         self._timer = asyncio.get_running_loop().call_later(REVIEW_S, self._review) if self._waiting else None
         for secret in [each for each in self._waiting if each not in self._asking]:
             try:
-                who = self._tokens.resolve_nowait(secret)
+                caller = self._tokens.resolve_nowait(secret)
             except ConsulError:
                 self._judge(secret, None)
                 continue
-            if who is None:
+            if caller is None:
                 self._asking.add(secret)
                 self._tasks.start(self._ask(secret), "token review")
             else:
-                self._judge(secret, who)
+                self._judge(secret, caller)
 
     async def _ask(self, secret: str) -> None:
         try:
@@ -92,8 +92,8 @@ class TokenWatch:
         finally:
             self._asking.discard(secret)
 
-    def _judge(self, secret: str, who: ResolvedToken | None) -> None:
+    def _judge(self, secret: str, caller: ResolvedToken | None) -> None:
         for end, holds in list(self._waiting.get(secret, {}).items()):
-            if who is None or not holds(who):
+            if caller is None or not holds(caller):
                 self._forget(secret, end)
                 end()

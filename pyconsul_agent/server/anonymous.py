@@ -7,7 +7,7 @@ import ssl
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.connect_ca import CASignRequest, SignedResponse
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN
 from pyconsul_agent.structs.requests import DCSpecificRequest
@@ -23,7 +23,7 @@ class AgentCertificates:
     Any server can do so, because it uses two RPCs that both Consul and pyconsul leaders offer.
     """
 
-    def __init__(self, remote: Remote, tls: AgentTLS, datacenter: str) -> None:
+    def __init__(self, remote: RemoteCaller, tls: AgentTLS, datacenter: str) -> None:
         self._remote = remote
         self._tls = tls
         self._datacenter = datacenter

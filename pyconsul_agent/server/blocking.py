@@ -29,24 +29,24 @@ AFTER_RESTORE_S = 60.0
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
-class Waits(Record):
+class QueryTimeLimits(Record):
     """The default (`default_query_time`) and maximum (`max_query_time`) wait of blocking queries."""
 
     default_s: float = 300.0
     max_s: float = 600.0
 
 
-USUAL_WAITS = Waits()
+USUAL_WAITS = QueryTimeLimits()
 
 
-def wait_s(options: QueryOptions, draw: random.Random, waits: Waits = USUAL_WAITS) -> float:
+def wait_s(options: QueryOptions, draw: random.Random, waits: QueryTimeLimits = USUAL_WAITS) -> float:
     """Return how long a blocking query may wait, including jitter."""
     asked = seconds(options.max_query_time)
     wait = waits.default_s if asked <= 0 else min(asked, waits.max_s)
     return wait + draw.random() * wait / JITTER_FRACTION
 
 
-class Threshold(MutableRecord):
+class IndexThreshold(MutableRecord):
     """The index that a reply must exceed for a blocking query to return."""
 
     index: int
@@ -89,7 +89,7 @@ class _Sleeper:
             self.done.set_result(False)
 
 
-class Blocking:
+class BlockingQueries:
     """Runs reads against the local store, and fills in the query metadata of each reply.
 
     The dispatcher has already established that this server may serve the read (`server/consistency.py`), so leadership
@@ -104,7 +104,7 @@ class Blocking:
         consistency: Consistency,
         draw: random.Random,
         *,
-        waits: Waits = USUAL_WAITS,
+        waits: QueryTimeLimits = USUAL_WAITS,
         basis: Callable[[str], RightsBasis] = no_basis,
         applied: Callable[[], int] = lambda: 0,
         caches_replies: bool = True,
@@ -133,7 +133,7 @@ class Blocking:
 
         `query` reads the store, records what it read in its WatchSet, and sets the reply's index. It must return a new
         reply each time, because the metadata is filled in place. It may produce a large reply in slices. `found`
-        returns False for a reply about something that does not exist (see `Threshold`).
+        returns False for a reply about something that does not exist (see `IndexThreshold`).
 
         Raises RPCError if consistency cannot be established, and anything that `query` raises.
         """
@@ -141,7 +141,7 @@ class Blocking:
         if options.min_query_index <= 0:
             reply = query(WatchSet())
             return self.finish(reply if isinstance(reply, QueryMeta) else await run_paced(reply))
-        threshold = Threshold(options.min_query_index)
+        threshold = IndexThreshold(options.min_query_index)
         deadline = self.deadline(options)
         waits, basis = True, self._basis(options.token)
         while True:
@@ -180,7 +180,7 @@ class Blocking:
             if self._store.generation != generation:
                 waits = False
             else:
-                await self._consistency.before(options)
+                await self._consistency.verify_before_read(options)
 
     def _restored_index(self) -> int:
         """Return the index up to which a watcher may hold a reply that a recent restore undid, or 0.
@@ -226,7 +226,7 @@ class Blocking:
             self._deadlines.remove(sleeper, instant)
         if not has_ended:
             ends()
-        await self._consistency.before(options)
+        await self._consistency.verify_before_read(options)
         return waits
 
     async def _in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:

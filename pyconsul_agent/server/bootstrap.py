@@ -17,7 +17,7 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.directory import address_of, servers_of
+from pyconsul_agent.server.directory import datacenter_servers, rpc_address
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import STATUS_PEERS
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
@@ -61,7 +61,7 @@ class Bootstrapper:
         self._members = members
         self._lock = asyncio.Lock()
 
-    async def consider(self) -> None:
+    async def maybe_bootstrap(self) -> None:
         """Bootstrap the cluster if the expected number of servers is present and none is in a cluster yet."""
         async with self._lock:
             if self.expect:
@@ -86,7 +86,7 @@ class Bootstrapper:
             return
         configuration = Configuration(
             servers=tuple(
-                Server(suffrage=int(Suffrage.VOTER), id=info.id, address=address_of(info)) for info in servers
+                Server(suffrage=int(Suffrage.VOTER), id=info.id, address=rpc_address(info)) for info in servers
             )
         )
         try:
@@ -98,7 +98,7 @@ class Bootstrapper:
     def _electors(self) -> list[ServerInfo] | None:
         """Return the servers that would become voters, or None if a member's settings prevent bootstrapping."""
         found = []
-        for member, info in servers_of(self._members(), self._datacenter):
+        for member, info in datacenter_servers(self._members(), self._datacenter):
             if info.expect and info.expect != self.expect:
                 self._log.error(
                     "Member has a conflicting expect value. All nodes should expect the same number", member=member.name

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.acl.visible import can_see_node
-from pyconsul_agent.server.acl.view import view_of
+from pyconsul_agent.server.acl.view import filtered_store
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.read_shortcuts import known_rights
@@ -37,7 +37,7 @@ class CatalogRows:
 
     def _rights(self, secret: str, stale: bool) -> Authorizer | None:
         """Return the caller's permissions, or None if this server cannot serve the caller immediately."""
-        return self._rights_of(secret) if self._dispatcher.answers_reads(stale) else None
+        return self._rights_of(secret) if self._dispatcher.can_serve_reads(stale) else None
 
     def _rights_of(self, secret: str) -> Authorizer | None:
         return None if self._limiter.limits_reads else known_rights(self._tokens, secret)
@@ -46,7 +46,7 @@ class CatalogRows:
         rights = self._rights(secret, stale)
         if rights is None:
             return None
-        store = view_of(self._store, rights)
+        store = filtered_store(self._store, rights)
         node = store.tables.nodes.get(fold(name)) or catalog.node_services(store, WatchSet(), name)[1]
         self._meter.own_reads(1, False)
         return () if node is None else (node,)
@@ -64,7 +64,7 @@ class CatalogRows:
         rights = self._rights(secret, stale)
         if rights is None:
             return None
-        store, tags = view_of(self._store, rights), (tag,) if tag else ()
+        store, tags = filtered_store(self._store, rights), (tag,) if tag else ()
         named = store.tables.services.lookup("name", fold(service))
         if len(named) > LARGE:
             return None

@@ -11,7 +11,7 @@ behalf of a read.
 * A blocking read must not wait on a deposed leader, where no change would ever wake it. It is proven before it sleeps,
   and again when it wakes.
 
-`Dispatcher` calls `before` and `confirm`. `Blocking` calls `before` for reads that have waited.
+`Dispatcher` calls `verify_before_read` and `confirm`. `Blocking` calls `verify_before_read` for reads that have waited.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class LeaderWait:
         self.forwarded: dict[Timeout, str] = {}
         """Maps the timeout of each forwarded blocking query to the address of the leader that it was sent to."""
 
-    def news(self) -> None:
+    def wake_waiters(self) -> None:
         """Wake the calls that wait for a leader, because a new one is known or this one has become ready."""
         self.notifier.notify()
 
@@ -60,7 +60,7 @@ class LeaderWait:
         A replaced leader may be frozen or partitioned. Its queries would hang until their timeout, and miss the new
         leader's writes.
         """
-        self.news()
+        self.wake_waiters()
         for limit in [limit for limit, asked in self.forwarded.items() if address not in ("", asked)]:
             del self.forwarded[limit]
             limit.reschedule(asyncio.get_running_loop().time())
@@ -80,11 +80,11 @@ class Consistency:
         self.ready = ready
         self._wait = wait
 
-    def holds(self) -> bool:
+    def is_current(self) -> bool:
         """Return whether a reply computed in this loop iteration is certainly current, without a quorum round."""
         return self.ready() and self.leadership.lease_valid
 
-    async def before(self, options: QueryOptions) -> None:
+    async def verify_before_read(self, options: QueryOptions) -> None:
         """Verify leadership, if the read requires it, before the read runs or reruns here. Raises RPCError."""
         if options.require_consistent:
             await self.prove()

@@ -14,9 +14,9 @@ from pyconsul_agent.serf.consul import wan_name
 from pyconsul_agent.server.catalog_rows import CatalogRows
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.diagnosis import LeaderWatch
-from pyconsul_agent.server.directory import address_of, servers_by_id
+from pyconsul_agent.server.directory import rpc_address, servers_by_id
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.gauges import Gauge, ServerMeasures
+from pyconsul_agent.server.gauges import Gauge, ServerGauges
 from pyconsul_agent.server.metered import MeteredDispatch
 from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.read_shortcuts import ServerReads
@@ -45,7 +45,7 @@ class FailFastCalls:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Make an RPC call, failing immediately if it would have to wait for a leader."""
-        if method.where is not Where.LOCAL and self._dispatcher.would_hold(request):
+        if method.where is not Where.LOCAL and self._dispatcher.would_wait_for_leader(request):
             raise NoLeader
         return await self._service.call(method, request)
 
@@ -61,7 +61,7 @@ class ServerDelegate(LanMember):
         dispatcher: Dispatcher,
         service: MeteredDispatch,
         snapshots: Snapshots,
-        measures: ServerMeasures,
+        measures: ServerGauges,
         leader_watch: LeaderWatch,
         tokens: TokenResolver,
         quota: Quota,
@@ -158,7 +158,7 @@ class ServerDelegate(LanMember):
         others = [
             info
             for id_, info in servers_by_id(self._lan.members(), config.datacenter).items()
-            if id_ != config.node_id and info.status is MemberStatus.ALIVE and leader in ("", address_of(info))
+            if id_ != config.node_id and info.status is MemberStatus.ALIVE and leader in ("", rpc_address(info))
         ]
         return [ServerAddress(info.name, info.address, info.port, info.datacenter) for info in others]
 

@@ -19,7 +19,7 @@ from pyconsul_agent.structs.raft import Suffrage
 
 REMOVAL_GRACE_S = 5.0
 """How long the remaining servers may take to remove this one from the raft configuration after it leaves the pools."""
-PATIENCE_S = 8.0
+REMOVAL_TIMEOUT_S = 8.0
 """The upper limit on the wait for that removal, measured from the start of the leave."""
 REMOVAL_POLL_S = 0.05
 HEAD_START_S = 1.0
@@ -46,7 +46,7 @@ class Consensus(Membership, Protocol):
         """Stop seeking leadership, provided that another server is able to lead."""
 
 
-class Departure:
+class GracefulLeave:
     """Carries out one server's graceful leave. `node_id` and `address` (`ip:port`) identify that server."""
 
     def __init__(
@@ -66,7 +66,7 @@ class Departure:
         drain, which halves the time that Consul takes. The wait for removal also overlaps the drain, because it can be
         futile if the remaining servers have no quorum, and `docker stop` allows only 10 s in total.
         """
-        patience_ends = self._clock.monotonic() + PATIENCE_S
+        patience_ends = self._clock.monotonic() + REMOVAL_TIMEOUT_S
         self._consensus.leave()
         if self._consensus.is_leader and self._voters() > 1:
             await self._hand_over()

@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.directory import ALIVE, address_of, servers_by_id
+from pyconsul_agent.server.directory import ALIVE, rpc_address, servers_by_id
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.raft import Configuration, LogState, Server, Suffrage
 
@@ -45,7 +45,7 @@ class DiagnosisInputs(Record, kw_only=True):
     has_lost_log: bool = False
 
 
-def facts_of(
+def collect_inputs(
     raft: RaftNode, lan: GossipPool, config: ServerConfig, expect: int, remembered: Mapping[str, str]
 ) -> DiagnosisInputs:
     """Collect the current state of raft and gossip. See `DiagnosisInputs` for `expect` and `remembered`."""
@@ -91,7 +91,7 @@ def _rows(facts: DiagnosisInputs, configured: Sequence[Server]) -> list[Diagnose
     rows = [_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
     present = {server.id for server in configured}
     others = sorted(facts.known.items(), key=lambda item: item[1].name)
-    return rows + [_row(facts, id_, address_of(info), voter=False) for id_, info in others if id_ not in present]
+    return rows + [_row(facts, id_, rpc_address(info), voter=False) for id_, info in others if id_ not in present]
 
 
 def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> DiagnosedServer:

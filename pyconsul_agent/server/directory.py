@@ -73,7 +73,7 @@ class ServerDirectory:
     def server_at(self, raft_address: str) -> ServerAddress | None:
         """Return the server in this datacenter with that raft address, or None if it is unknown or is this server."""
         for info in self._lan.values():
-            if info.name != self._own_name and address_of(info) == raft_address:
+            if info.name != self._own_name and rpc_address(info) == raft_address:
                 return _address(info)
         return None
 
@@ -93,18 +93,18 @@ class ServerDirectory:
         if found:
             # If two servers share an ID (a copied data directory), prefer the address that raft knows. The other server
             # has not stored what this peer acknowledged.
-            info = next((info for info in found if address_of(info) == server.address), found[0])
+            info = next((info for info in found if rpc_address(info) == server.address), found[0])
             return info.address, info.port
         host, _, port = server.address.rpartition(":")
         if not (port.isascii() and port.isdigit()):
             raise DialError(f"raft address of {server.id} has no port: {server.address}")
         return host.strip("[]"), int(port)
 
-    def lives_at(self, server_id: str, host: str, port: int) -> bool:
+    def is_at_address(self, server_id: str, host: str, port: int) -> bool:
         """Return whether the server with that raft ID was last seen alive at this address."""
         return self._seen_at.get(server_id) == (host, port)
 
-    def knows_pre_vote(self, server_id: str) -> bool:
+    def supports_pre_vote(self, server_id: str) -> bool:
         """Return whether the server with that raft ID supports pre-votes, based on its last known build."""
         return server_id in self._pre_voters
 
@@ -142,7 +142,7 @@ class ServerDirectory:
                 return
 
 
-def address_of(info: ServerInfo) -> str:
+def rpc_address(info: ServerInfo) -> str:
     """Return a server's RPC address as `ip:port`, in the format that raft uses."""
     return endpoint(info.address, info.port)
 
@@ -151,7 +151,7 @@ def _address(info: ServerInfo) -> ServerAddress:
     return ServerAddress(info.name, info.address, info.port, info.datacenter)
 
 
-def servers_of(members: Iterable[Member], datacenter: str) -> list[tuple[Member, ServerInfo]]:
+def datacenter_servers(members: Iterable[Member], datacenter: str) -> list[tuple[Member, ServerInfo]]:
     """Return the members that are servers in the datacenter, regardless of their status."""
     found = ((member, parse_server(member)) for member in members)
     return [(member, info) for member, info in found if info is not None and info.datacenter == datacenter]
@@ -160,7 +160,7 @@ def servers_of(members: Iterable[Member], datacenter: str) -> list[tuple[Member,
 def servers_by_id(members: Iterable[Member], datacenter: str) -> dict[str, ServerInfo]:
     """Return a datacenter's servers by raft ID. If two names share an ID (a renamed server), the live one wins."""
     found: dict[str, ServerInfo] = {}
-    for _, info in servers_of(members, datacenter):
+    for _, info in datacenter_servers(members, datacenter):
         if info.id and (info.id not in found or info.status in ALIVE):
             found[info.id] = info
     return found

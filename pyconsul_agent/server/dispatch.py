@@ -35,8 +35,8 @@ from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
-from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard
+from pyconsul_agent.server.unsupported_requests import decode_call
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method, Where
 from pyconsul_agent.structs.query_key import LIST_METHODS
@@ -49,7 +49,7 @@ from pyconsul_agent.wire.sliced import encode_in_steps
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
-RESTORING = "a snapshot is being restored"
+RESTORING_ERROR = "a snapshot is being restored"
 """The error for requests during a restore. Consul has none, and serves the restored state before it is committed."""
 ELECTION_S = 2.0
 """The time within which a crashed leader is expected to be replaced, given a quorum."""
@@ -57,7 +57,7 @@ ELECTION_S = 2.0
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
 
-class Forwards(Protocol):
+class CallForwarder(Protocol):
     """The part of `server.forward.Forwarder` that the dispatcher uses."""
 
     async def to_leader(self, name: str, body: bytes) -> bytes:
@@ -90,7 +90,7 @@ class Dispatcher:
         self,
         endpoints: Iterable[Endpoint],
         consistency: Consistency,
-        forwarder: Forwards,
+        forwarder: CallForwarder,
         wait: LeaderWait,
         *,
         guard: EndpointGuard,
@@ -178,13 +178,13 @@ class Dispatcher:
         endpoint = self._endpoints.get(method_name)
         return endpoint is not None and endpoint.method.is_read
 
-    def answers_reads(self, stale: bool) -> bool:
+    def can_serve_reads(self, stale: bool) -> bool:
         """Return whether a default or stale read may be served from the state in this loop iteration."""
         if stale:
             return self._has_state and self._settled()
-        return self._consistency.holds() and not self._is_leaving()
+        return self._consistency.is_current() and not self._is_leaving()
 
-    def would_hold(self, request: object) -> bool:
+    def would_wait_for_leader(self, request: object) -> bool:
         """Return whether a read would have to wait for a leader when none is likely to be elected soon."""
         if self._leadership.leader_address or not isinstance(request, QueryOptions):
             return False
@@ -199,7 +199,7 @@ class Dispatcher:
         """Return whether default reads must be forwarded to another server."""
         return not self._leadership.is_leader and not self._is_leaving()
 
-    def takes_writes(self) -> bool:
+    def can_serve_writes(self) -> bool:
         """Return whether a write for this datacenter would be proposed here."""
         return self._leadership.is_leader and not (self._is_leaving() or self._is_transferring())
 
@@ -208,7 +208,7 @@ class Dispatcher:
         await self._consistency.prove()
 
     def read_now(self, name: str, request: Any) -> Any:
-        """Run a plain read synchronously, and return its reply or RPCError. Requires `answers_reads`.
+        """Run a plain read synchronously, and return its reply or RPCError. Requires `can_serve_reads`.
 
         Returns None if the read would have to wait or be retried.
         """
@@ -229,7 +229,7 @@ class Dispatcher:
             return False
         if (datacenter := request.datacenter) and datacenter != self._datacenter:
             return False
-        return self.answers_reads(False)
+        return self.can_serve_reads(False)
 
     # --- routing --------------------------------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class Dispatcher:
                 reply = await endpoint.run(request)
                 # The lease was valid when the read started, but the read may have blocked or yielded since. If the
                 # lease expired in between, a new leader may have acknowledged writes that this reply lacks.
-                if not self._consistency.holds():
+                if not self._consistency.is_current():
                     await self._consistency.confirm()
                 return self._with_meta(method, reply)
             except RPCError as error:
@@ -272,8 +272,8 @@ class Dispatcher:
             # A restore replaces the local state before it is committed. If the leader then fails, the restore is
             # undone, and a read served in between would have returned data that the cluster never had.
             if not self._settled():
-                raise RPCError(RESTORING)
-            await self._consistency.before(request)
+                raise RPCError(RESTORING_ERROR)
+            await self._consistency.verify_before_read(request)
             return self._with_meta(method, await endpoint.run(request))
         if is_stale and body is not None and not self._leadership.leader_address:
             # compat: Consul holds the call. Failing it lets the sender retry on another server, which may be able to
@@ -341,7 +341,7 @@ class Dispatcher:
             raise Retryable(str(LeadershipTransferInProgress()))
         if not method.is_read:
             return self._with_meta(method, await endpoint.run(request))
-        await consistency.before(request)
+        await consistency.verify_before_read(request)
         # The previous leader may have acknowledged a write that this one has in its log but has not applied yet. A read
         # now would miss it. So even a default read waits for the new leader's barrier, which takes milliseconds if
         # there is a quorum.
@@ -353,7 +353,7 @@ class Dispatcher:
             raise NotProven from error
         # The lease may have expired while the endpoint blocked or yielded. A new leader may then have acknowledged
         # writes that this reply lacks, so confirm leadership before responding.
-        if not request.allow_stale and not consistency.holds():
+        if not request.allow_stale and not consistency.is_current():
             await consistency.confirm()
         return self._with_meta(method, reply)
 

@@ -17,7 +17,7 @@ from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.visible import can_see_instance
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, Record
-from pyconsul_agent.server.acl.view import view_of
+from pyconsul_agent.server.acl.view import filtered_store
 from pyconsul_agent.state import acl, health
 from pyconsul_agent.state.catalog import connect_index
 from pyconsul_agent.state.changed_nodes import node_of
@@ -235,7 +235,7 @@ class Feed:
     def _view(self) -> Store:
         if self._peer:
             return peer_catalog(self._store, self._peer, is_hidden=not self.rights.imports_read())
-        return view_of(self._store, self.rights)
+        return filtered_store(self._store, self.rights)
 
     def _has_gateways(self) -> bool:
         mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._connect else ()

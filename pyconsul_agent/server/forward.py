@@ -15,7 +15,7 @@ from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.wire import netrpc
 
-SHARED = frozenset(name for name, method in METHODS.items() if method.is_shared)
+SHAREABLE_METHODS = frozenset(name for name, method in METHODS.items() if method.is_shared)
 
 
 class ServerLookup(Protocol):
@@ -81,7 +81,7 @@ class Forwarder:
         server = self._servers.server_at(address)
         if server is None:
             raise LeaderNotTracked
-        return await self._pool.call_raw(server, name, body, shared=name in SHARED)
+        return await self._pool.call_raw(server, name, body, shared=name in SHAREABLE_METHODS)
 
     async def to_datacenter(self, datacenter: str, name: str, body: bytes) -> bytes:
         """Forward a call to one server in the datacenter, without retrying. Raises NoPathToDatacenter or RPCError."""
@@ -92,7 +92,7 @@ class Forwarder:
             raise NoPathToDatacenter
         self._crossed(datacenter)
         try:
-            return await self._pool.call_raw(server, name, body, shared=name in SHARED)
+            return await self._pool.call_raw(server, name, body, shared=name in SHAREABLE_METHODS)
         except RPCError:
             self._servers.failed(server)
             raise

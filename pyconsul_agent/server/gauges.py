@@ -31,7 +31,7 @@ class RaftFacts(Protocol):
     def configuration(self) -> tuple[Any, int]: ...
 
 
-class ServerMeasures:
+class ServerGauges:
     """Samples the gauges. `read` is called once per metrics interval."""
 
     def __init__(
@@ -62,7 +62,7 @@ class ServerMeasures:
         yield from self._of_raft()
         if (journal := self._journal) is not None:
             row_bytes, value_bytes = journal.sizes
-            yield "history.reach", journal.reach_s, {}
+            yield "history.reach", journal.coverage_s, {}
             yield "history.failing", float(bool(journal.trouble)), {}
             yield "history.bytes", row_bytes, {}
             yield "history.value_bytes", value_bytes, {}

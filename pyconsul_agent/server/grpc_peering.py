@@ -15,7 +15,7 @@ from pyconsul_agent.fsm.opaque.peering import NAME
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata, UnaryMethod
 from pyconsul_agent.server.peering.acceptor import exchange_secret
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.state.keys import raw
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
@@ -31,9 +31,9 @@ ReplyT = TypeVar("ReplyT")
 Reply = tuple[bytes, Metadata]
 
 
-def peering_methods(call: Remote) -> dict[str, UnaryMethod]:
+def peering_methods(call: RemoteCaller) -> dict[str, UnaryMethod]:
     """Return the service's gRPC methods, keyed by path."""
-    served: dict[str, Callable[[Remote, bytes, Metadata], Awaitable[Reply]]] = {
+    served: dict[str, Callable[[RemoteCaller, bytes, Metadata], Awaitable[Reply]]] = {
         "GenerateToken": partial(_write, methods.PEERING_GENERATE_TOKEN, peering.GENERATE_REQUEST),
         "Establish": partial(_write, methods.PEERING_ESTABLISH, peering.ESTABLISH_REQUEST),
         "PeeringDelete": partial(_write, methods.PEERING_DELETE, peering.NAME_REQUEST),
@@ -49,7 +49,7 @@ def peering_methods(call: Remote) -> dict[str, UnaryMethod]:
     }
 
 
-async def _call(call: Remote, method: Method[Any, ReplyT], request: Any) -> ReplyT:
+async def _call(call: RemoteCaller, method: Method[Any, ReplyT], request: Any) -> ReplyT:
     try:
         return await call(method, request)
     except GRPCError:
@@ -60,13 +60,13 @@ async def _call(call: Remote, method: Method[Any, ReplyT], request: Any) -> Repl
 
 
 async def _write(
-    method: Method[PeeringRequest, Any], form: Message[PeeringRequest], call: Remote, body: bytes, asked: Metadata
+    method: Method[PeeringRequest, Any], form: Message[PeeringRequest], call: RemoteCaller, body: bytes, asked: Metadata
 ) -> Reply:
     result = await _call(call, method, replace(form.decode(body), token=asked.get("x-consul-token", "")))
     return bytes_field(1, raw(result)) if isinstance(result, str) else b"", {}
 
 
-async def _read(call: Remote, method: Method[Any, ReplyT], asked: Metadata, **more: Any) -> ReplyT:
+async def _read(call: RemoteCaller, method: Method[Any, ReplyT], asked: Metadata, **more: Any) -> ReplyT:
     wait = asked.get("max-query-time", "0")
     try:
         request = method.request(
@@ -86,28 +86,28 @@ def _reply(meta: QueryMeta, rows: Iterable[bytes], *, rows_field: int, index_fie
     return index + b"".join(bytes_field(rows_field, row) for row in rows), metadata
 
 
-async def _peerings(call: Remote, body: bytes, asked: Metadata) -> Reply:
+async def _peerings(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply = await _read(call, methods.PEERING_STATES, asked)
     return _reply(reply, map(peering.PEERING.encode, reply.peerings), rows_field=1, index_field=2)
 
 
-async def _peering(call: Remote, body: bytes, asked: Metadata) -> Reply:
+async def _peering(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply, name = await _read(call, methods.PEERING_STATES, asked), RawMessage(body).text(1).lower()
     rows = [peering.PEERING.encode(each) for each in reply.peerings if each.name.lower() == name]
     return _reply(reply, rows, rows_field=1)
 
 
-async def _read_bundles(call: Remote, asked: Metadata, service: str = "") -> IndexedMessages:
+async def _read_bundles(call: RemoteCaller, asked: Metadata, service: str = "") -> IndexedMessages:
     return await _read(call, methods.PEERING_TRUST_BUNDLES, asked, allow_stale=True, service_name=service)
 
 
-async def _bundles(call: Remote, body: bytes, asked: Metadata) -> Reply:
+async def _bundles(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     request = RawMessage(body)
     reply = await _read_bundles(call, asked, "" if request.text(4) == "mesh-gateway" else request.text(1))
     return _reply(reply, reply.messages, rows_field=2, index_field=1)
 
 
-async def _bundle(call: Remote, body: bytes, asked: Metadata) -> Reply:
+async def _bundle(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply, name = await _read_bundles(call, asked), RawMessage(body).text(1).lower()
     rows = [row for row in reply.messages if RawMessage(row).text(NAME).lower() == name]
     return _reply(reply, rows, rows_field=2, index_field=1)

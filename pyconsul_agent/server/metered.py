@@ -74,7 +74,7 @@ class MeteredDispatch:
 LOOKUPS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE_NODES.name: "health"}
 
 
-def metered(endpoints: Sequence[Endpoint], meter: RPCMeter, clock: Clock) -> list[Endpoint]:
+def meter_endpoints(endpoints: Sequence[Endpoint], meter: RPCMeter, clock: Clock) -> list[Endpoint]:
     """Return the endpoints, with metrics added to those that Consul measures. Forwarding time is not included."""
     return [_metered(endpoint, meter, clock.monotonic) for endpoint in endpoints]
 
@@ -84,18 +84,18 @@ def _metered(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> E
     if metric:
         samples = meter.method(metric)
 
-        async def timed(request: Any, **who: Any) -> Any:
+        async def timed(request: Any, **caller: Any) -> Any:
             began = now()
             try:
-                return await run(request, **who)
+                return await run(request, **caller)
             finally:
                 samples.add((now() - began) * 1000)
 
         return replace(endpoint, run=timed)
     if name in LOOKUPS:
 
-        async def counted(request: Any, **who: Any) -> Any:
-            reply = await run(request, **who)
+        async def counted(request: Any, **caller: Any) -> Any:
+            reply = await run(request, **caller)
             _count_lookup(meter, name, request, reply)
             return reply
 

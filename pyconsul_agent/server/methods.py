@@ -11,8 +11,8 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.acl.parts import AccessControl, Family
-from pyconsul_agent.server.blocking import Blocking, Waits
+from pyconsul_agent.server.acl.parts import AccessControl, EndpointProvider
+from pyconsul_agent.server.blocking import BlockingQueries, QueryTimeLimits
 from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.core import Core
@@ -31,8 +31,8 @@ from pyconsul_agent.server.endpoints.key_expiry import ExpiringKeys
 from pyconsul_agent.server.endpoints.keyring import Keyrings
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.metrics_history import RecordedMetrics
+from pyconsul_agent.server.endpoints.node_operations import NodeOperations
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator, RaftOperator
-from pyconsul_agent.server.endpoints.orders import AgentOrders
 from pyconsul_agent.server.endpoints.peering import Peerings
 from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries
 from pyconsul_agent.server.endpoints.session import Sessions
@@ -48,7 +48,7 @@ from pyconsul_agent.server.leader.entry_replication import EntryReplication
 from pyconsul_agent.server.leader.federation import Federation
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.protocols import Endpoint, HTTPCall, Remote
+from pyconsul_agent.server.protocols import Endpoint, HTTPCall, RemoteCaller
 from pyconsul_agent.structs.member import MemberStatus
 
 if TYPE_CHECKING:
@@ -63,16 +63,16 @@ class ServerMethods(Record):
     federation: Federation
     connect: ConnectSwitch
     replication: EntryReplication | None
-    blocking: Blocking
+    blocking: BlockingQueries
 
 
-def offered(
+def build_endpoints(
     core: Core,
     consistency: Consistency,
     timers: SessionTimers,
     server_states: Callable[[], Mapping[str, ServerState]],
     forwarder: Forwarder,
-    remote: Remote,
+    remote: RemoteCaller,
     introduce: Callable[[str], Awaitable[None]],
     access: AccessControl,
     http: HTTPCall | None = None,
@@ -92,8 +92,8 @@ def offered(
     )
     own, now = config.datacenter, env.clock.monotonic
     near, gate = DistanceSorter(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
-    waits = Waits(config.query_default_s, config.query_max_s)
-    blocking = Blocking(
+    waits = QueryTimeLimits(config.query_default_s, config.query_max_s)
+    blocking = BlockingQueries(
         store,
         consistency,
         env.random,
@@ -109,10 +109,10 @@ def offered(
     keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed=proposed)
     lists = config.acl is not None and config.acl.key_list_policy
     history = _history(core, blocking, consistency, lists=lists)
-    families: Sequence[Family] = (
+    families: Sequence[EndpointProvider] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
-        AgentOrders(store, catalog, core.lan, env.uuid),
+        NodeOperations(store, catalog, core.lan, env.uuid),
         Health(store, blocking, near),
         keys,
         ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _present_servers(core), lists=lists),
@@ -176,7 +176,7 @@ def offered(
     return ServerMethods(endpoints, coordinates, federation, connect, replication, blocking)
 
 
-def _history(core: Core, blocking: Blocking, consistency: Consistency, *, lists: bool) -> History:
+def _history(core: Core, blocking: BlockingQueries, consistency: Consistency, *, lists: bool) -> History:
     raft, own_id = core.raft, core.config.raft_server.id
 
     def other_servers() -> list[ServerInfo]:
@@ -219,12 +219,12 @@ def _present_servers(core: Core) -> list[ServerInfo]:
 
 def _of_mesh(
     core: Core,
-    blocking: Blocking,
+    blocking: BlockingQueries,
     consistency: Consistency,
     connect: ConnectSwitch,
     gate: VersionGate,
     access: AccessControl,
-) -> Sequence[Family]:
+) -> Sequence[EndpointProvider]:
     config, env, store, raft, own = core.config, core.env, core.store, core.raft, core.config.datacenter
     default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
     return (
@@ -249,7 +249,7 @@ def _of_mesh(
     )
 
 
-def _ca_duty(core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> CADuty:
+def _ca_duty(core: Core, blocking: BlockingQueries, remote: RemoteCaller, http: HTTPCall | None) -> CADuty:
     from pyconsul_agent.server.ca.duty import CADuty
 
     return CADuty(core, blocking, remote, http)

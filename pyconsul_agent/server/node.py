@@ -33,24 +33,24 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.core import Core, make_core
 from pyconsul_agent.server.delegate import ServerDelegate
-from pyconsul_agent.server.departure import Departure
-from pyconsul_agent.server.diagnosis import LeaderWatch, facts_of
+from pyconsul_agent.server.departure import GracefulLeave
+from pyconsul_agent.server.diagnosis import LeaderWatch, collect_inputs
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
 from pyconsul_agent.server.fitness import LeaderPortWatch, StateWatch
 from pyconsul_agent.server.forward import Forwarder
-from pyconsul_agent.server.gauges import ServerMeasures
+from pyconsul_agent.server.gauges import ServerGauges
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
 from pyconsul_agent.server.leader.loop import LeaderLoop
-from pyconsul_agent.server.leader.server_health import ServerState, if_recent
+from pyconsul_agent.server.leader.server_health import ServerState, states_if_fresh
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.metered import MeteredDispatch, metered
-from pyconsul_agent.server.methods import offered
+from pyconsul_agent.server.metered import MeteredDispatch, meter_endpoints
+from pyconsul_agent.server.methods import build_endpoints
 from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.problems.monitor import ProblemMonitor
-from pyconsul_agent.server.protocols import HTTPCall, Remote, ServerEnrollment
+from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller, ServerEnrollment
 from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.restore_record import RestoreRecord
@@ -63,7 +63,7 @@ from pyconsul_agent.telemetry.instruments import Instruments
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
-MakeEnrolling = Callable[[Core, Remote, Callable[[], bool]], ServerEnrollment]
+EnrollmentFactory = Callable[[Core, RemoteCaller, Callable[[], bool]], ServerEnrollment]
 """A factory for a server's enrollment. Its last argument returns whether this server is the leader and is ready."""
 
 NEW_FOUNDER_S = 60.0
@@ -86,7 +86,7 @@ class ServerNode(ServerDelegate):
         tokens: OwnTokens | None = None,
         web: HTTPClient | None = None,
         http: HTTPCall | None = None,
-        enrolling: MakeEnrolling | None = None,
+        enrolling: EnrollmentFactory | None = None,
     ) -> None:
         core = make_core(
             config, env, storage, log, meters or Instruments(), tls or AgentTLS(), fatal, tokens or OwnTokens()
@@ -108,14 +108,14 @@ class ServerNode(ServerDelegate):
             return dispatcher.call(method, request)
 
         def server_states() -> Mapping[str, ServerState]:
-            return if_recent(autopilot.server_states, env.clock.monotonic())
+            return states_if_fresh(autopilot.server_states, env.clock.monotonic())
 
         self._quota = quota = Quota(
             config, env, core.store, core.raft, log.named("quota"), server_states, self._note_resources
         )
         autopilot.on_evaluated = quota.update_limit
         self._access = access = access_control(core, remote, web)
-        methods = offered(
+        methods = build_endpoints(
             core,
             consistency,
             timers,
@@ -134,11 +134,11 @@ class ServerNode(ServerDelegate):
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
         self._leader: LeaderLoop = make_leader_loop(
-            core, autopilot, timers, methods, access, self._leader_wait.news, self.peering.lead, self._enrolling
+            core, autopilot, timers, methods, access, self._leader_wait.wake_waiters, self.peering.lead, self._enrolling
         )
         self._query_cache = methods.blocking.cache
         dispatcher: Dispatcher = Dispatcher(
-            metered([*map(quota.guarded, methods.endpoints)], core.meters.rpc, env.clock),
+            meter_endpoints([*map(quota.guarded, methods.endpoints)], core.meters.rpc, env.clock),
             consistency,
             forwarder,
             self._leader_wait,
@@ -172,7 +172,7 @@ class ServerNode(ServerDelegate):
             dispatcher,
             MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
             self._make_snapshots(core, consistency, access.admit),
-            ServerMeasures(
+            ServerGauges(
                 core.raft,
                 lambda: core.store,
                 core.lan.members,
@@ -183,7 +183,7 @@ class ServerNode(ServerDelegate):
                 more=lambda: (*self.peering.gauges(), *self.problems.gauges()),
             ),
             LeaderWatch(
-                lambda: facts_of(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
+                lambda: collect_inputs(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
                 env.clock,
                 log,
                 diverging,
@@ -247,7 +247,7 @@ class ServerNode(ServerDelegate):
             restored_behind=core.history.restored_behind,
             around_restore=RestoreRecord(
                 core, self._access.tokens, self._enrolling, consistency.prove, self.problems
-            ).around,
+            ).wrap_restore,
         )
 
     def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:
@@ -307,7 +307,7 @@ class ServerNode(ServerDelegate):
 
     def set_request_rates(self, rates: RequestRates) -> None:
         """Apply new `limits.request_limits` after a reload."""
-        self._service.limiter.use(rates)
+        self._service.limiter.set_rates(rates)
 
     def set_limits(
         self, *, trailing_logs: int, snapshot_threshold: int, snapshot_interval_s: float, connections_per_client: int
@@ -332,7 +332,7 @@ class ServerNode(ServerDelegate):
         await self._lan.start()
         self._watcher.start(self._lan)
         await self._search.start()
-        self._tasks.start(self.peering.keep_port(), "peering port")
+        self._tasks.start(self.peering.maintain_port(), "peering port")
         self._tasks.start(self._leader_watch.run(), "leader watch")
         self._tasks.start(self._core.evidence.run(), "health data collection")
         self._tasks.start(self.problems.run(), "problem monitor")
@@ -394,7 +394,7 @@ class ServerNode(ServerDelegate):
         self._log.event("leave_start", mode="server")
         self._search.leave()
         me, clock = self._config.raft_server, self._core.env.clock
-        departure = Departure(
+        departure = GracefulLeave(
             self._raft,
             clock,
             self._log,
@@ -431,13 +431,13 @@ class ServerNode(ServerDelegate):
         await self._raft.accept(reader, writer, f"{peer[0]}:{peer[1]}")
 
 
-def access_control(core: Core, remote: Remote, web: HTTPClient | None) -> AccessControl:
+def access_control(core: Core, remote: RemoteCaller, web: HTTPClient | None) -> AccessControl:
     """Build the configured access control. `remote` makes this server's own calls."""
     settings = core.config.acl
     if settings is None:
         return AccessControl()
     assert web is not None, "a server with ACLs needs an HTTP client to reach identity providers"
     # Imported here because loading the ACL modules takes a noticeable share of the startup time.
-    from pyconsul_agent.server.acl.enabled import enabled
+    from pyconsul_agent.server.acl.enabled import build_access_control
 
-    return enabled(core, remote, web, settings)
+    return build_access_control(core, remote, web, settings)

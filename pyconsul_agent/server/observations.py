@@ -124,7 +124,7 @@ class ServerObserver:
         if index != self._scanned_index:
             issued = self._enrolling.lifetimes() if self._enrolling else ()
             self._lifetimes = (*_connect_lifetimes(core.store), *issued)
-            self._unattended = await run_paced(unattended(core.store))
+            self._unattended = await run_paced(unattended_nodes(core.store))
             self._scanned_index = index
 
 
@@ -154,7 +154,7 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
         yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", begins, ends, warned_s)
 
 
-def unattended(store: Store) -> Steps[dict[str, str]]:
+def unattended_nodes(store: Store) -> Steps[dict[str, str]]:
     """Return the agentless nodes whose checks no agent runs, each with the reason.
 
     A runner takes time to report on a new check, so a missing report counts only once the leader has failed the check.

@@ -13,7 +13,7 @@ from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER, USER_EVENT_PREFI
 from pyconsul_agent.runtime.gossip.pool import GossipPool, PoolEvent
 from pyconsul_agent.serf.consul import ServerInfo, wan_name
 from pyconsul_agent.server.bootstrap import Bootstrapper
-from pyconsul_agent.server.directory import ServerDirectory, address_of
+from pyconsul_agent.server.directory import ServerDirectory, rpc_address
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
 
@@ -85,14 +85,14 @@ class PoolWatcher:
         self._leader.member_event(event)
 
     def _server(self, kind: MemberEventKind, info: ServerInfo) -> None:
-        fields = {"pool": "lan", "name": info.name, "address": address_of(info), "datacenter": info.datacenter}
+        fields = {"pool": "lan", "name": info.name, "address": rpc_address(info), "datacenter": info.datacenter}
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             if kind is MemberEventKind.JOIN:
                 self._log.event("server_added", **fields)
             self._server_moved(info)
             self._listeners.on_server_joined()
             if self._bootstrapper.expect:
-                self._tasks.start(self._bootstrapper.consider(), "bootstrap")
+                self._tasks.start(self._bootstrapper.maybe_bootstrap(), "bootstrap")
             self._flood(info)
         else:
             self._log.event("server_removed", **fields)
@@ -133,7 +133,7 @@ class PoolWatcher:
         info = self._directory.wan_event(event.kind, event.member)
         if info is None:
             return
-        fields = {"pool": "wan", "name": info.name, "address": address_of(info), "datacenter": info.datacenter}
+        fields = {"pool": "wan", "name": info.name, "address": rpc_address(info), "datacenter": info.datacenter}
         if event.kind is MemberEventKind.JOIN:
             self._log.event("server_added", **fields)
             self._listeners.wan_server_appeared(info.datacenter)

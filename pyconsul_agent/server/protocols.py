@@ -30,7 +30,7 @@ class Endpoint(Record):
 
     method: Method[Any, Any]
     run: Callable[..., Awaitable[Any]]
-    judges: bool = False
+    needs_token: bool = False
     """Whether `run` also receives the caller's `ResolvedToken`, because it must look something up to authorize the
     call.
     """
@@ -47,9 +47,9 @@ AdmitLarge = Callable[[str, str, int], Awaitable[None]]
 """The signature of `server.acl.guard.Guard.admit_large`."""
 
 
-def unguarded(endpoint: Endpoint) -> Run:
+def unguarded_handler(endpoint: Endpoint) -> Run:
     """Return the endpoint's handler without any authorization, for use when ACLs are disabled."""
-    return partial(endpoint.run, who=UNRESTRICTED) if endpoint.judges else endpoint.run
+    return partial(endpoint.run, caller=UNRESTRICTED) if endpoint.needs_token else endpoint.run
 
 
 class Proposer(Protocol):
@@ -110,7 +110,7 @@ Measure = Callable[[str, float], None]
 """A callback that receives the name of an operation and its duration in seconds."""
 
 
-def unmeasured(name: str, seconds: float) -> None:
+def discard_measurement(name: str, seconds: float) -> None:
     """Discard a measurement. This is the `Measure` to use when no metrics are collected."""
 
 
@@ -120,7 +120,7 @@ class MemberView(Protocol):
     def members(self) -> Sequence[Member]: ...
 
 
-class Remote(Protocol):
+class RemoteCaller(Protocol):
     """Makes this server's own RPCs, which are routed according to the request and its method."""
 
     async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:

@@ -18,8 +18,8 @@ from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.later_requests import decode_call
 from pyconsul_agent.server.request_limits import RequestLimiter
+from pyconsul_agent.server.unsupported_requests import decode_call
 from pyconsul_agent.state import kv
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.kv import DirEntry
@@ -48,8 +48,8 @@ def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
 
 def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
     """Return a token's permissions if it can be resolved without waiting, and None otherwise."""
-    who = known_caller(tokens, secret)
-    return None if who is None else who.authorizer
+    caller = known_caller(tokens, secret)
+    return None if caller is None else caller.authorizer
 
 
 class ServerReads:
@@ -91,7 +91,7 @@ class ServerReads:
         self._own.forward(name, body, answered)
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
-        if self._limiter.limits_reads or not self._dispatcher.answers_reads(stale):
+        if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
             return None
         if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not may_get_key(rights, key)):
             return None
@@ -111,7 +111,7 @@ class ServerReads:
         return 0 if self._raft.is_leader else duration(self._raft.last_contact_s or 0.0)
 
     def _is_open(self, stale: bool) -> bool:
-        return not self._limiter.limits_reads and self._dispatcher.answers_reads(stale)
+        return not self._limiter.limits_reads and self._dispatcher.can_serve_reads(stale)
 
     def _can_serve(self, request: Any) -> bool:
         """Return whether this server may serve a read now, and knows its token."""

@@ -15,7 +15,14 @@ BURST_S = 10
 """The allowed burst, as a number of seconds' worth of requests."""
 BURST_MAX = 2**31
 
-EXEMPT = ("Status.", "Operator.", "ACL.TokenRead", "ACL.PolicyResolve", "ACL.RoleResolve", "ACL.GetPolicy")
+EXEMPT_METHOD_PREFIXES = (
+    "Status.",
+    "Operator.",
+    "ACL.TokenRead",
+    "ACL.PolicyResolve",
+    "ACL.RoleResolve",
+    "ACL.GetPolicy",
+)
 """Methods exempt from limits, so that an overloaded cluster stays operable and load cannot trigger the
 ACL down policy.
 """
@@ -40,9 +47,9 @@ class RequestLimiter:
         self._meter = meter
         self.limit_log = LimitLog(now, log.warn, "RPC exceeded allowed rate limit")
         self._reads, self._writes = TokenBucket(-1, 0, now()), TokenBucket(-1, 0, now())
-        self.use(rates)
+        self.set_rates(rates)
 
-    def use(self, rates: RequestRates) -> None:
+    def set_rates(self, rates: RequestRates) -> None:
         """Apply these rates from now on."""
         self._mode = rates.mode
         self.active = rates.mode != "disabled"
@@ -54,7 +61,9 @@ class RequestLimiter:
 
     def admit(self, method_name: str, source: str, *, is_read: bool) -> None:
         """Count a request. Raises RPCError if it exceeds an enforced limit."""
-        if method_name.startswith(EXEMPT) or (self._reads if is_read else self._writes).take(self._now()):
+        if method_name.startswith(EXEMPT_METHOD_PREFIXES) or (self._reads if is_read else self._writes).take(
+            self._now()
+        ):
             return
         kind, enforced = "global/read" if is_read else "global/write", self._mode == "enforcing"
         self._meter.over_limit(kind, self._mode)

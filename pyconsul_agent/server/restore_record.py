@@ -37,7 +37,7 @@ class RestoreRecord:
         self._log = core.log.named("snapshot")
 
     @asynccontextmanager
-    async def around(self, request: SnapshotRequest, meta: SnapshotMeta) -> AsyncIterator[str]:
+    async def wrap_restore(self, request: SnapshotRequest, meta: SnapshotMeta) -> AsyncIterator[str]:
         """Wrap the restore of a verified archive, and yield the backup's location as `NODE:PATH`.
 
         Raises ConsulError.

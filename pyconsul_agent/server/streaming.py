@@ -18,7 +18,7 @@ from pyconsul_agent.errors import NoPathToDatacenter, RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.feeds import Feeds
 from pyconsul_agent.server.forward import ServerLookup
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method
 from pyconsul_agent.structs.requests import TransferLeaderRequest
@@ -47,7 +47,7 @@ class Streaming:
         *,
         datacenter: str,
         settled: Callable[[], bool] = lambda: True,
-        call: Remote | None = None,
+        call: RemoteCaller | None = None,
         leader_address: Callable[[], str] = str,
     ) -> None:
         self._leader_address = leader_address

@@ -15,7 +15,7 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
-from pyconsul_agent.server.dispatch import RESTORING
+from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds
 from pyconsul_agent.state.rights import basis_of
 from pyconsul_agent.state.store import Store
@@ -65,7 +65,7 @@ class Subscriptions:
             return
         if not self._settled():
             # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls.
-            raise GRPCError(Status.UNAVAILABLE, RESTORING)
+            raise GRPCError(Status.UNAVAILABLE, RESTORING_ERROR)
         if not request.key:
             raise GRPCError(Status.INVALID_ARGUMENT, KEY_REQUIRED)
         try:
@@ -96,7 +96,7 @@ class Subscriptions:
             await _send_all(reader.take(), send)
             # compat: any change to the caller's permissions ends the stream, so that it has to subscribe again.
             await self._tokens.run_while_authorized(
-                request.token, lambda who: who.authorizer is feed.rights, reader.changed.wait()
+                request.token, lambda caller: caller.authorizer is feed.rights, reader.changed.wait()
             )
 
     async def _rights(self, secret: str) -> Authorizer:

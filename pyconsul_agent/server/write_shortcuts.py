@@ -59,7 +59,7 @@ class ServerWrites:
         self._has_acls = core.config.acl is not None
 
     def is_open(self) -> bool:
-        return not self._limiter.limits_writes and self._dispatcher.takes_writes()
+        return not self._limiter.limits_writes and self._dispatcher.can_serve_writes()
 
     def write(self, body: bytes, answered: Answered) -> bool:
         return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._ended, answered, True))
@@ -91,10 +91,10 @@ class ServerWrites:
             return False
         extensions, actor = None, ""
         if self._has_acls:
-            who = known_caller(self._tokens, request.token)
-            if who is None or not may_set_key(who.authorizer, entry.key):
+            caller = known_caller(self._tokens, request.token)
+            if caller is None or not may_set_key(caller.authorizer, entry.key):
                 return False
-            extensions = one_piece(actor) if (actor := who.actor) else None
+            extensions = one_piece(actor) if (actor := caller.actor) else None
         if self._quota.is_tight:
             try:
                 self._quota.admit(KVS_APPLY.name, request, actor)
@@ -105,7 +105,7 @@ class ServerWrites:
 
     def _is_free(self, entry: DirEntry) -> bool:
         """Return whether `KeyValues.write` would propose this lock request without waiting."""
-        if not self._dispatcher.answers_reads(False) or held_by_another(self._store, entry):
+        if not self._dispatcher.can_serve_reads(False) or held_by_another(self._store, entry):
             return False
         return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0
 

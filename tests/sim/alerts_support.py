@@ -99,5 +99,5 @@ def in_office(scenario, seed=1, **receiver):
                 print(message["Status"], message["Severity"], message["Summary"], message["Details"])
         await listener.close()
 
-    with patch.object(replication, "HEARTBEAT_S", HEARTBEAT_S), patch.object(service, "LOOK_S", TRUST_POLL_S):
+    with patch.object(replication, "HEARTBEAT_S", HEARTBEAT_S), patch.object(service, "POLL_INTERVAL_S", TRUST_POLL_S):
         simulate(whole, seed=seed)

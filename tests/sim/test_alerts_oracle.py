@@ -14,7 +14,7 @@ from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.server.evidence import links
 from pyconsul_agent.server.notifications.episodes import Episodes, Timer
 from pyconsul_agent.server.notifications.heartbeat import Heartbeat
-from pyconsul_agent.server.problems.expected import Expected
+from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, in_office
 from tests.support.acl_cluster import API
@@ -266,7 +266,7 @@ def test_routine_work_causes_no_critical_message(seed):
 
 @pytest.mark.long
 def test_oracle_detects_a_forgotten_service(monkeypatch):
-    monkeypatch.setattr(Expected, "committed", lambda self, index, replaced: None)
+    monkeypatch.setattr(ExpectationTracker, "committed", lambda self, index, replaced: None)
     with pytest.raises(Unreported, match="db has been down"):
         run_outage(1, shut_down_machine)
 
@@ -275,7 +275,7 @@ def test_oracle_detects_a_forgotten_service(monkeypatch):
 def test_oracle_detects_an_early_resolution(monkeypatch):
     monkeypatch.setattr(Episodes, "current", lambda self, key: None)
     monkeypatch.setattr(Timer, "has_lasted", lambda self, duration_s: 30 <= self.failed_s < 32)
-    monkeypatch.setattr(Episodes, "has_calmed", lambda self, key, now: now - self._episodes[key].bad_since > 60)
+    monkeypatch.setattr(Episodes, "is_resolved", lambda self, key, now: now - self._episodes[key].bad_since > 60)
     with pytest.raises(Unreported, match="was resolved during its outage"):
         run_outage(1, shut_down_machine)
 

@@ -276,8 +276,8 @@ def believe_any_restored_server(patch):
 
 
 def keep_the_gossip_key_at_a_removal(patch):
-    with_new = stages.with_new
-    patch.setattr(stages, "with_new", lambda *arguments, gossip=False, ca=False: with_new(*arguments, ca=ca))
+    with_new = stages.begin_rotation
+    patch.setattr(stages, "begin_rotation", lambda *arguments, gossip=False, ca=False: with_new(*arguments, ca=ca))
 
 
 @pytest.mark.parametrize(

@@ -206,11 +206,11 @@ def test_intentions_and_entries_of_the_primary_hold_in_a_secondary():
 def test_a_secondary_asks_a_primary_of_an_earlier_release_only_for_the_kinds_that_it_has(monkeypatch):
     list_all, refused = ConfigEntries.list_all, []
 
-    def as_earlier(self, request, store, watch, *, who):
+    def as_earlier(self, request, store, watch, *, caller):
         if later := [kind for kind in request.kinds or () if kind not in REFERENCE_KINDS]:
             refused.append(later)
             raise RPCError(f"invalid config entry kind: {later[0]}")
-        return list_all(self, request, store, watch, who=who)
+        return list_all(self, request, store, watch, caller=caller)
 
     async def scenario(site):
         primary = await site.server(connect=ON)

@@ -9,7 +9,7 @@ from pyconsul_agent.agent.outgoing.request import BadRequest, Request, follow_re
 from pyconsul_agent.agent.outgoing.url import parse
 from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
-from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
+from pyconsul_agent.server.ca.vault_login import LoginFailures, auth_method
 from pyconsul_agent.sim.disk import SimFiles
 from tests.sim.connect_ca_support import CONFIGURE, ON, ROOTS, active
 from tests.sim.connect_intermediates_support import ON_VAULT, VAULT, path_to, vault_of
@@ -110,7 +110,7 @@ def test_requests_for_leaves_back_off_from_a_login_that_fails_for_another_cause(
 
 
 def test_no_five_logins_fail_within_the_time_for_which_vault_counts_them():
-    refusals, tried = Refusals("approle"), []
+    refusals, tried = LoginFailures("approle"), []
     for now in range(0, 7200, 5):
         body = b"%d" % (now // 100)  # ever other credentials, and all are wrong
         if refusals.wait_s(body, now) <= 0:

@@ -267,7 +267,7 @@ def test_a_journal_that_cannot_be_written_says_so_and_how_far_back_it_reaches():
         assert (await gauges())["failing"] == 1 and "No space" in keeper.trouble
         api.node.host.disk.clear_faults()
         found = await gauges()
-        assert (found["failing"], keeper.trouble) == (0, "") and 30 < found["reach"] <= keeper.reach_s < 70
+        assert (found["failing"], keeper.trouble) == (0, "") and 30 < found["reach"] <= keeper.coverage_s < 70
 
     simulate(scenario)
 

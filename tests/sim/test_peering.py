@@ -211,7 +211,7 @@ def test_an_outage_is_a_finding_and_a_deletion_during_it_arrives(deleter):
         await asyncio.sleep(70)
         assert await other.state(ending.name) == ("TERMINATED", "the peer has deleted the peering")
         assert (east.imports(), west.imports(), east.listening()) == (({}, {}), ({}, {}), [])
-        assert ending.leader.server.peering._service.rows.farewells() == []
+        assert ending.leader.server.peering._service.rows.pending_terminations() == []
         assert "peering-terminated" in await other.findings()
         assert (await ending.findings())["peer-unknown"].startswith(
             f"The export of db refers to the peer {other.name},"

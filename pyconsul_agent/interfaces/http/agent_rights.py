@@ -112,7 +112,7 @@ def require_known_service(request: Request, state: LocalState, identity: str) ->
 
     compat: with ACLs enabled, an unknown ID is an error even for a management token.
     """
-    if request.who is UNRESTRICTED:
+    if request.caller is UNRESTRICTED:
         return
     known = state.service(identity)
     if known is None:
@@ -131,7 +131,7 @@ def require_check(rights: Authorizer, state: LocalState, node: str, service_id: 
 
 def require_known_check(request: Request, state: LocalState, node: str, identity: str) -> None:
     """Require write access to the check with this ID. As for services, an unknown ID is an error."""
-    if request.who is UNRESTRICTED:
+    if request.caller is UNRESTRICTED:
         return
     known = state.check(identity)
     if known is None:

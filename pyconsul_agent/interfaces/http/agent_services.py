@@ -190,7 +190,7 @@ class AgentServices(Handlers):
         service, checks = service_of(body), checks_of(body)
         replace_checks = _flag(request, "replace-existing-checks")
         token = request_secret(request.query, request.headers)
-        if request.who is not UNRESTRICTED:
+        if request.caller is not UNRESTRICTED:
             await self._require_registration(request.rights, service, checks, token)
         await self._run(lambda: self._registry.add_service(service, checks, token=token, replace_checks=replace_checks))
         return Response()

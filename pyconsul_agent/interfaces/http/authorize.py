@@ -64,7 +64,7 @@ class Authorization:
     def _by_default(self, request: Request) -> tuple[bool, str]:
         if policy := self._defaults.intention_policy:
             return policy == "allow", "Default intention policy"
-        if request.who is not UNRESTRICTED or self._defaults.presented.authorize_reason_names_acls:
+        if request.caller is not UNRESTRICTED or self._defaults.presented.authorize_reason_names_acls:
             return request.rights.default_allow, "Default behavior configured by ACLs"
         return True, "ACLs disabled, access is allowed by default"
 

@@ -78,7 +78,7 @@ class EventEndpoints(ServerHandlers):
             await self._events.arrivals.until(lambda: _index(self._visible(name, request.rights)) != known, deadline)
         shown = self._visible(name, request.rights)
         # anonymous callers must not learn of hidden events
-        is_anonymous = request.who is None or request.who.is_anonymous
+        is_anonymous = request.caller is None or request.caller.is_anonymous
         total = len(shown) if is_anonymous else len(self._events.list(name))
         headers = filtered_headers(request, self._defaults, len(shown), total)
         headers["X-Consul-Index"] = str(_index(shown))

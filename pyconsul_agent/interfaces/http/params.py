@@ -272,7 +272,12 @@ def meta_headers(meta: QueryMeta, options: QueryOptions | None = None) -> dict[s
 
 def filtered_headers(request: Request, defaults: Defaults, shown: int, total: int) -> dict[str, str]:
     """Return the header that reports rows hidden by ACLs, if it applies, for lists that the agent filters itself."""
-    if shown == total or not defaults.presented.filtered_header or request.who is None or request.who.is_anonymous:
+    if (
+        shown == total
+        or not defaults.presented.filtered_header
+        or request.caller is None
+        or request.caller.is_anonymous
+    ):
         return {}
     return {FILTERED: "true"}
 

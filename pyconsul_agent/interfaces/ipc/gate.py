@@ -38,13 +38,15 @@ class CommandGate:
     async def admit(self, command: str, access: Access, secret: str) -> Peer:
         """Authorize a command and return its sender. Raises PermissionDenied, TokenNotFound or RPCError."""
         secret = secret or self._own.default
-        who = await self._tokens.resolve(secret)
-        peer = Peer(secret, who.authorizer, self._node)
+        caller = await self._tokens.resolve(secret)
+        peer = Peer(secret, caller.authorizer, self._node)
         if not is_allowed(access, peer.rights, peer):
-            self._refused(command, who.accessor_id)
+            self._refused(command, caller.accessor_id)
             raise PermissionDenied
         return peer
 
     async def while_admitted(self, peer: Peer, access: Access, wait: Awaitable[object]) -> None:
         """Wait on behalf of an authorized peer. Raises PermissionRevoked if the peer loses its permission."""
-        await self._tokens.run_while_authorized(peer.secret, lambda who: is_allowed(access, who.authorizer, peer), wait)
+        await self._tokens.run_while_authorized(
+            peer.secret, lambda caller: is_allowed(access, caller.authorizer, peer), wait
+        )

@@ -24,14 +24,14 @@ from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 
 
-def allow_stored(authorizer: Authorizer, service: str, asked_as: str = "") -> None:
+def authorize_stored_service(authorizer: Authorizer, service: str, asked_as: str = "") -> None:
     """Require write access to a stored service. If the caller may not read its name, the error shows `asked_as`."""
     require_allowed(
         authorizer.service_write(service), "service:write", service if authorizer.service_read(service) else asked_as
     )
 
 
-def judge_registration(
+def authorize_registration(
     store: Store, authorizer: Authorizer, request: RegisterRequest, *, reworded: bool = False
 ) -> RegisterRequest:
     """Authorize a registration, and return the request to apply.
@@ -43,16 +43,16 @@ def judge_registration(
     known = store.tables.nodes.get(fold(request.node))
     is_alone = request.service is None and request.check is None and not request.checks
     if known is None or is_alone or (not request.skip_node_update and _changes_node(known, request)):
-        judge_node(store, authorizer, request.node, request.id)
+        authorize_node(store, authorizer, request.node, request.id)
     service = request.service
     if service is not None:
-        judge_service(store, authorizer, request.node, service)
+        authorize_service(store, authorizer, request.node, service)
     for check in ((request.check,) if request.check else ()) + (request.checks or ()):
         if check.node != request.node:
             raise RPCError(
                 f"Node '{check.node}' for check '{check.check_id}' doesn't match register request node '{request.node}'"
             )
-        judge_check(store, authorizer, check, service, reworded=reworded)
+        authorize_check(store, authorizer, check, service, reworded=reworded)
     return request if _writes_node(store, authorizer, request.node) else replace(request, skip_node_update=True)
 
 
@@ -66,7 +66,7 @@ def _changes_node(known: Node, request: RegisterRequest) -> bool:
     )
 
 
-def judge_node(store: Store, authorizer: Authorizer, name: str, node_id: str) -> None:
+def authorize_node(store: Store, authorizer: Authorizer, name: str, node_id: str) -> None:
     """Require write access to the node, and to the node that now has its ID, which a rename would remove."""
     require_allowed(_writes_node(store, authorizer, name), "node:write", name)
     renamed = store.tables.nodes.first("id", fold(node_id)) if node_id else None
@@ -79,18 +79,18 @@ def _writes_node(store: Store, authorizer: Authorizer, name: str) -> bool:
     return authorizer.node_write(name) and (known is None or authorizer.node_write(known.node))
 
 
-def judge_service(store: Store, authorizer: Authorizer, node: str, service: NodeService) -> None:
+def authorize_service(store: Store, authorizer: Authorizer, node: str, service: NodeService) -> None:
     """Authorize writing the service, the service that now has its ID, its proxy destination, and any Envoy JSON."""
     require_allowed(_writes_service(store, authorizer, service.service), "service:write", service.service)
     known = store.tables.services.get(service_key(node, service.id))
     if known is not None and known.service.service != service.service:
-        allow_stored(authorizer, known.service.service, service.id)
+        authorize_stored_service(authorizer, known.service.service, service.id)
     if service.kind == CONNECT_PROXY:
         destination = service.proxy.destination_service_name
         require_allowed(_writes_service(store, authorizer, destination), "service:write", destination)
         behind = store.tables.services.get(service_key(node, service.proxy.destination_service_id))
         if behind is not None:
-            allow_stored(authorizer, behind.service.service, behind.service.id)
+            authorize_stored_service(authorizer, behind.service.service, behind.service.id)
     require_mesh_write(authorizer, service, _approved(store, service, known))
 
 
@@ -119,7 +119,7 @@ def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> I
     yield merged(store, WatchSet(), replace(service, proxy=replace(service.proxy, config=None, upstreams=upstreams)))
 
 
-def judge_check(
+def authorize_check(
     store: Store, authorizer: Authorizer, check: HealthCheck, service: NodeService | None, *, reworded: bool = False
 ) -> None:
     """Require write access to the check's service (which may be the accompanying `service`), or else to its node.
@@ -130,11 +130,11 @@ def judge_check(
     known = store.tables.checks.get(check_key(check.node, check.check_id or check.name))
     if known is not None and known.service_id != check.service_id:
         if known.service_id:
-            allow_stored(authorizer, known.service_name)
+            authorize_stored_service(authorizer, known.service_name)
         else:
-            judge_node(store, authorizer, check.node, "")
+            authorize_node(store, authorizer, check.node, "")
     if not check.service_id:
-        judge_node(store, authorizer, check.node, "")
+        authorize_node(store, authorizer, check.node, "")
         return
     if service is None or service.id != check.service_id:
         row = store.tables.services.get(service_key(check.node, check.service_id))
@@ -142,10 +142,10 @@ def judge_check(
             word = " ID" if reworded else ""  # compat: the wording of later versions
             raise RPCError(f"Unknown service{word} '{check.service_id}' for check{word} '{check.check_id}'")
         service = row.service
-    allow_stored(authorizer, service.service, check.service_id)
+    authorize_stored_service(authorizer, service.service, check.service_id)
 
 
-def judge_deregistration(
+def authorize_deregistration(
     store: Store, authorizer: Authorizer, request: DeregisterRequest, *, reworded: bool = False
 ) -> None:
     """Authorize a deregistration, which requires write access to the node or to the affected service."""
@@ -156,7 +156,7 @@ def judge_deregistration(
         row = store.tables.services.get(service_key(request.node, request.service_id))
         if row is None:
             raise RPCError(f"Unknown service{word} '{request.service_id}'")
-        allow_stored(authorizer, row.service.service, request.service_id)
+        authorize_stored_service(authorizer, row.service.service, request.service_id)
         return
     if not request.check_id:
         raise PermissionDenied(lacks="node:write", on=request.node)
@@ -164,4 +164,4 @@ def judge_deregistration(
     if check is None:
         raise RPCError(f"Unknown check{word} '{request.check_id}'")
     require_allowed(bool(check.service_name), "node:write", request.node)
-    allow_stored(authorizer, check.service_name)
+    authorize_stored_service(authorizer, check.service_name)

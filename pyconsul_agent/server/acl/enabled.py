@@ -13,32 +13,32 @@ from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.serf.consul import ACLS_OFF
 from pyconsul_agent.server.acl.guard import Guard
 from pyconsul_agent.server.acl.http_client import HTTPClient
-from pyconsul_agent.server.acl.parts import AccessControl, Family
+from pyconsul_agent.server.acl.parts import AccessControl, EndpointProvider
 from pyconsul_agent.server.acl.reset_file import ResetFile
-from pyconsul_agent.server.acl.resolver import Primary, ServerTokens, StoredLinks
+from pyconsul_agent.server.acl.resolver import PrimaryDatacenter, ServerTokens, StoredLinks
 from pyconsul_agent.server.acl.validators import Validators
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.directory import address_of
+from pyconsul_agent.server.directory import rpc_address
 from pyconsul_agent.server.endpoints.acl.legacy import LegacyACLs
 from pyconsul_agent.server.endpoints.acl.logins import AuthMethods, Logins
 from pyconsul_agent.server.endpoints.acl.policies import Policies
 from pyconsul_agent.server.endpoints.acl.resolving import TokenResolution
 from pyconsul_agent.server.endpoints.acl.roles import Roles
-from pyconsul_agent.server.endpoints.acl.shared import ACLParts, Place
+from pyconsul_agent.server.endpoints.acl.shared import ACLDependencies, DatacenterRole
 from pyconsul_agent.server.endpoints.acl.tokens import Tokens
 from pyconsul_agent.server.leader.acl import ACLDuties
 from pyconsul_agent.server.leader.acl_replication import ACLReplication
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.acl_requests import ACLReplicationStatus
 
 
-def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) -> AccessControl:
+def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, settings: ACLSettings) -> AccessControl:
     """Build the access control of a server with ACLs enabled. Called by `server.node.access_control`."""
     config, env, log, store, raft = core.config, core.env, core.log.named("acl"), core.store, core.raft
     primary = config.primary_datacenter or config.datacenter
-    place = Place(
+    place = DatacenterRole(
         config.datacenter,
         primary,
         has_tokens=config.is_primary or settings.token_replication,
@@ -84,8 +84,8 @@ def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) 
         )
     validators = Validators(web, env.clock)
 
-    def families(blocking: Blocking) -> Sequence[Family]:
-        parts = ACLParts(store, raft, blocking, remote, place, settings, log, env.uuid, env.clock.wall_ns)
+    def families(blocking: BlockingQueries) -> Sequence[EndpointProvider]:
+        parts = ACLDependencies(store, raft, blocking, remote, place, settings, log, env.uuid, env.clock.wall_ns)
         stored = Tokens(parts, tokens, ResetFile(env.files, env.blocking, config.data_dir, log), config.node_name)
         return (
             stored,
@@ -114,13 +114,13 @@ def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) 
     )
 
 
-def _resolver(core: Core, remote: Remote, settings: ACLSettings, place: Place, log: Log) -> ServerTokens:
+def _resolver(core: Core, remote: RemoteCaller, settings: ACLSettings, place: DatacenterRole, log: Log) -> ServerTokens:
     config, clock, store = core.config, core.env.clock, core.store
     authorizers = AuthorizerCache(default_allow=settings.default_allow)
 
     def leader_has_acls_off() -> bool:
         servers = core.directory.lan_servers
-        return any(server.acls == ACLS_OFF and address_of(server) == core.raft.leader_address for server in servers)
+        return any(server.acls == ACLS_OFF and rpc_address(server) == core.raft.leader_address for server in servers)
 
     elsewhere = None
     if not config.is_primary:
@@ -134,7 +134,7 @@ def _resolver(core: Core, remote: Remote, settings: ACLSettings, place: Place, l
             copies=StoredLinks(store),
         )
         cached = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
-        elsewhere = Primary(cached, source)
+        elsewhere = PrimaryDatacenter(cached, source)
     return ServerTokens(
         store,
         core.tokens,

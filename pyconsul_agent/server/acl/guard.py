@@ -27,7 +27,7 @@ from pyconsul_agent.state.rights import RightsBasis, no_basis
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
 
-Refused = Callable[[str, str], None]
+DenialCallback = Callable[[str, str], None]
 """A callback for denied calls. It receives the method and the token's accessor, which is empty if there is none."""
 
 _FILTERED_WITHOUT_VIEW = frozenset(
@@ -45,7 +45,7 @@ class Guard:
         self,
         tokens: TokenResolver,
         *,
-        refused: Refused,
+        refused: DenialCallback,
         key_list_policy: bool = False,
         tells_filtered: bool = False,
         names_permissions: bool = False,
@@ -74,18 +74,18 @@ class Guard:
         access = self._methods.get(method.name)
         if access is None:
             raise LookupError(f"{method.name} does not declare its required permissions")
-        if endpoint.judges != (access.uses_token and (access.views or bool(access.endpoint_check))):
+        if endpoint.needs_token != (access.uses_token and (access.views or bool(access.endpoint_check))):
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.uses_token:
             return _as_actor(run, _TOKENLESS[method.name]) if method.name in _TOKENLESS else run
-        tokens, judges, hide = self._tokens, endpoint.judges, access.filter
+        tokens, judges, hide = self._tokens, endpoint.needs_token, access.filter
         basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else no_basis
 
         async def guarded(request: Any) -> Any:
-            who = None
+            caller = None
             try:
-                who = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
-                rights = who.authorizer
+                caller = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
+                rights = caller.authorizer
                 if not enforce(access, rights, request):
                     return method.reply()
                 # compat: in Consul, a permission change alters the response but not its index.
@@ -95,17 +95,17 @@ class Guard:
                 if changed_at and 0 < request.min_query_index < changed_at:
                     request = replace(request, min_query_index=0)
                 if method.is_read:
-                    reply = await (run(request, who=who) if judges else run(request))
+                    reply = await (run(request, caller=caller) if judges else run(request))
                 else:
-                    with acting_as(who.actor):
-                        reply = await (run(request, who=who) if judges else run(request))
+                    with acting_as(caller.actor):
+                        reply = await (run(request, caller=caller) if judges else run(request))
                 if method.is_read and request.min_query_index:
-                    who = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
+                    caller = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
-                raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else who) from None
+                raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else caller) from None
             # The token may have been changed while the read was blocked. The reply was computed with the old
             # permissions, and may contain rows that the caller can no longer see, so run the read again.
-            if who.authorizer is not rights:
+            if caller.authorizer is not rights:
                 return await guarded(replace(request, min_query_index=0))
             if changed_at and changed_at > reply.index:
                 fill(reply, index=changed_at)
@@ -115,7 +115,7 @@ class Guard:
                 is_large = rights is not MANAGE and rows_in(reply) > LARGE
                 reply, filtered = await run_paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
             if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):
-                fill(reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(who, request))
+                fill(reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(caller, request))
             return reply
 
         return guarded
@@ -130,22 +130,22 @@ class Guard:
         access = self._methods[method]
         if size <= access.free_bytes:
             return
-        who = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
-        if not may_send_call(access, who.authorizer, size):
-            self._refused(method, who.accessor_id)
+        caller = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
+        if not may_send_call(access, caller.authorizer, size):
+            self._refused(method, caller.accessor_id)
             raise PermissionDenied
 
     async def admit(self, what: str, access: Access, secret: str) -> None:
         """Authorize an operation that bypasses the dispatcher. Raises TokenNotFound or PermissionDenied."""
-        who = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
+        caller = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
         try:
-            enforce(access, who.authorizer, None)
+            enforce(access, caller.authorizer, None)
         except PermissionDenied as error:
-            raise self._refusal(what, error, who) from None
+            raise self._refusal(what, error, caller) from None
 
-    def _refusal(self, what: str, error: RPCError, who: ResolvedToken | None) -> RPCError:
-        self._refused(what, "" if who is None else who.accessor_id)
-        return explain_denial(error, who) if self._names_permissions else error
+    def _refusal(self, what: str, error: RPCError, caller: ResolvedToken | None) -> RPCError:
+        self._refused(what, "" if caller is None else caller.accessor_id)
+        return explain_denial(error, caller) if self._names_permissions else error
 
 
 def _as_actor(run: Run, actor: str) -> Run:
@@ -171,11 +171,11 @@ def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bo
     return replace(part, **{name: tuple(rows)}), filtered
 
 
-def _may_know_of_filtering(who: ResolvedToken, request: Any) -> bool:
+def _may_know_of_filtering(caller: ResolvedToken, request: Any) -> bool:
     """Return whether the reply may reveal that ACLs hid some rows.
 
     This is never revealed to anonymous callers, or if the request selects rows by content, because the flag would then
     leak what the hidden rows contain.
     """
     selectors = ("filter", "node_meta_filters", "tag_filter")
-    return not who.is_anonymous and not any(getattr(request, name, None) for name in selectors)
+    return not caller.is_anonymous and not any(getattr(request, name, None) for name in selectors)

@@ -8,12 +8,12 @@ from typing import Any, Protocol
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
 from pyconsul_agent.record import Record
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard, unguarded
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard, unguarded_handler
 from pyconsul_agent.state.rights import RightsBasis, no_basis
 
 
-class Family(Protocol):
+class EndpointProvider(Protocol):
     """A group of related endpoints."""
 
     def endpoints(self) -> list[Endpoint]: ...
@@ -25,12 +25,12 @@ class Admit(Protocol):
     async def __call__(self, what: str, access: Access, secret: str) -> None: ...
 
 
-def unchanged(request: Any) -> Any:
+def keep_request_token(request: Any) -> Any:
     """Return the request unchanged. With ACLs disabled, there is no local token to strip."""
     return request
 
 
-async def everybody(what: str, access: Access, secret: str) -> None:
+async def admit_all(what: str, access: Access, secret: str) -> None:
     """Admit every caller. Used when ACLs are disabled."""
 
 
@@ -43,16 +43,16 @@ class AccessControl(Record):
     tokens: TokenResolver = UnrestrictedResolver()
     basis: Callable[[str], RightsBasis] = no_basis
     """Returns the state on which a secret's permissions depend."""
-    guard: EndpointGuard = unguarded
-    strip_local_token: Callable[[Any], Any] = unchanged
+    guard: EndpointGuard = unguarded_handler
+    strip_local_token: Callable[[Any], Any] = keep_request_token
     """Prepares a request for another datacenter."""
-    admit: Admit = everybody
+    admit: Admit = admit_all
     """Authorizes operations that bypass the dispatcher."""
     admit_large: AdmitLarge | None = None
     """Authorizes callers before their large calls are decoded."""
     default_allow: bool = True
     """Whether connections are allowed between services that no intention matches."""
-    families: Callable[[Blocking], Sequence[Family]] = lambda blocking: ()
+    families: Callable[[BlockingQueries], Sequence[EndpointProvider]] = lambda blocking: ()
     """Builds the ACL endpoint families."""
     establish: Sequence[Callable[[], Awaitable[None]]] = ()
     """The writes that a new leader makes before it serves reads."""

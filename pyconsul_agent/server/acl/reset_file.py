@@ -11,7 +11,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import text_of
 
-NAME = "acl-bootstrap-reset"
+FILE_NAME = "acl-bootstrap-reset"
 BYTES_MAX = 4096
 
 
@@ -21,7 +21,7 @@ class ResetFile:
     def __init__(self, files: Files, blocking: Blocking, data_dir: str, log: Log) -> None:
         self._files = files
         self._blocking = blocking
-        self._path = f"{data_dir}/{NAME}" if data_dir else ""
+        self._path = f"{data_dir}/{FILE_NAME}" if data_dir else ""
         self._log = log
 
     async def index(self) -> int:

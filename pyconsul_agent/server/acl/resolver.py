@@ -61,7 +61,7 @@ class StoredLinks(NamedTuple):
         return self.store.index(acl.POLICIES) > 0
 
 
-class Primary(NamedTuple):
+class PrimaryDatacenter(NamedTuple):
     """The dependencies that a secondary datacenter needs to resolve tokens in the primary."""
 
     tokens: RemoteTokens
@@ -85,7 +85,7 @@ class ServerTokens:
         leader_has_acls_off: Callable[[], bool],
         has_tokens: bool = True,
         names_bootstrap: bool = False,
-        elsewhere: Primary | None = None,
+        elsewhere: PrimaryDatacenter | None = None,
     ) -> None:
         """Create the resolver.
 
@@ -149,7 +149,7 @@ class ServerTokens:
         # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
         # look it up again afterwards.
         while found is None and (token := self._stored(secret)) is not None:
-            await run_paced(self._authorizers.build_in_steps(texts_of(self._store, token, self._datacenter)))
+            await run_paced(self._authorizers.build_in_steps(policy_texts(self._store, token, self._datacenter)))
             found = self.resolve_nowait(secret)
         if found is not None:
             return found
@@ -219,9 +219,9 @@ class ServerTokens:
         ends = expires_ns(token)
         if ends <= self._wall_ns():
             raise TokenNotFound
-        if self._authorizers.is_slow(texts_of(self._store, token, self._datacenter)):
+        if self._authorizers.is_slow(policy_texts(self._store, token, self._datacenter)):
             return None
-        return self._known.put(secret, (self.of(token), ends))[0]
+        return self._known.put(secret, (self.resolve_token(token), ends))[0]
 
     def _current(self, found: ResolvedToken) -> ResolvedToken:
         """Re-evaluate a token from the primary datacenter against the current local copies of its
@@ -231,12 +231,14 @@ class ServerTokens:
             return found
         return self._elsewhere.source.with_rights(found.token, found.fetched)
 
-    def of(self, token: ACLToken) -> ResolvedToken:
+    def resolve_token(self, token: ACLToken) -> ResolvedToken:
         """Resolve a token's permissions in this datacenter."""
-        return ResolvedToken(self._authorizers.authorizer_for(texts_of(self._store, token, self._datacenter)), token)
+        return ResolvedToken(
+            self._authorizers.authorizer_for(policy_texts(self._store, token, self._datacenter)), token
+        )
 
 
-def texts_of(store: Store, token: ACLToken, datacenter: str) -> list[PolicyText]:
+def policy_texts(store: Store, token: ACLToken, datacenter: str) -> list[PolicyText]:
     """Return the rules that apply to a token in a datacenter."""
     stored = StoredLinks(store)
     return effective_policies(token, role=stored.role, policy=stored.policy, datacenter=datacenter)

@@ -9,7 +9,12 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import PermissionDenied
-from pyconsul_agent.server.acl.catalog import allow_stored, judge_check, judge_node, judge_service
+from pyconsul_agent.server.acl.catalog import (
+    authorize_check,
+    authorize_node,
+    authorize_service,
+    authorize_stored_service,
+)
 from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -17,11 +22,11 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp, TxnServiceOp
 
 GET = "get"
-CHECKS = frozenset({"check-session", "check-index"})
-DELETES = frozenset({"delete", "delete-cas"})
+CHECK_VERBS = frozenset({"check-session", "check-index"})
+DELETE_VERBS = frozenset({"delete", "delete-cas"})
 
 
-class TxnJudge:
+class TxnAuthorizer:
     """Authorizes the operations of one transaction, in order."""
 
     def __init__(self, store: Store, authorizer: Authorizer, *, reworded: bool = False) -> None:
@@ -31,18 +36,18 @@ class TxnJudge:
         self._written: dict[bytes, NodeService] = {}
         """The services that earlier operations register, for which later operations may register checks."""
 
-    def judge(self, op: TxnOp) -> None:
+    def authorize(self, op: TxnOp) -> None:
         """Authorize one write operation. Reads are handled by `hides`.
 
         Raises PermissionDenied, or RPCError if a health check refers to an unknown service.
         """
         if op.kv is not None:
             require_allowed(
-                self._may_key(op.kv), "key:read" if op.kv.verb in CHECKS else "key:write", op.kv.dir_ent.key
+                self._may_key(op.kv), "key:read" if op.kv.verb in CHECK_VERBS else "key:write", op.kv.dir_ent.key
             )
         elif op.node is not None:
             if op.node.verb != GET:
-                judge_node(self._store, self._by, op.node.node.node, op.node.node.id)
+                authorize_node(self._store, self._by, op.node.node.node, op.node.node.id)
         elif op.service is not None:
             if op.service.verb != GET:
                 self._judge_service(op.service)
@@ -86,28 +91,32 @@ class TxnJudge:
 
     def _judge_service(self, op: TxnServiceOp) -> None:
         key = service_key(op.node, op.service.id)
-        if op.verb in DELETES:
+        if op.verb in DELETE_VERBS:
             known = self._store.tables.services.get(key)
-            allow_stored(self._by, op.service.service if known is None else known.service.service, op.service.id)
+            authorize_stored_service(
+                self._by, op.service.service if known is None else known.service.service, op.service.id
+            )
         else:
-            judge_service(self._store, self._by, op.node, op.service)
+            authorize_service(self._store, self._by, op.node, op.service)
             self._written[key] = op.service
 
     def _judge_check(self, op: TxnCheckOp) -> None:
         check = op.check
-        if op.verb in DELETES:
+        if op.verb in DELETE_VERBS:
             # Authorize against the stored check, regardless of what the request claims.
             known = self._store.tables.checks.get(check_key(check.node, check.check_id))
             if known is not None and known.service_name:
-                allow_stored(self._by, known.service_name)
+                authorize_stored_service(self._by, known.service_name)
             else:
-                judge_node(self._store, self._by, check.node, "")
+                authorize_node(self._store, self._by, check.node, "")
         else:
             key = service_key(check.node, check.service_id)
             service = self._written.get(key)
             if check.service_id and service is None and self._store.tables.services.get(key) is None:
-                allow_stored(self._by, check.service_name, check.service_name)  # report a missing permission first
+                authorize_stored_service(
+                    self._by, check.service_name, check.service_name
+                )  # report a missing permission first
                 # The caller may write any service, so let the state machine check whether this one exists.
                 if self._by.service_write_all():
                     service = NodeService(id=check.service_id, service=check.service_name)
-            judge_check(self._store, self._by, check, service, reworded=self._reworded)
+            authorize_check(self._store, self._by, check, service, reworded=self._reworded)

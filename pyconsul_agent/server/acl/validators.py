@@ -35,7 +35,7 @@ class Validator(Protocol):
     def blank(self) -> Identity:
         """An identity with the field names that every login provides, but without values."""
 
-    async def prove(self) -> None:
+    async def check_provider(self) -> None:
         """Test the external services that the configuration refers to. Raises ValueError or NetError."""
 
     async def login(self, credential: str) -> Identity:
@@ -56,7 +56,7 @@ class Validators:
             return KubernetesValidator(jwt.decode_config(KubernetesConfig, method.config), self._web)
         return JWTValidator(jwt.decode_config(JWTConfig, method.config), self._web, self._clock)
 
-    def of(self, method: ACLAuthMethod) -> Validator:
+    def for_method(self, method: ACLAuthMethod) -> Validator:
         """Return the cached validator for a stored auth method, creating it if needed. Raises RPCError."""
         known = self._kept.get(method.name)
         if known is not None and known[0] is method:
@@ -87,7 +87,7 @@ class JWTValidator:
         self._published = None if self._keys else PublishedKeys(config, web, clock)
         self.blank = jwt.empty_identity(config)
 
-    async def prove(self) -> None:
+    async def check_provider(self) -> None:
         """Verify that the provider's published keys, if any, can be fetched. Raises ValueError or NetError."""
         if self._published is not None:
             await self._published.keys(REFETCH_S)
@@ -200,7 +200,7 @@ class KubernetesValidator:
         self._web = web
         self.blank = kubernetes.identity(KubernetesFields().service_account)
 
-    async def prove(self) -> None:
+    async def check_provider(self) -> None:
         """Do nothing. As in Consul, the API server is not contacted until the first login."""
 
     async def login(self, credential: str) -> Identity:
@@ -228,7 +228,7 @@ class KubernetesValidator:
         )
 
 
-def checked_type(method: ACLAuthMethod) -> None:
+def check_method_type(method: ACLAuthMethod) -> None:
     """Raise RPCError for an unknown auth method type."""
     if method.type not in AUTH_METHODS:
         raise RPCError(Unsupported.AUTH_METHOD.refusal())

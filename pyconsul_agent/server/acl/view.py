@@ -260,7 +260,7 @@ class _Viewed:
         self.hidden_services = tables.hidden_services
 
 
-def view_of(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
+def filtered_store(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
     """Return the current store as seen with these permissions."""
     return store if rights is MANAGE else cast(Store, _Viewed(store, form(store.tables, rights)))
 
@@ -278,7 +278,7 @@ def sees_same_results(store: Store, rights: Authorizer, form: type[View], table:
         method, arguments, _ = recorded.reads[0]
         if method == "scan" and _reads_whole_tree(rights, *arguments):
             return True
-    return recorded.match(getattr(view_of(store, rights, form).tables, table))
+    return recorded.match(getattr(filtered_store(store, rights, form).tables, table))
 
 
 def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]) -> Callable[..., Steps[Any]]:
@@ -309,7 +309,7 @@ def on_view(
     """Wrap a query for `Blocking.run` so that each run reads a fresh view and reports whether rows were omitted."""
 
     def run(watch: WatchSet) -> ReplyT:
-        view = view_of(store, rights, form)
+        view = filtered_store(store, rights, form)
         reply = query(view, watch)
         if view is not store and has_hidden(view):
             fill(reply, results_filtered_by_acls=True)
@@ -335,7 +335,7 @@ def on_frozen_view(
         query, rights = _at_peer(peer, rights, query), MANAGE
 
     def steps(source: Store, watch: WatchSet) -> Steps[ReplyT]:
-        view = view_of(source, rights, form)
+        view = filtered_store(source, rights, form)
         reply = yield from query(view, watch)
         if view is not source and has_hidden(view):
             fill(reply, results_filtered_by_acls=True)

@@ -22,17 +22,17 @@ from pyconsul_agent.server.ca.certificates import (
     intermediate_is_due,
     is_issued_under,
     root_row,
-    signing_with,
+    with_intermediate,
 )
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.provider import KeyPair, Provider
 from pyconsul_agent.server.ca.settings import (
     DEFAULT_CONFIG,
-    LATER_DEFAULTS,
+    NEWER_DEFAULTS,
     CASettings,
-    decoded,
+    decode_settings,
     initial_configuration,
-    settings_of,
+    parse_settings,
     vault_settings,
 )
 from pyconsul_agent.server.ca.tables import CATables
@@ -64,7 +64,7 @@ class Authority:
         self._tables = tables
         self._primary = primary
         self._http = http
-        defaults = LATER_DEFAULTS if config.presented.extended_ca_defaults else {}
+        defaults = NEWER_DEFAULTS if config.presented.extended_ca_defaults else {}
         self._initial = lambda: initial_configuration(config.ca_provider, {**defaults, **config.ca_config}, env.files)
         self._own_block = config.ca_config
         self._vaults: deque[VaultAPI] = deque(maxlen=2)
@@ -84,7 +84,7 @@ class Authority:
             self._in_use = config, self._provider(config)
         return config, root, self._in_use[1]
 
-    async def settled(self) -> None:
+    async def wait_idle(self) -> None:
         """Wait until any change in progress has finished."""
         async with self._lock:
             return
@@ -153,7 +153,7 @@ class Authority:
                 raise RPCError(str(error)) from None
 
     def _provider(self, config: CAConfiguration) -> Provider:
-        settings, env = settings_of(config), self._env
+        settings, env = parse_settings(config), self._env
         if config.provider == "vault":
             return VaultProvider(settings, self._vault(settings), env.uuid, self.now, is_primary=not self._primary)
         return BuiltinProvider(settings, self._tables, env, self._worker)
@@ -186,7 +186,7 @@ class Authority:
         provider, stored, root = self._provider(wanted), self._tables.config(), self._tables.active_root()
         if stored is None or root is None or stored.provider != wanted.provider:
             return False
-        before, after = decoded(stored), provider.settings
+        before, after = decode_settings(stored), provider.settings
         # compat: in Consul 1.10, changing the key type updates the stored configuration but does not rotate the key.
         same_kind = after.key_kind == before.key_kind
         if self._primary is None and provider.root_signs_leaves:
@@ -216,7 +216,7 @@ class Authority:
             intermediate_cert=intermediate,
         )
         retired = [self._retired(each) for each in known if each.id != root.id]
-        await self._tables.exchange(index, (*retired, signing_with(root, intermediate)), config, key)
+        await self._tables.replace_ca(index, (*retired, with_intermediate(root, intermediate)), config, key)
         if old is not None:
             done = "CA signing key renewed" if old.id == root.id else "CA rotated to new root"
             self._log.info(f"{done} under provider", provider=config.provider)

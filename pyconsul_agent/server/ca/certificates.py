@@ -41,7 +41,7 @@ def ca_name(provider: str, trust_domain: str, uuid: str, *, is_root: bool) -> st
     return f"{'pri' if is_root else 'sec'}-{uuid[:8]}.{provider}.ca.{trust_domain[:8]}.consul"
 
 
-def refuse_weak(key: CertificatePublicKeyTypes) -> None:
+def check_key_strength(key: CertificatePublicKeyTypes) -> None:
     """Raise ValueError for an RSA key that is too short."""
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
         raise ValueError(f"an RSA key must have at least {RSA_BITS_MIN} bits")
@@ -148,7 +148,7 @@ def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
     root = issuing.load_certificate(text)
     key = root.public_key()
     check_ca(root, "root", now)
-    refuse_weak(key)
+    check_key_strength(key)
     if not isinstance(key, rsa.RSAPublicKey | ec.EllipticCurvePublicKey):
         raise ValueError("the key of the root certificate must be either 'ec' or 'rsa'")
     return CARoot(
@@ -166,7 +166,7 @@ def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
     )
 
 
-def signing_with(root: CARoot, intermediate: str) -> CARoot:
+def with_intermediate(root: CARoot, intermediate: str) -> CARoot:
     """Return the root row with `intermediate` as its signer, or the root itself if `intermediate` is empty.
 
     Earlier intermediates are dropped, except for cross-signed roots.
@@ -192,7 +192,7 @@ def intermediate_is_due(root: CARoot, now: int) -> bool:
     return 2 * now >= sum(intermediate_validity(root))
 
 
-def issued(text: str, identity: Identity, root: CARoot, index: int) -> IssuedCert:
+def issued_cert_reply(text: str, identity: Identity, root: CARoot, index: int) -> IssuedCert:
     """Build the reply for an issued leaf. The intermediates follow it in the PEM, nearest first."""
     leaf = x509.load_pem_x509_certificate(text.encode())
     serial = leaf.serial_number

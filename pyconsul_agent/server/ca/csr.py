@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.certificates import HOST
 from pyconsul_agent.record import Record
-from pyconsul_agent.server.ca.certificates import refuse_weak
+from pyconsul_agent.server.ca.certificates import check_key_strength
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.spiffe import Identity, parse_requested
 
@@ -65,7 +65,7 @@ def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralN
         raise ValueError("CSR is malformed") from None
     if not signed:
         raise ValueError("CSR has an invalid signature")
-    refuse_weak(key)
+    check_key_strength(key)
     uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
     if len(uris) != 1:
         raise ValueError(f"CSR SAN contains an invalid number of URIs: {len(uris)}")

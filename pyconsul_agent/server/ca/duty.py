@@ -13,11 +13,11 @@ from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clocks
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.protocols import HTTPCall, Remote
+from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration
@@ -26,7 +26,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta
 
 if TYPE_CHECKING:
     from pyconsul_agent.server.ca.authority import Authority
-    from pyconsul_agent.server.ca.signing import Signing
+    from pyconsul_agent.server.ca.signing import CSRSigner
 
 RETRY_FIRST_S, RETRY_MAX_S = 2.0, 256.0
 REPLICATION_WAIT_S = 5.0
@@ -43,7 +43,9 @@ CREDENTIALS_FAILED = "Failed to renew the Connect CA provider's token"
 class CADuty:
     """The leader duty for the CA. It exists only while Connect is enabled."""
 
-    def __init__(self, core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None = None) -> None:
+    def __init__(
+        self, core: Core, blocking: BlockingQueries, remote: RemoteCaller, http: HTTPCall | None = None
+    ) -> None:
         self._core = core
         self._blocking = blocking
         self._remote = remote
@@ -66,11 +68,11 @@ class CADuty:
         return Authority(self._tables, self._primary, self._http, core.config, core.env, self._log, agreed.now_ns)
 
     @cached_property
-    def signing(self) -> Signing:
+    def signing(self) -> CSRSigner:
         """The component that signs CSRs."""
-        from pyconsul_agent.server.ca.signing import Signing
+        from pyconsul_agent.server.ca.signing import CSRSigner
 
-        return Signing(self.authority, self._tables, self._core.config, self._core.tls.server_name)
+        return CSRSigner(self.authority, self._tables, self._core.config, self._core.tls.server_name)
 
     async def ensure(self) -> None:
         """Create the CA if it does not exist yet. Call this before a request that needs it. Raises RPCError."""

@@ -22,7 +22,7 @@ class SigningLimiter:
         self._ended = asyncio.Event()
 
     @asynccontextmanager
-    async def turn(self, per_second: float, concurrent: int) -> AsyncIterator[None]:
+    async def wait_turn(self, per_second: float, concurrent: int) -> AsyncIterator[None]:
         """Wait for a turn to sign. A limit of 0 is disabled. Raises RPCError if the wait would exceed `WAIT_MAX_S`."""
         if per_second > 0:
             await self._pace(1 / per_second)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.errors import Refused, RPCError
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS, CONNECT_CA_SIGN_INTERMEDIATE
@@ -15,7 +15,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 class PrimaryCA:
     """A client for the primary datacenter's CA. `token` returns the replication token. Methods raise RPCError."""
 
-    def __init__(self, remote: Remote, datacenter: str, token: Callable[[], str]) -> None:
+    def __init__(self, remote: RemoteCaller, datacenter: str, token: Callable[[], str]) -> None:
         self._remote = remote
         self._datacenter = datacenter
         self._token = token

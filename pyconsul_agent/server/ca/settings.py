@@ -50,7 +50,7 @@ STORED_NAMES = (
 )
 NO_ADDRESS = "must provide a Vault Address (or VAULT_ADDR) that starts with http:// or https://"
 DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
-LATER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
+NEWER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
 FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
 """Maps each `connect.ca_config` key that specifies a file to the key under which the file's content is stored."""
 VAULT_VARIABLES = {
@@ -158,18 +158,18 @@ def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]
     config = {names.get(_folded(key), key): value for key, value in block.items()}
     try:
         _cluster_id(block)
-        settings_of(CAConfiguration(provider=provider, config=config))
+        parse_settings(CAConfiguration(provider=provider, config=config))
     except (RPCError, ValueError) as error:
         lines.append(f"connect: no CA can be created with these settings: {' '.join(str(error).split())}")
     return lines
 
 
-def decoded(config: CAConfiguration) -> CASettings:
+def decode_settings(config: CAConfiguration) -> CASettings:
     """Decode the settings without validation, which a configuration stored by Consul may fail. Raises ValueError."""
     return mapstructure.decode(CASettings, dict(config.config or {}))[0]
 
 
-def settings_of(config: CAConfiguration) -> CASettings:
+def parse_settings(config: CAConfiguration) -> CASettings:
     """Decode and validate the settings. Raises RPCError for an unsupported provider or invalid values."""
     if config.provider == "aws-pca":
         raise RPCError(Unsupported.CA_PROVIDER.refusal(quote(config.provider)))
@@ -184,7 +184,7 @@ def settings_of(config: CAConfiguration) -> CASettings:
                 )
             if config.provider == "vault" and value and _folded(key) in NOT_FOR_VAULT:
                 raise ValueError(Unsupported.VAULT_KEY.refusal(key))
-        settings = decoded(config)
+        settings = decode_settings(config)
         _validate(settings)
         if config.provider == "vault":
             _validate_vault(settings)

@@ -9,7 +9,7 @@ from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.ca.authority import Authority
-from pyconsul_agent.server.ca.certificates import check_intermediate, issued
+from pyconsul_agent.server.ca.certificates import check_intermediate, issued_cert_reply
 from pyconsul_agent.server.ca.csr import SigningRequest, read_request
 from pyconsul_agent.server.ca.limits import SigningLimiter
 from pyconsul_agent.server.ca.tables import CATables
@@ -18,7 +18,7 @@ from pyconsul_agent.structs.connect_ca import CARoot, IssuedCert, trust_domain
 from pyconsul_agent.wire.spiffe import SERVER
 
 
-class Signing:
+class CSRSigner:
     """Signs CSRs. `server_name` returns the TLS name of a datacenter's servers. Methods raise RPCError."""
 
     def __init__(
@@ -32,21 +32,21 @@ class Signing:
         self._limiter = SigningLimiter()
         self._pacer = Pacer()
 
-    async def leaf(self, csr: str, who: ResolvedToken) -> IssuedCert:
+    async def sign_leaf(self, csr: str, caller: ResolvedToken) -> IssuedCert:
         """Issue a leaf certificate for a service or an agent."""
         await self._pacer.wait_turn()
         config, _, provider = self._authority.active()
         try:
-            request = self._admitted(read_request(csr, self._server_name), who, trust_domain(config.cluster_id))
-            async with self._limiter.turn(provider.settings.max_per_second, provider.settings.max_concurrent):
+            request = self._admitted(read_request(csr, self._server_name), caller, trust_domain(config.cluster_id))
+            async with self._limiter.wait_turn(provider.settings.max_per_second, provider.settings.max_concurrent):
                 root, leaf = await self._signed(request)
         except ValueError as error:
             raise RPCError(str(error)) from None
         index = await self._tables.count_leaf(self._datacenter)
         await self._pacer.wait_turn()
-        return issued(leaf, request.identity, root, index)
+        return issued_cert_reply(leaf, request.identity, root, index)
 
-    async def intermediate(self, csr: str) -> str:
+    async def sign_intermediate(self, csr: str) -> str:
         """Issue an intermediate certificate for another datacenter's CA."""
         if not self._is_primary:
             raise RPCError("not the primary datacenter")
@@ -65,13 +65,13 @@ class Signing:
             try:
                 return root, await provider.sign_leaf(root, request)
             except ValueError:
-                await self._authority.settled()
+                await self._authority.wait_idle()
                 if self._tables.active_root() is root:
                     raise
 
-    def _admitted(self, request: SigningRequest, who: ResolvedToken, domain: str) -> SigningRequest:
+    def _admitted(self, request: SigningRequest, caller: ResolvedToken, domain: str) -> SigningRequest:
         """Authorize a request. An agent's trust domain is replaced, because the agent cannot know it yet."""
-        named, rights = request.identity, who.authorizer
+        named, rights = request.identity, caller.authorizer
         if named.role:
             if not (rights.acl_write() if named.role == SERVER else rights.mesh_write()):
                 raise PermissionDenied(lacks="acl:write" if named.role == SERVER else "mesh:write")
@@ -84,7 +84,7 @@ class Signing:
             raise RPCError("CSR SAN contains a name that is reserved for servers")
         # compat: Consul 1.10 never checks an agent's datacenter. The check matters with ACLs, because permissions in
         # this datacenter do not cover nodes in another.
-        if named.datacenter != self._datacenter and not (named.is_agent and who is UNRESTRICTED):
+        if named.datacenter != self._datacenter and not (named.is_agent and caller is UNRESTRICTED):
             raise RPCError(
                 f"SPIFFE ID in CSR from a different datacenter: {named.datacenter}, we are {self._datacenter}"
             )

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.connect_ca import (
     CARoot,
 )
 
-CHANGED = "the CA was modified concurrently, try again"
+CONCURRENT_CHANGE_ERROR = "the CA was modified concurrently, try again"
 
 
 class CATables:
@@ -76,13 +76,13 @@ class CATables:
         request = CALeafRequest(op="increment-index", datacenter=datacenter)
         return int(await propose(self._proposer, CommandType.CONNECT_CA_LEAF, request))
 
-    async def exchange(
+    async def replace_ca(
         self, index: int, roots: Sequence[CARoot], config: CAConfiguration, key: CAConsulProviderState
     ) -> None:
         """Replace roots, configuration and key (which may be empty), unless they have changed since they were read."""
         await self.barrier()  # another server may have been leader while the key was generated
         if self.roots()[0] != index or (self.config() or CAConfiguration()).modify_index != config.modify_index:
-            raise RPCError(CHANGED)
+            raise RPCError(CONCURRENT_CHANGE_ERROR)
         obsolete = {row.id for row in self._store.tables.ca_provider.scan()}
         # Generated keys share one ID, so the new key is stored in a temporary row while the old one may be in use.
         first_id = f"pending-{index}" if key.id in obsolete else key.id
@@ -99,7 +99,7 @@ class CATables:
         """Commit one command."""
         result = await propose(self._proposer, CommandType.CONNECT_CA, request)
         if result is False:
-            raise RPCError(CHANGED)
+            raise RPCError(CONCURRENT_CHANGE_ERROR)
         return result
 
     async def barrier(self) -> None:

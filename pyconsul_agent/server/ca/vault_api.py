@@ -15,12 +15,12 @@ from pyconsul_agent.env.pem import read_pem
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, load_outgoing_tls
 from pyconsul_agent.errors import ConfigError, NetError, RPCError
 from pyconsul_agent.server.ca.settings import CASettings
-from pyconsul_agent.server.ca.vault_login import Refusals, auth_method
+from pyconsul_agent.server.ca.vault_login import LoginFailures, auth_method
 from pyconsul_agent.server.protocols import HTTPCall
 
 ERROR_CHARS_MAX = 400
 FORBIDDEN = 403
-REFUSED = (400, 401, FORBIDDEN)
+REJECTED_STATUSES = (400, 401, FORBIDDEN)
 """The HTTP statuses that Vault returns for a login with invalid credentials."""
 LOGIN_PAUSE_S = 5.0
 """The minimum time between logins. If a newer token is rejected, its policies are at fault and a login cannot help."""
@@ -29,7 +29,7 @@ FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S = 1.0, 15.0
 """The bounds of the backoff after a login that failed for a reason other than its credentials."""
 USERS_KEPT_MAX = 16
 
-RefusalsByUser = BoundedCache[tuple[str, ...], Refusals]
+RefusalsByUser = BoundedCache[tuple[str, ...], LoginFailures]
 """Rejected logins, keyed by Vault's address, the namespace, the login path and the role ID."""
 
 
@@ -113,7 +113,7 @@ class VaultAPI:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
         body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
         user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
-        refusals = self._refusals.use(user) or self._refusals.put(user, Refusals(kind))
+        refusals = self._refusals.use(user) or self._refusals.put(user, LoginFailures(kind))
         if (wait_s := refusals.wait_s(body, now())) > 0:
             raise RPCError(f"not retrying this login for another {math.ceil(wait_s)} s; last error: {refusals.reason}")
         if now() < self._retry_at:
@@ -125,7 +125,7 @@ class VaultAPI:
             if not isinstance(token, str) or not token:
                 raise RPCError(f"Vault: the response from {path} has no token")
         except RPCError as error:
-            if status in REFUSED:
+            if status in REJECTED_STATUSES:
                 refusals.add(body, str(error), now())
             else:
                 self._retry_at = now() + backoff_s(self._failures, FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S)

@@ -20,7 +20,7 @@ FILE_PARAMETERS = {
     "kubernetes": {"token_path": "jwt"},
 }
 """For each auth method type, maps the parameters that specify a file to the login fields that the files fill."""
-REQUIRED = {
+REQUIRED_PARAMS = {
     "approle": ("role_id",),
     "jwt": ("role", "jwt"),
     "kubernetes": ("role",),
@@ -32,7 +32,7 @@ REQUIRED = {
     "userpass": ("username",),
 }
 """The required login fields for each supported auth method type. They can be set directly or read from a file."""
-LOCKING = ("approle", "ldap", "userpass")
+LOCKOUT_METHODS = ("approle", "ldap", "userpass")
 """The auth method types with user lockout.
 
 By default, Vault locks a user out after five failed logins, and resets the count after 15 minutes.
@@ -71,7 +71,7 @@ class AuthMethod(Record):
         """
         body = {key: value for key, value in self.params.items() if key not in FILE_PARAMETERS.get(self.type, ())}
         body |= {name: text for name, path in self.files.items() if (text := read(path).strip())}
-        user = f"/{quote(str(body['username']), safe='')}" if "username" in REQUIRED[self.type] else ""
+        user = f"/{quote(str(body['username']), safe='')}" if "username" in REQUIRED_PARAMS[self.type] else ""
         return f"auth/{self.mount_path}/login{user}", body
 
 
@@ -83,13 +83,13 @@ def auth_method(given: object) -> AuthMethod | None:
     if unknown := found.keys() - {"type", "mountpath", "params"}:
         raise ValueError(f"AuthMethod has an unknown key {min(unknown)}")
     kind = str(found.get("type") or "")
-    if kind not in REQUIRED:
+    if kind not in REQUIRED_PARAMS:
         raise ValueError(Unsupported.VAULT_LOGIN.refusal(kind))
     mount = str(found.get("mountpath") or kind).strip("/")
     if not re.fullmatch(r"\w[\w./-]*", mount, re.ASCII):
         raise ValueError("AuthMethod.MountPath is not a valid path")
     method = AuthMethod(kind, mount, _block(found.get("params") or {}, "Params of AuthMethod"))
-    for name in REQUIRED[kind]:
+    for name in REQUIRED_PARAMS[kind]:
         if not method.params.get(name) and name not in method.files:
             ways = [name, *(key for key, filled in FILE_PARAMETERS.get(kind, {}).items() if filled == name)]
             raise ValueError(f"the auth method {kind} needs the parameter {' or '.join(ways)}")
@@ -118,11 +118,11 @@ def _block(value: object, name: str) -> Mapping[str, Any]:
     return value
 
 
-class Refusals:
+class LoginFailures:
     """Tracks one user's consecutive rejected logins, and how long the next attempt must wait because of them."""
 
     def __init__(self, kind: str) -> None:
-        self._locks = kind in LOCKING
+        self._locks = kind in LOCKOUT_METHODS
         self._count = 0
         self._last_at = float("-inf")
         self._body = b""

@@ -11,12 +11,12 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.acl.catalog import judge_deregistration, judge_registration
+from pyconsul_agent.server.acl.catalog import authorize_deregistration, authorize_registration
 from pyconsul_agent.server.acl.view import NameView, View
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import DistanceSorter, check_filter, filtered, node_id_problem, propose
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.external_nodes import check_storable, with_external_markers
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
+from pyconsul_agent.server.endpoints.shared import DistanceSorter, check_filter, filter_rows, node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import catalog, gateway, imports, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state.keys import service_key
@@ -69,7 +69,7 @@ def check_node(name: str, node_id: str) -> None:
             raise RPCError(f"Bad node ID: {problem}")
 
 
-def checked_service(service: NodeService, *, reworded: bool = False) -> NodeService:
+def validate_service(service: NodeService, *, reworded: bool = False) -> NodeService:
     """Validate the service, and return it with its ID and default port filled in. Raises RPCError."""
     if service.ports:
         if problem := ports_problem(service.ports, service.port):
@@ -118,7 +118,7 @@ def _is_any_address(text: str) -> bool:
         return False
 
 
-def checked_check(check: HealthCheck) -> HealthCheck:
+def validate_check(check: HealthCheck) -> HealthCheck:
     """Validate the check, and return it with its ID and type filled in. Raises RPCError."""
     if problem := catalog_expectation_problem(check):
         raise RPCError(problem)
@@ -150,16 +150,16 @@ def check_type(check: HealthCheck) -> str:
     return "h2ping" if definition.h2ping and definition.interval > 0 else ""
 
 
-def checked_registration(request: RegisterRequest, *, reworded: bool = False) -> RegisterRequest:
+def validate_registration(request: RegisterRequest, *, reworded: bool = False) -> RegisterRequest:
     """Validate the request, and return it normalized for the log. Raises RPCError."""
     if imports.peers_named(request):
         raise RPCError(IMPORTS_ARE_READ_ONLY)
     check_node(request.node, request.id)
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
-    service = None if request.service is None else checked_service(request.service, reworded=reworded)
+    service = None if request.service is None else validate_service(request.service, reworded=reworded)
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
-    done = tuple(checked_check(check if check.node else replace(check, node=request.node)) for check in checks)
+    done = tuple(validate_check(check if check.node else replace(check, node=request.node)) for check in checks)
     for check in done:
         if check.node != request.node and fold(check.node) == fold(request.node):  # later versions would apply it
             raise RPCError(f'check node "{check.node}" does not match node "{request.node}"')
@@ -182,14 +182,14 @@ def blocking_checks(store: Store, gate: VersionGate, node: str, service_id: str)
     return checks if checks and gate.own_refusal("") else []
 
 
-class Catalog(StoreFamily):
+class Catalog(StoreService):
     """The `Catalog` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         near: DistanceSorter,
         datacenters: Callable[[], list[str]],
         gate: VersionGate = REFERENCE_GATE,
@@ -200,35 +200,35 @@ class Catalog(StoreFamily):
         self._near = near
         self._datacenters = datacenters
 
-    @serves(methods.CATALOG_REGISTER)
-    async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
+    @rpc_handler(methods.CATALOG_REGISTER)
+    async def register(self, request: RegisterRequest, *, caller: ResolvedToken) -> Empty:
         """Register a node, together with the service and checks in the request."""
         given = (*(request.checks or ()), *((request.check,) if request.check else ()))
         reworded = self._gate.presented.reworded_registration_errors
-        request = checked_registration(as_presented(request, self._gate), reworded=reworded)
-        if (meta := with_marks(self._store, request.node, request.node_meta)) is not request.node_meta:
+        request = validate_registration(as_presented(request, self._gate), reworded=reworded)
+        if (meta := with_external_markers(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
             check_native_port(self._store, self._gate, request.node, request.service)
-        if who is not UNRESTRICTED or self._gate.presented.validates_checks_without_acls:
-            request = judge_registration(self._store, who.authorizer, request, reworded=reworded)
+        if caller is not UNRESTRICTED or self._gate.presented.validates_checks_without_acls:
+            request = authorize_registration(self._store, caller.authorizer, request, reworded=reworded)
         if self._gate.presented.check_service_id_is_case_sensitive:
             _check_spelling(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
-        refuse_unstored(self._store, self._gate, request.node, None if request.skip_node_update else meta, given)
+        check_storable(self._store, self._gate, request.node, None if request.skip_node_update else meta, given)
         await propose(self._proposer, CommandType.REGISTER, request)
         return Empty()
 
-    @serves(methods.CATALOG_DEREGISTER)
-    async def deregister(self, request: DeregisterRequest, *, who: ResolvedToken) -> Empty:
+    @rpc_handler(methods.CATALOG_DEREGISTER)
+    async def deregister(self, request: DeregisterRequest, *, caller: ResolvedToken) -> Empty:
         """Deregister a service, a check or a node. It is not an error if it does not exist."""
         if not request.node:
             raise RPCError("Must provide node")
         if request.peer_name:
             raise RPCError(IMPORTS_ARE_READ_ONLY)
-        judge_deregistration(
-            self._store, who.authorizer, request, reworded=self._gate.presented.reworded_registration_errors
+        authorize_deregistration(
+            self._store, caller.authorizer, request, reworded=self._gate.presented.reworded_registration_errors
         )
         for check in blocking_checks(self._store, self._gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
@@ -236,27 +236,27 @@ class Catalog(StoreFamily):
         await propose(self._proposer, CommandType.DEREGISTER, request)
         return Empty()
 
-    @serves(methods.CATALOG_LIST_DATACENTERS)
+    @rpc_handler(methods.CATALOG_LIST_DATACENTERS)
     async def list_datacenters(self, request: DatacentersRequest) -> list[str]:
         """List the known datacenters, nearest first."""
         return self._datacenters()
 
-    @queries(methods.CATALOG_LIST_NODES, View, cached=True)
+    @query_handler(methods.CATALOG_LIST_NODES, View, cached=True)
     def list_nodes(
-        self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedNodes]:
         """List the nodes, sorted by name or by distance."""
         index, rows = catalog.list_nodes(store, watch, request.node_meta_filters)
         if self._gate.presented.node_indexes:  # in these versions, service changes also advance the node index
             index = max(index, store.index(catalog.SERVICES))
-        rows = self._near.sort(request.source, rows, lambda node: node.node, who.authorizer)
-        return IndexedNodes(index=index, nodes=(yield from filtered(request.filter, Node, rows)))
+        rows = self._near.sort(request.source, rows, lambda node: node.node, caller.authorizer)
+        return IndexedNodes(index=index, nodes=(yield from filter_rows(request.filter, Node, rows)))
 
-    @serves(methods.CATALOG_LIST_SERVICES)
-    def list_services(self, request: DCSpecificRequest, *, who: ResolvedToken) -> Read[IndexedServices]:
+    @rpc_handler(methods.CATALOG_LIST_SERVICES)
+    def list_services(self, request: DCSpecificRequest, *, caller: ResolvedToken) -> Read[IndexedServices]:
         """List the service names with all their tags. compat: 1.10 ignores a filter here."""
         if request.filter and self._gate.presented.filters_service_names:
-            return self._filtered_services(request, who.authorizer)
+            return self._filtered_services(request, caller.authorizer)
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedServices]:
             index, services = yield from catalog.list_services(store, watch, request.node_meta_filters)
@@ -264,7 +264,7 @@ class Catalog(StoreFamily):
 
         form = View if request.node_meta_filters else NameView
         return self._blocking.run(
-            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, who.authorizer, query, form)
+            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, caller.authorizer, query, form)
         )
 
     def _filtered_services(self, request: DCSpecificRequest, rights: Authorizer) -> Read[IndexedServices]:
@@ -272,7 +272,7 @@ class Catalog(StoreFamily):
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedServices]:
             index, rows = yield from catalog.all_instances(store, watch, request.node_meta_filters)
-            kept = yield from filtered(request.filter, ServiceNode, rows)
+            kept = yield from filter_rows(request.filter, ServiceNode, rows)
             services = yield from catalog.tags_by_name(kept or (), lambda row: (row.service_name, row.service_tags))
             return IndexedServices(index=index, services=services)
 
@@ -280,15 +280,15 @@ class Catalog(StoreFamily):
             request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, rights, query)
         )
 
-    @queries(methods.CATALOG_SERVICE_LIST, NameView)
+    @query_handler(methods.CATALOG_SERVICE_LIST, NameView)
     def service_list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedServiceList]:
         """List the service names."""
         index, names = yield from catalog.service_names(store, watch)
         return IndexedServiceList(index=index, services=tuple(names) or None)
 
-    @queries(methods.CATALOG_SERVICE_NODES, View, cached=True)
+    @query_handler(methods.CATALOG_SERVICE_NODES, View, cached=True)
     def service_nodes(
-        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedServiceNodes]:
         """List a service's instances, each joined with its node."""
         if not request.service_name and not request.service_address:
@@ -298,12 +298,12 @@ class Catalog(StoreFamily):
             index = merged_index(store, index)
             rows = yield from mapped(rows, lambda row: replace(row, service=merged(store, watch, row.service)))
         joined = yield from mapped(rows, partial(catalog.service_node, store))
-        joined = self._near.sort(request.source, joined, lambda row: row.node, who.authorizer)
+        joined = self._near.sort(request.source, joined, lambda row: row.node, caller.authorizer)
         return IndexedServiceNodes(
-            index=index, service_nodes=(yield from filtered(request.filter, ServiceNode, joined))
+            index=index, service_nodes=(yield from filter_rows(request.filter, ServiceNode, joined))
         )
 
-    @queries(methods.CATALOG_NODE_SERVICES, View, cached=True)
+    @query_handler(methods.CATALOG_NODE_SERVICES, View, cached=True)
     def node_services(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeServices]:
         """Return a node and its services, keyed by ID."""
         if not request.node:
@@ -312,12 +312,12 @@ class Catalog(StoreFamily):
         index, node, services = self._node(store, watch, request)
         if node is None:
             return IndexedNodeServices(index=index, node_services=None)
-        kept = (yield from filtered(request.filter, NodeService, services)) or ()
+        kept = (yield from filter_rows(request.filter, NodeService, services)) or ()
         return IndexedNodeServices(
             index=index, node_services=NodeServices(node=node, services={row.id: row for row in kept})
         )
 
-    @queries(methods.CATALOG_NODE_SERVICE_LIST, View, cached=True)
+    @query_handler(methods.CATALOG_NODE_SERVICE_LIST, View, cached=True)
     def node_service_list(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodeServiceList]:
@@ -331,7 +331,7 @@ class Catalog(StoreFamily):
         if request.merge_central_config:
             index = merged_index(store, index)
             services = [merged(store, watch, service) for service in services]
-        kept = yield from filtered(request.filter, NodeService, services)
+        kept = yield from filter_rows(request.filter, NodeService, services)
         return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
 
     def _node(
@@ -347,12 +347,12 @@ class Catalog(StoreFamily):
             index = max(index, store.index(node_index.EXTINCTION))
         return index, node, services
 
-    @serves(methods.CATALOG_VIRTUAL_IP)
+    @rpc_handler(methods.CATALOG_VIRTUAL_IP)
     async def virtual_ip(self, request: ServiceSpecificRequest) -> str:
         """Return a service's virtual IP, or an empty string if it has none."""
         return virtual_ip.address_of(self._store.tables, request.service_name, request.peer_name)
 
-    @queries(methods.CATALOG_GATEWAY_SERVICES, View)
+    @query_handler(methods.CATALOG_GATEWAY_SERVICES, View)
     def gateway_services(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedGatewayServices:

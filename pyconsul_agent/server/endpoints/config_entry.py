@@ -13,10 +13,10 @@ from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RaftError, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import EntryView
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import filtered, propose
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
+from pyconsul_agent.server.endpoints.shared import filter_rows, propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry, mixed_servers, service_config
 from pyconsul_agent.state.config_rules import checked, normalized
@@ -59,14 +59,14 @@ UPSERT, UPSERT_CAS, DELETE, DELETE_CAS = "upsert", "upsert-cas", "delete", "dele
 NOT_MIGRATED = "Intentions are read only while being upgraded to config entries"
 
 
-class ConfigEntries(StoreFamily):
+class ConfigEntries(StoreService):
     """The `ConfigEntry` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         *,
         prove: Callable[[], Awaitable[None]],
         connect_enabled: Callable[[], bool],
@@ -82,7 +82,7 @@ class ConfigEntries(StoreFamily):
         self._is_settled = True
         """False while the last write in a mixed cluster may still commit, although it was cancelled or failed."""
 
-    def _entry(self, request: ConfigEntryRequest, who: ResolvedToken) -> ConfigEntry:
+    def _entry(self, request: ConfigEntryRequest, caller: ResolvedToken) -> ConfigEntry:
         """Return the request's entry after checking that it may be written here. Raises RPCError."""
         if request.entry is None:
             raise RPCError("the request contains no config entry")
@@ -92,7 +92,7 @@ class ConfigEntries(StoreFamily):
         if kind not in REFERENCE_KINDS:
             self._require_stored(request.entry)
         _, known = config_entry.get(self._store, WatchSet(), kind, name_of(request.entry))
-        authorize_replacement(who.authorizer, request.entry, known)
+        authorize_replacement(caller.authorizer, request.entry, known)
         if kind == SERVICE_INTENTIONS:
             if not self._connect_enabled():
                 raise RPCError(CONNECT_DISABLED)
@@ -100,13 +100,13 @@ class ConfigEntries(StoreFamily):
                 raise RPCError(NOT_MIGRATED)
         return config_entry.as_stored(request.entry)
 
-    @serves(methods.CONFIG_ENTRY_APPLY)
-    async def apply(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> bool:
+    @rpc_handler(methods.CONFIG_ENTRY_APPLY)
+    async def apply(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> bool:
         """Store an entry. With `upsert-cas`, the stored ModifyIndex must match the entry's.
 
         compat: an entry identical to the stored one is not written again, and its ModifyIndex is ignored (1.10.11).
         """
-        entry = self._checked(self._entry(request, who))
+        entry = self._checked(self._entry(request, caller))
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
         # A new leader may have replaced the entry without this server knowing. Skipping the write based on local state
         # alone would then acknowledge a value that is no longer stored.
@@ -181,7 +181,7 @@ class ConfigEntries(StoreFamily):
 
         return replace(entry, hash=of_value(config_entry.content(entry)))
 
-    def _shown(self, entry: ConfigEntry, watch: WatchSet, who: ResolvedToken) -> ConfigEntry:
+    def _shown(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
         """Return a stored entry as the caller may see it."""
         shown: Any = self._hashed(entry)
         if kind_of(entry) == INLINE_CERTIFICATE:
@@ -189,7 +189,7 @@ class ConfigEntries(StoreFamily):
 
             kinds = (API_GATEWAY, BOUND_API_GATEWAY)
             gateways = (each for kind in kinds for each in config_entry.by_kind(self._store, watch, kind)[1])
-            if not may_read_private_key(who.authorizer, name_of(entry), gateways):
+            if not may_read_private_key(caller.authorizer, name_of(entry), gateways):
                 shown = replace(shown, private_key=HIDDEN)
         return cast(ConfigEntry, shown)
 
@@ -205,10 +205,10 @@ class ConfigEntries(StoreFamily):
         await self._prove()
         return self._stored(entry)
 
-    @serves(methods.CONFIG_ENTRY_DELETE)
-    async def delete(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> ConfigEntryDeleteResponse:
+    @rpc_handler(methods.CONFIG_ENTRY_DELETE)
+    async def delete(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> ConfigEntryDeleteResponse:
         """Delete an entry by kind and name. It is not an error if it does not exist."""
-        entry = normalized(self._entry(request, who))
+        entry = normalized(self._entry(request, caller))
         op = DELETE_CAS if request.op == DELETE_CAS else DELETE
         if op == DELETE_CAS and (problem := self._gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)
@@ -216,18 +216,18 @@ class ConfigEntries(StoreFamily):
         _, left = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
         return ConfigEntryDeleteResponse(deleted=result is True or (op == DELETE_CAS and left is None))
 
-    @queries(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
+    @query_handler(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
     def get(
-        self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> ConfigEntryResponse:
         """Read one entry. The reply has no entry if it does not exist."""
         _refuse_unknown(request.kind)
         index, entry = config_entry.get(store, watch, request.kind, request.name)
-        return ConfigEntryResponse(index=index, entry=entry and self._shown(entry, watch, who))
+        return ConfigEntryResponse(index=index, entry=entry and self._shown(entry, watch, caller))
 
-    @queries(methods.CONFIG_ENTRY_LIST, EntryView)
+    @query_handler(methods.CONFIG_ENTRY_LIST, EntryView)
     def list(
-        self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedConfigEntries:
         """List the entries of one kind, or of all kinds if none is given."""
         if request.kind:
@@ -236,26 +236,26 @@ class ConfigEntries(StoreFamily):
         if expression and request.kind != SERVICE_DEFAULTS:
             raise RPCError(f"filtering not supported for config entry kind={request.kind}")
         index, rows = config_entry.by_kind(store, watch, request.kind)
-        kept = whole(filtered(expression, ServiceConfigEntry, rows)) or ()
+        kept = whole(filter_rows(expression, ServiceConfigEntry, rows)) or ()
         return IndexedConfigEntries(
-            index=index, kind=request.kind, entries=tuple(self._shown(row, watch, who) for row in kept)
+            index=index, kind=request.kind, entries=tuple(self._shown(row, watch, caller) for row in kept)
         )
 
-    @queries(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
+    @query_handler(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
     def list_all(
-        self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedGenericConfigEntries:
         """List the entries of several kinds, by default those of Consul 1.10. An unknown kind has no entries."""
         wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
-        kept = tuple(self._shown(row, watch, who) for row in rows if kind_of(row) in wanted)
+        kept = tuple(self._shown(row, watch, caller) for row in rows if kind_of(row) in wanted)
         if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
             from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
             kept = tuple(map(entry_for_earlier_agents, kept))
         return IndexedGenericConfigEntries(index=index, entries=kept)
 
-    @serves(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
+    @rpc_handler(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
     async def resolve_service_config(self, request: ServiceConfigRequest) -> ServiceConfigResponse:
         """Resolve the central configuration that applies to a service's proxy."""
         return await self._blocking.run(request, lambda watch: service_config.resolve(self._store, watch, request))

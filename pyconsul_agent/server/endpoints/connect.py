@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
 from pyconsul_agent.state import config_entry, connect_ca
 from pyconsul_agent.state.discovery_chain import Evaluation
 from pyconsul_agent.state.store import Store
@@ -44,15 +44,17 @@ def _enabled(ca: CADuty | None) -> CADuty:
     return ca
 
 
-class DiscoveryChains(StoreFamily):
+class DiscoveryChains(StoreService):
     """Compiles a service's discovery chain on request."""
 
-    def __init__(self, store: Store, blocking: Blocking, *, datacenter: str, ca: Callable[[], CADuty | None]) -> None:
+    def __init__(
+        self, store: Store, blocking: BlockingQueries, *, datacenter: str, ca: Callable[[], CADuty | None]
+    ) -> None:
         super().__init__(store, blocking)
         self._datacenter = datacenter
         self._ca = ca
 
-    @serves(methods.DISCOVERY_CHAIN_GET)
+    @rpc_handler(methods.DISCOVERY_CHAIN_GET)
     async def get(self, request: DiscoveryChainRequest) -> DiscoveryChainResponse:
         """Return a service's compiled discovery chain."""
         await _enabled(self._ca()).ensure()
@@ -82,14 +84,14 @@ class DiscoveryChains(StoreFamily):
         return await self._blocking.run(request, query)
 
 
-class ConnectCA(StoreFamily):
+class ConnectCA(StoreService):
     """The `ConnectCA` endpoints. `ca` returns None while Connect is disabled."""
 
-    def __init__(self, store: Store, blocking: Blocking, *, ca: Callable[[], CADuty | None]) -> None:
+    def __init__(self, store: Store, blocking: BlockingQueries, *, ca: Callable[[], CADuty | None]) -> None:
         super().__init__(store, blocking)
         self._ca = ca
 
-    @serves(methods.CONNECT_CA_ROOTS)
+    @rpc_handler(methods.CONNECT_CA_ROOTS)
     async def roots(self, request: DCSpecificRequest) -> IndexedCARoots:
         """List the CA roots, without their private keys."""
         await _enabled(self._ca()).ensure()
@@ -106,7 +108,7 @@ class ConnectCA(StoreFamily):
 
         return await self._blocking.run(request, query)
 
-    @serves(methods.CONNECT_CA_CONFIGURATION_GET)
+    @rpc_handler(methods.CONNECT_CA_CONFIGURATION_GET)
     async def configuration(self, request: DCSpecificRequest) -> CAConfiguration:
         """Return the CA's configuration."""
         await _enabled(self._ca()).ensure()
@@ -115,25 +117,25 @@ class ConnectCA(StoreFamily):
             raise RPCError(NO_CA_CONFIG)
         return config
 
-    @serves(methods.CONNECT_CA_CONFIGURATION_SET)
+    @rpc_handler(methods.CONNECT_CA_CONFIGURATION_SET)
     async def set_configuration(self, request: CARequest) -> Empty:
         """Replace the configuration, which may rotate the root."""
         await _enabled(self._ca()).authority.configure(request.config or CAConfiguration())
         return Empty()
 
-    @serves(methods.CONNECT_CA_SIGN)
-    async def sign(self, request: CASignRequest, *, who: ResolvedToken) -> IssuedCert:
+    @rpc_handler(methods.CONNECT_CA_SIGN)
+    async def sign(self, request: CASignRequest, *, caller: ResolvedToken) -> IssuedCert:
         """Sign a leaf certificate for a service or agent to which the caller has write access."""
         ca = _enabled(self._ca())
         await ca.ensure()
-        return await ca.signing.leaf(request.csr, who)
+        return await ca.signing.sign_leaf(request.csr, caller)
 
-    @serves(methods.CONNECT_CA_SIGN_INTERMEDIATE)
+    @rpc_handler(methods.CONNECT_CA_SIGN_INTERMEDIATE)
     async def sign_intermediate(self, request: CASignRequest) -> str:
         """Sign the intermediate certificate of a secondary datacenter's CA."""
         ca = _enabled(self._ca())
         await ca.ensure()
-        return await ca.signing.intermediate(request.csr)
+        return await ca.signing.sign_intermediate(request.csr)
 
 
 def _public(root: CARoot) -> CARoot:

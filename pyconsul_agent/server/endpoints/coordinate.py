@@ -8,8 +8,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import coordinate
@@ -32,14 +32,14 @@ BATCHES_MAX = 5
 PERIOD_S = 5.0
 
 
-class Coordinates(StoreFamily):
+class Coordinates(StoreService):
     """The `Coordinate` endpoints. The latest update per node and segment is batched, and any overflow is dropped."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         datacenters: Callable[[], list[DatacenterMap]],
         log: Log,
     ) -> None:
@@ -49,7 +49,7 @@ class Coordinates(StoreFamily):
         self._log = log
         self._pending: dict[tuple[str, str], Coordinate] = {}
 
-    @serves(methods.COORDINATE_UPDATE)
+    @rpc_handler(methods.COORDINATE_UPDATE)
     async def update(self, request: CoordinateUpdateRequest) -> Empty:
         """Queue a node's coordinate, and reply before it is written."""
         if not coordinate.is_valid(request.coord):
@@ -79,18 +79,18 @@ class Coordinates(StoreFamily):
             if self._pending:
                 await self.flush()
 
-    @serves(methods.COORDINATE_LIST_DATACENTERS)
+    @rpc_handler(methods.COORDINATE_LIST_DATACENTERS)
     async def list_datacenters(self, request: Empty) -> list[DatacenterMap]:
         """List the WAN coordinates of each datacenter's servers."""
         return self._datacenters()
 
-    @queries(methods.COORDINATE_LIST_NODES, View)
+    @query_handler(methods.COORDINATE_LIST_NODES, View)
     def list_nodes(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
         """List the coordinates of all nodes."""
         index, rows = coordinate.list_all(store, watch)
         return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)
 
-    @queries(methods.COORDINATE_NODE, View)
+    @query_handler(methods.COORDINATE_NODE, View)
     def node(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
         """List a node's coordinates, one per segment."""
         index, rows = coordinate.of_node(store, watch, request.node)

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.later_fields import THRESHOLDS, unavailable
 Meta = Mapping[str, str] | None
 
 
-def with_marks(store: Store, node: str, meta: Meta) -> Meta:
+def with_external_markers(store: Store, node: str, meta: Meta) -> Meta:
     """Return the node metadata to store, preserving the external-node markers.
 
     The markers are not preserved if `meta` sets `external-node` or the node now has an agent.
@@ -36,7 +36,7 @@ def with_marks(store: Store, node: str, meta: Meta) -> Meta:
     return {**{key: stored[key] for key in (EXTERNAL_NODE, EXTERNAL_PROBE) if key in stored}, **(meta or {})}
 
 
-def refuse_unstored(store: Store, gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]) -> None:
+def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]) -> None:
     """Raise RPCError for an external node's check that would not run as it is defined.
 
     `meta` is the node's new metadata, or None if it is unchanged. compat: Consul drops these fields.

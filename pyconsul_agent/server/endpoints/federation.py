@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import system
@@ -25,14 +25,14 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 UPSERT, DELETE = "upsert", "delete"
 
 
-class FederationStates(StoreFamily):
+class FederationStates(StoreService):
     """The `FederationState` endpoints, which read from the local store and write through the log."""
 
-    def __init__(self, store: Store, proposer: Proposer, blocking: Blocking) -> None:
+    def __init__(self, store: Store, proposer: Proposer, blocking: BlockingQueries) -> None:
         super().__init__(store, blocking)
         self._proposer = proposer
 
-    @serves(methods.FEDERATION_STATE_APPLY)
+    @rpc_handler(methods.FEDERATION_STATE_APPLY)
     async def apply(self, request: FederationStateRequest) -> bool:
         """Store or delete a datacenter's state."""
         if request.state is None or not request.state.datacenter:
@@ -43,19 +43,19 @@ class FederationStates(StoreFamily):
             raise RPCError("invalid request: missing federation state UpdatedAt")
         return bool(await propose(self._proposer, CommandType.FEDERATION_STATE, request))
 
-    @queries(methods.FEDERATION_STATE_GET, row="state")
+    @query_handler(methods.FEDERATION_STATE_GET, row="state")
     def get(self, request: FederationStateQuery, store: Store, watch: WatchSet) -> FederationStateResponse:
         """Read one datacenter's state. The reply has no state if it does not exist."""
         index, row = system.federation_state(store, watch, request.target_datacenter)
         return FederationStateResponse(index=index, state=row)
 
-    @queries(methods.FEDERATION_STATE_LIST)
+    @query_handler(methods.FEDERATION_STATE_LIST)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedFederationStates:
         """List the states of all datacenters."""
         index, rows = system.federation_states(store, watch)
         return IndexedFederationStates(index=index, states=tuple(rows))
 
-    @queries(methods.FEDERATION_STATE_LIST_MESH_GATEWAYS, View)
+    @query_handler(methods.FEDERATION_STATE_LIST_MESH_GATEWAYS, View)
     def list_mesh_gateways(
         self, request: DCSpecificRequest, store: Store, watch: WatchSet
     ) -> DatacenterIndexedCheckServiceNodes:

@@ -8,10 +8,10 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import View, on_frozen_view
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.catalog import wanted_tags
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import DistanceSorter, filtered
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
+from pyconsul_agent.server.endpoints.shared import DistanceSorter, filter_rows
 from pyconsul_agent.server.protocols import Read
 from pyconsul_agent.state import health
 from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, has_tags, matches_meta
@@ -38,61 +38,61 @@ HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
 """The condition that every check of an instance must meet, by `HealthFilterType`. 0 means no filter."""
 
 
-class Health(StoreFamily):
+class Health(StoreService):
     """Reads checks by node, service or status, and instances with their checks."""
 
-    def __init__(self, store: Store, blocking: Blocking, near: DistanceSorter) -> None:
+    def __init__(self, store: Store, blocking: BlockingQueries, near: DistanceSorter) -> None:
         super().__init__(store, blocking)
         self._near = near
 
     def _checks(
-        self, index: int, rows: list[HealthCheck], source: QuerySource, text: str, who: ResolvedToken
+        self, index: int, rows: list[HealthCheck], source: QuerySource, text: str, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
-        rows = self._near.sort(source, rows, lambda check: check.node, who.authorizer)
-        return IndexedHealthChecks(index=index, health_checks=(yield from filtered(text, HealthCheck, rows)))
+        rows = self._near.sort(source, rows, lambda check: check.node, caller.authorizer)
+        return IndexedHealthChecks(index=index, health_checks=(yield from filter_rows(text, HealthCheck, rows)))
 
-    @queries(methods.HEALTH_CHECKS_IN_STATE, View, cached=True)
+    @query_handler(methods.HEALTH_CHECKS_IN_STATE, View, cached=True)
     def checks_in_state(
-        self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
         """List the checks that have the given status, or all checks for `any`."""
         index, rows = yield from health.in_state(store, watch, request.state, request.node_meta_filters)
-        return (yield from self._checks(index, rows, request.source, request.filter, who))
+        return (yield from self._checks(index, rows, request.source, request.filter, caller))
 
-    @serves(methods.HEALTH_EXTERNAL_CHECKS)
-    def external_checks(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> Read[IndexedExternalChecks]:
+    @rpc_handler(methods.HEALTH_EXTERNAL_CHECKS)
+    def external_checks(self, request: NodeSpecificRequest, *, caller: ResolvedToken) -> Read[IndexedExternalChecks]:
         """List which agents run the checks of all agentless nodes, or of one such node. Never blocks."""
         from pyconsul_agent.state.external_checks import Runners, external_checks
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedExternalChecks]:
             rows = yield from external_checks(store, Runners(self._store), request.node)
-            kept = yield from filtered(request.filter, ExternalCheck, rows)
+            kept = yield from filter_rows(request.filter, ExternalCheck, rows)
             return IndexedExternalChecks(index=store.index(CHECKS, NODES), checks=kept)
 
         at_once = replace(request, min_query_index=0)
-        return self._blocking.run(at_once, on_frozen_view(self._store, who.authorizer, query))
+        return self._blocking.run(at_once, on_frozen_view(self._store, caller.authorizer, query))
 
-    @queries(methods.HEALTH_NODE_CHECKS, View, cached=True)
+    @query_handler(methods.HEALTH_NODE_CHECKS, View, cached=True)
     def node_checks(
-        self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
         """List a node's checks. An unknown node is not an error."""
         index, rows = health.of_node(store, watch, request.node)
-        return (yield from self._checks(index, rows, QuerySource(), request.filter, who))
+        return (yield from self._checks(index, rows, QuerySource(), request.filter, caller))
 
-    @queries(methods.HEALTH_SERVICE_CHECKS, View, cached=True)
+    @query_handler(methods.HEALTH_SERVICE_CHECKS, View, cached=True)
     def service_checks(
-        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
         """List the checks of a service's instances."""
         if request.tag_filter:
             raise RPCError("Tag filtering is not supported")
         index, rows = yield from health.of_service(store, watch, request.service_name, request.node_meta_filters)
-        return (yield from self._checks(index, rows, request.source, request.filter, who))
+        return (yield from self._checks(index, rows, request.source, request.filter, caller))
 
-    @queries(methods.HEALTH_SERVICE_NODES, View, cached=True)
+    @query_handler(methods.HEALTH_SERVICE_NODES, View, cached=True)
     def service_nodes(
-        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedCheckServiceNodes]:
         """List a service's instances with their nodes and checks. Unhealthy ones are dropped only on request."""
         if not request.service_name:
@@ -107,9 +107,9 @@ class Health(StoreFamily):
             rows = yield from mapped(
                 rows, lambda row: replace(row, service=row.service and merged(store, watch, row.service))
             )
-        rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", who.authorizer)
+        rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", caller.authorizer)
         return IndexedCheckServiceNodes(
-            index=index, nodes=(yield from filtered(request.filter, CheckServiceNode, rows))
+            index=index, nodes=(yield from filter_rows(request.filter, CheckServiceNode, rows))
         )
 
     def _instances(

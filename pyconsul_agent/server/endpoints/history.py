@@ -19,15 +19,15 @@ from pyconsul_agent.errors import ConsulError, PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.proposals import acting_as, current_actor
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.dispatch import RESTORING
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.journal import REPLACED, Journal
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.server.history.pages import Page, Reader
-from pyconsul_agent.server.history.peers import PeerJournals, lacks_value, merged, nobody_has
+from pyconsul_agent.server.history.peers import PeerJournals, explain_missing_changes, lacks_value, merge_pages
 from pyconsul_agent.server.history.rows import forget_tree_note
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.server.protocols import Proposer
@@ -60,7 +60,7 @@ ERASE_POLL_S = 0.05
 CONFIRM_WAIT_S = ERASE_WAIT_S + 2.0
 
 
-class History(Family):
+class History(RPCService):
     """Serves the History.* RPCs.
 
     `last_index` returns the end of the raft log. `settled` returns False while a restore may still be undone. `servers`
@@ -73,7 +73,7 @@ class History(Family):
         keeper: JournalLifecycle,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         log: Log,
         peers: PeerJournals,
         *,
@@ -103,22 +103,26 @@ class History(Family):
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    @serves(methods.HISTORY_CHANGES)
-    async def changes(self, request: ChangesRequest, *, who: ResolvedToken) -> IndexedChanges:
+    @rpc_handler(methods.HISTORY_CHANGES)
+    async def changes(self, request: ChangesRequest, *, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes. The leader asks the other servers for rows or values that it lacks."""
-        reply = await self._own_changes(request, who)
+        reply = await self._own_changes(request, caller)
         if request.allow_stale or not self._peers.others() or not self._others_may_know_more(request, reply):
             return reply
         responses = await self._peers.read_all(request, self._applied() if reply.gone else reply.index)
         # Servers running an older release ignore some filters.
         pages = [page for page in responses.pages if page.knows_actors]
         if reply.gone:
-            return merged(request, pages) if pages else replace(reply, gone=nobody_has(reply.gone, responses.silent))
-        reply = merged(request, [reply, *pages])
+            return (
+                merge_pages(request, pages)
+                if pages
+                else replace(reply, gone=explain_missing_changes(reply.gone, responses.silent))
+            )
+        reply = merge_pages(request, [reply, *pages])
         # The server that returned the first part of a commit may have failed since. An empty reply would make that part
         # look like the whole commit.
         if request.rest and not reply.changes and responses.silent:
-            return replace(reply, gone=nobody_has(REPLACED, responses.silent))
+            return replace(reply, gone=explain_missing_changes(REPLACED, responses.silent))
         return reply
 
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
@@ -139,16 +143,16 @@ class History(Family):
         return request.values and any(map(lacks_value, recent))
 
     def _with_others(self, reason: str, silent: list[str]) -> str:
-        return nobody_has(reason, silent) if self._peers.others() and reason != OTHER_HISTORY else reason
+        return explain_missing_changes(reason, silent) if self._peers.others() and reason != OTHER_HISTORY else reason
 
-    async def _own_changes(self, request: ChangesRequest, who: ResolvedToken) -> IndexedChanges:
+    async def _own_changes(self, request: ChangesRequest, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes from this server's journal. A blocking request waits for the first one."""
         if self._parts is None:
             return self._blocking.finish(IndexedChanges(gone=DISABLED, disabled=True))
         journal, reader = self._parts
-        if request.actor not in ("", UNKNOWN) and ":" not in request.actor and not who.authorizer.acl_read():
+        if request.actor not in ("", UNKNOWN) and ":" not in request.actor and not caller.authorizer.acl_read():
             raise PermissionDenied("Permission denied: searching by token needs acl:read")
-        selection = self._selection(journal, request, who.authorizer)
+        selection = self._selection(journal, request, caller.authorizer)
         after, deadline = request.after, self._blocking.deadline(request)
         waits = request.follows and request.min_query_index > 0 and not request.before
 
@@ -163,7 +167,7 @@ class History(Family):
             # A restore may start during any await of this loop. So check on every round that none is in progress, and
             # that the reader's position still belongs to this log.
             if not self._settled():
-                raise RPCError(RESTORING)
+                raise RPCError(RESTORING_ERROR)
             if reason := self._not_of_this_log(journal, request):
                 return self._gone(journal, reason)
             selection.oldest_ns = journal.oldest_ns
@@ -219,13 +223,13 @@ class History(Family):
 
     def _gone(self, journal: Journal, reason: str) -> IndexedChanges:
         if not self._settled():
-            raise RPCError(RESTORING)
+            raise RPCError(RESTORING_ERROR)
         history = journal.terms.history_at(journal.head)
         return self._blocking.finish(IndexedChanges(index=journal.head, history=history, gone=reason))
 
     # --- the way back -------------------------------------------------------------------------------------------------
 
-    @serves(methods.HISTORY_ROLLBACK)
+    @rpc_handler(methods.HISTORY_ROLLBACK)
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
         """Restore a tree of keys to its state at an earlier index, in one transaction of check-and-set operations."""
         from pyconsul_agent.server.history.rollback import WRITTEN_SINCE, Plan
@@ -249,13 +253,13 @@ class History(Family):
         plan, silent = await self._completed(None if gone else own, asked, index)
         # If a snapshot was restored while the journals were read, the plan describes a state that no longer exists.
         if self._store.generation != generation or not self._settled():
-            raise RPCError(RESTORING)
+            raise RPCError(RESTORING_ERROR)
         if plan is None:
             history = "" if self._parts is None else self._parts[0].terms.history_at(index)
             return RollbackReply(index=index, history=history, gone=self._with_others(gone, silent))
         if plan.refusal or request.planned_at > index:
             return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE)
-        reply, ops = plan.against(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
+        reply, ops = plan.steps_for(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
         if reply.missing:
             return replace(reply, refusal=self._with_others(reply.refusal, silent))
         if request.dry_run or reply.refusal:
@@ -326,7 +330,7 @@ class History(Family):
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
-    @serves(methods.HISTORY_FORGET)
+    @rpc_handler(methods.HISTORY_FORGET)
     async def forget(self, request: ForgetRequest) -> ForgetReply:
         """Erase a key's earlier values from every server's journal, and wait for confirmation.
 
@@ -344,7 +348,7 @@ class History(Family):
         )
         return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
 
-    @serves(methods.HISTORY_FORGET_TREE)
+    @rpc_handler(methods.HISTORY_FORGET_TREE)
     async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
         """Erase the earlier values of all keys under a prefix from every server's journal."""
         actor = current_actor()
@@ -383,7 +387,7 @@ class History(Family):
             self._log.warn("a server has not confirmed that it erased the values", id=server_id, error=str(error))
             return False
 
-    @serves(methods.HISTORY_HEAD)
+    @rpc_handler(methods.HISTORY_HEAD)
     async def head(self, request: JournalHeadRequest) -> JournalHead:
         """Return the position of this server's journal, after waiting for it to erase values up to `erased_through`."""
         if self._parts is None:
@@ -406,5 +410,5 @@ async def _fill(
     """Fill the page in the requested direction. Returns False if changes that belong in it are gone."""
     if not request.newest:
         return await reader.forward(page, after if request.follows else journal.since, through)
-    await reader.backward(page, after, through)
+    await reader.read_backward(page, after, through)
     return after >= journal.since or not request.follows

@@ -15,11 +15,11 @@ from pyconsul_agent.acl.visible import can_see_intention
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED, UPSERT_CAS
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import filtered, propose
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
+from pyconsul_agent.server.endpoints.shared import filter_rows, propose
 from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state import config_entry, intention
 from pyconsul_agent.state.config_errors import several
@@ -57,14 +57,14 @@ NOT_FOUND = "Intention not found"
 CONFIG_ORIGIN, LEGACY_ORIGIN = "config", "legacy"
 
 
-class Intentions(StoreFamily):
+class Intentions(StoreService):
     """The `Intention` endpoints. `wall_ns` returns the time in nanoseconds since 1970."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         *,
         uuid: Callable[[], str],
         wall_ns: Callable[[], int],
@@ -97,9 +97,9 @@ class Intentions(StoreFamily):
 
     # --- reads ----------------------------------------------------------------------------------------------------
 
-    @queries(methods.INTENTION_GET)
+    @query_handler(methods.INTENTION_GET)
     def get(
-        self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedIntentions:
         """Read one intention by ID, or by source and destination name."""
         self._refuse_disabled()
@@ -109,24 +109,24 @@ class Intentions(StoreFamily):
             named = Intention(
                 source_name=exact.source_name, source_peer=exact.source_peer, destination_name=exact.destination_name
             )
-            require_allowed(can_see_intention(who.authorizer, named))
+            require_allowed(can_see_intention(caller.authorizer, named))
             index, row = intention.get_exact(store, watch, exact.source_name, exact.destination_name, exact.source_peer)
         else:
             index, row = intention.get(store, watch, request.intention_id)
         if row is None:
             raise RPCError(NOT_FOUND)
-        require_allowed(can_see_intention(who.authorizer, row))
+        require_allowed(can_see_intention(caller.authorizer, row))
         return IndexedIntentions(index=index, intentions=(row,))
 
-    @queries(methods.INTENTION_LIST)
+    @query_handler(methods.INTENTION_LIST)
     def list(
-        self, request: IntentionListRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: IntentionListRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedIntentions:
         """List all intentions, highest precedence first."""
         self._refuse_disabled()
-        index, rows, has_hidden = self._visible(watch, who.authorizer)
+        index, rows, has_hidden = self._visible(watch, caller.authorizer)
         moved = intention.in_config_entries(store.tables)
-        kept = whole(filtered(request.filter, Intention, rows))
+        kept = whole(filter_rows(request.filter, Intention, rows))
         return IndexedIntentions(
             index=index,
             intentions=kept or (),
@@ -145,7 +145,7 @@ class Intentions(StoreFamily):
         seen = [row for row in rows if can_see_intention(rights, row)]
         return index, seen, len(seen) < len(rows)
 
-    @queries(methods.INTENTION_MATCH)
+    @query_handler(methods.INTENTION_MATCH)
     def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
         """List the intentions that apply to each of several sources or destinations."""
         self._refuse_disabled()
@@ -162,7 +162,7 @@ class Intentions(StoreFamily):
             found.append(tuple(enforced(rows) if entry.partition is None else rows) or None)
         return IndexedIntentionMatches(index=index, matches=tuple(found))
 
-    @serves(methods.INTENTION_CHECK)
+    @rpc_handler(methods.INTENTION_CHECK)
     async def check(self, request: IntentionQueryRequest) -> IntentionQueryCheckResponse:
         """Return whether a source may connect to a destination. If no intention matches, the default policy applies."""
         self._refuse_disabled()
@@ -179,14 +179,14 @@ class Intentions(StoreFamily):
 
     # --- writes ---------------------------------------------------------------------------------------------------
 
-    @serves(methods.INTENTION_APPLY)
-    async def apply(self, request: IntentionRequest, *, who: ResolvedToken) -> str:
+    @rpc_handler(methods.INTENTION_APPLY)
+    async def apply(self, request: IntentionRequest, *, caller: ResolvedToken) -> str:
         """Create, update or delete one intention. Returns the ID of a newly created one."""
         self._refuse_disabled()
         if request.intention is None:
             raise RPCError("the request contains no intention")
         row = request.intention
-        self._allow_write(who, row)
+        self._allow_write(caller, row)
         for name, given in (
             ("SourcePeer", row.source_peer),
             ("SourceSamenessGroup", row.source_sameness_group),
@@ -240,14 +240,14 @@ class Intentions(StoreFamily):
             raise RPCError(f"the intentions of {quote(entry.name)} were modified concurrently; try again")
         return True
 
-    def _allow_write(self, who: ResolvedToken, row: Intention) -> None:
+    def _allow_write(self, caller: ResolvedToken, row: Intention) -> None:
         """Require write access to both the old and the new destination, including the name as it is stored."""
         known = self._known(row) if row.id else None
         names = [] if known is None else [known.destination_name]
         if row.destination_name or not row.id:
             _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
             names += [row.destination_name] if entry is None else [row.destination_name, name_of(entry)]
-        require_allowed(all(map(who.authorizer.intention_write, names)))
+        require_allowed(all(map(caller.authorizer.intention_write, names)))
 
     def _now(self) -> GoTime:
         return instant(self._wall_ns())

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError, multi_error
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.server.endpoints.shared import filtered
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
+from pyconsul_agent.server.endpoints.shared import filter_rows
 from pyconsul_agent.state import catalog, health
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -33,13 +33,13 @@ from pyconsul_agent.structs.usage import CatalogSummary
 EVENT_PREFIX = "consul:event:"
 
 
-class Internal(StoreFamily):
+class Internal(StoreService):
     """The `Internal` endpoints. `user_event(name, payload)` gossips a serf event, or raises ValueError if too large."""
 
     def __init__(
         self,
         store: Store,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         user_event: Callable[[str, bytes], None],
         *,
         error_omits_segment: bool = False,
@@ -48,7 +48,7 @@ class Internal(StoreFamily):
         self._user_event = user_event
         self._error_omits_segment = error_omits_segment
 
-    @serves(methods.INTERNAL_EVENT_FIRE)
+    @rpc_handler(methods.INTERNAL_EVENT_FIRE)
     async def event_fire(self, request: EventFireRequest) -> EventFireResponse:
         """Gossip a user event that an agent has built."""
         try:
@@ -59,19 +59,19 @@ class Internal(StoreFamily):
             raise RPCError(multi_error([f'error broadcasting event to segment "": {error}'])) from error
         return self._blocking.finish(EventFireResponse())
 
-    @queries(methods.INTERNAL_NODE_INFO, View)
+    @query_handler(methods.INTERNAL_NODE_INFO, View)
     def node_info(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedNodeDump:
         """Return one node with its services and checks."""
         index, rows = health.node_info(store, watch, request.node)
         return IndexedNodeDump(index=index, dump=tuple(rows) or None)
 
-    @queries(methods.INTERNAL_NODE_DUMP, View, cached=True)
+    @query_handler(methods.INTERNAL_NODE_DUMP, View, cached=True)
     def node_dump(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeDump]:
         """List all nodes with their services and checks."""
         index, rows = yield from health.node_dump(store, watch)
-        return IndexedNodeDump(index=index, dump=(yield from filtered(request.filter, NodeInfo, rows)))
+        return IndexedNodeDump(index=index, dump=(yield from filter_rows(request.filter, NodeInfo, rows)))
 
-    @queries(methods.INTERNAL_SERVICE_DUMP, View, cached=True)
+    @query_handler(methods.INTERNAL_SERVICE_DUMP, View, cached=True)
     def service_dump(
         self, request: ServiceDumpRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodesWithGateways]:
@@ -81,11 +81,11 @@ class Internal(StoreFamily):
         mapped, gateways = catalog.gateway_services(store, watch, "")
         return IndexedNodesWithGateways(
             index=max(index, mapped),
-            nodes=(yield from filtered(request.filter, CheckServiceNode, rows)),
+            nodes=(yield from filter_rows(request.filter, CheckServiceNode, rows)),
             gateways=tuple(gateways) or None,
         )
 
-    @queries(methods.INTERNAL_GATEWAY_SERVICE_DUMP, View)
+    @query_handler(methods.INTERNAL_GATEWAY_SERVICE_DUMP, View)
     def gateway_service_dump(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedServiceDump:
@@ -103,7 +103,7 @@ class Internal(StoreFamily):
             ] or [ServiceInfo(gateway_service=mapping)]
         return IndexedServiceDump(index=index, dump=tuple(dump) or None)
 
-    @queries(methods.INTERNAL_SERVICE_GATEWAYS, View)
+    @query_handler(methods.INTERNAL_SERVICE_GATEWAYS, View)
     def service_gateways(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedCheckServiceNodes:
@@ -113,7 +113,7 @@ class Internal(StoreFamily):
         index, rows = health.gateway_nodes(store, watch, request.service_name, request.service_kind)
         return IndexedCheckServiceNodes(index=index, nodes=tuple(rows) or None)
 
-    @serves(methods.INTERNAL_CATALOG_OVERVIEW)
+    @rpc_handler(methods.INTERNAL_CATALOG_OVERVIEW)
     async def catalog_overview(self, request: DCSpecificRequest) -> CatalogSummary:
         """Count the nodes, instances and checks in each status. Consul agents call this for their web UI."""
         from pyconsul_agent.state.overview import overview

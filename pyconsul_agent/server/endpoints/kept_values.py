@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.raft.proposals import current_actor
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.setting import Setting
@@ -25,7 +25,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 NO_JOURNAL = HistoryConfig(max_age_s=0, max_bytes=0)
 
 
-class KeptValuesSetting(Family):
+class KeptValuesSetting(RPCService):
     """The endpoints for the kept-values setting.
 
     `unconfirmed` takes the caller's token, waits for the servers, and returns those that have not confirmed.
@@ -35,7 +35,7 @@ class KeptValuesSetting(Family):
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         config: HistoryConfig | None,
         log: Log,
         unconfirmed: Callable[[str], Awaitable[tuple[str, ...]]],
@@ -51,14 +51,14 @@ class KeptValuesSetting(Family):
     def _current(self) -> Setting:
         return (KEPT_VALUES.get(self._store.tables) or Setting()).effective(self._config)
 
-    @serves(methods.HISTORY_KEPT)
-    async def kept(self, request: DCSpecificRequest) -> KeptPrefixes:
+    @rpc_handler(methods.HISTORY_KEPT)
+    async def get_kept_prefixes(self, request: DCSpecificRequest) -> KeptPrefixes:
         """Return the key prefixes whose values this server's journal records, and the source of that setting."""
         current, index = self._current(), self._store.index(SYSTEM_METADATA)
         return self._blocking.finish(KeptPrefixes(index=index, prefixes=current.prefixes, source=current.source))
 
-    @serves(methods.HISTORY_KEEP)
-    async def keep(self, request: KeepRequest) -> KeptPrefixes:
+    @rpc_handler(methods.HISTORY_KEEP)
+    async def set_kept_prefixes(self, request: KeepRequest) -> KeptPrefixes:
         """Set the key prefixes whose values are recorded. Erasing stored values must be explicitly allowed."""
         prefixes = tuple(sorted(set(request.prefixes or ())))
         if len(prefixes) > KEPT_PREFIXES_MAX or any(len(prefix) > KEPT_PREFIX_BYTES_MAX for prefix in prefixes):

@@ -13,8 +13,8 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import duration, instant
@@ -32,13 +32,13 @@ from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.structs.slices import LARGE, in_slices
 
 
-class ExpiringKeys(Family):
+class ExpiringKeys(RPCService):
     """The key expiry endpoints. `write` commits a KV command. `servers` returns those that apply the log."""
 
     def __init__(
         self,
         store: Store,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         clock: Clock,
         write: Callable[[KVSRequest], Awaitable[bool]],
         servers: Callable[[], Sequence[Server]],
@@ -53,7 +53,7 @@ class ExpiringKeys(Family):
         self._lists = lists
         """Whether listing keys requires `key:list` (`acl.enable_key_list_policy`)."""
 
-    @serves(KVS_APPLY_EXPIRING)
+    @rpc_handler(KVS_APPLY_EXPIRING)
     async def apply(self, request: KVSRequest) -> bool:
         """Write an expiring key.
 
@@ -64,10 +64,10 @@ class ExpiringKeys(Family):
         require_on_all_servers(self._servers(), Capability.KEY_EXPIRY, UNSUPPORTED)
         return await self._write(request)
 
-    @serves(KVS_EXPIRIES)
-    async def expiries(self, request: KeyExpiryRequest, *, who: ResolvedToken) -> IndexedKeyExpiries:
+    @rpc_handler(KVS_EXPIRIES)
+    async def expiries(self, request: KeyExpiryRequest, *, caller: ResolvedToken) -> IndexedKeyExpiries:
         """Return the timers of the selected keys that the caller may read."""
-        timers, rights = self._store.expiries, who.authorizer
+        timers, rights = self._store.expiries, caller.authorizer
         may_see = rights.key_list if request.recurse and self._lists else rights.key_read
 
         def describe(keys: Sequence[bytes]) -> list[KeyExpiry]:

@@ -11,7 +11,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf.keys import KeyOutcome
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.operator import KeyringResponse
 from pyconsul_agent.structs.requests import KeyringRequest, KeyringResponses
@@ -27,7 +27,7 @@ class KeyPool(Protocol):
     async def key_operation(self, operation: str, key: bytes = b"", *, relay_factor: int = 0) -> KeyOutcome: ...
 
 
-class Keyrings(Family):
+class Keyrings(RPCService):
     """The keyring endpoint.
 
     `wan` is None without a WAN pool. `elsewhere(datacenter, method, body)` calls a server in another datacenter.
@@ -50,11 +50,11 @@ class Keyrings(Family):
         self._datacenters = datacenters
         self._elsewhere = elsewhere
 
-    @serves(methods.INTERNAL_KEYRING_OPERATION)
-    async def operate(self, request: KeyringRequest, *, who: ResolvedToken) -> KeyringResponses:
+    @rpc_handler(methods.INTERNAL_KEYRING_OPERATION)
+    async def operate(self, request: KeyringRequest, *, caller: ResolvedToken) -> KeyringResponses:
         """Run the operation in every pool that it applies to. Errors from members are reported in the responses."""
         reads = request.operation == "list"
-        if not (who.authorizer.keyring_read() if reads else who.authorizer.keyring_write()):
+        if not (caller.authorizer.keyring_read() if reads else caller.authorizer.keyring_write()):
             if self._names_permissions:
                 raise PermissionDenied(lacks="keyring:read" if reads else "keyring:write")
             raise RPCError("Reading keyring denied by ACLs" if reads else "Modifying keyring denied due to ACLs")

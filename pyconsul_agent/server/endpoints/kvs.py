@@ -10,8 +10,8 @@ from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.server.acl.view import View, on_frozen_view
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import kv
@@ -47,14 +47,14 @@ def held_by_another(store: Store, entry: DirEntry) -> bool:
         return False
 
 
-class KeyValues(StoreFamily):
+class KeyValues(StoreService):
     """The `KVS` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         now: Callable[[], float],
         *,
         ready: Callable[[], bool],
@@ -67,7 +67,7 @@ class KeyValues(StoreFamily):
         self._ready = ready
         self._proposed = proposed
 
-    @serves(KVS_APPLY)
+    @rpc_handler(KVS_APPLY)
     async def apply(self, request: KVSRequest) -> bool:
         """Apply one write. Return whether a conditional write succeeded, and False for unconditional ones."""
         if request.expire_after:
@@ -97,7 +97,7 @@ class KeyValues(StoreFamily):
             return True
         return held_by_another(self._store, entry)
 
-    @serves(KVS_GET)
+    @rpc_handler(KVS_GET)
     def get(self, request: KeyRequest) -> Read[IndexedDirEntries]:
         """Read one key. The reply has no entries if the key does not exist."""
 
@@ -107,25 +107,25 @@ class KeyValues(StoreFamily):
 
         return self._blocking.run(request, query, found=lambda reply: reply.entries is not None)
 
-    @queries(KVS_LIST, View, cached=True)
+    @query_handler(KVS_LIST, View, cached=True)
     def list(self, request: KeyRequest, store: Store, watch: WatchSet) -> Steps[IndexedDirEntries]:
         """List all entries under a prefix."""
         index, rows = yield from kv.list_prefix(store, watch, request.key)
         return IndexedDirEntries(index=index, entries=tuple(rows) or None)
 
-    @queries(KVS_LIST_KEYS, View, cached=True)
+    @query_handler(KVS_LIST_KEYS, View, cached=True)
     def list_keys(self, request: KeyListRequest, store: Store, watch: WatchSet) -> Steps[IndexedKeyList]:
         """List the names of the readable keys under a prefix, truncated at the separator if one is given."""
         index, keys = yield from kv.list_keys(store, watch, request.prefix, request.seperator)
         return IndexedKeyList(index=index, keys=tuple(keys) or None)
 
-    @serves(KVS_PAGE)
-    def page(self, request: KeyPageRequest, *, who: ResolvedToken) -> Read[KeyPage]:
+    @rpc_handler(KVS_PAGE)
+    def page(self, request: KeyPageRequest, *, caller: ResolvedToken) -> Read[KeyPage]:
         """Return one page of `list` or `list_keys`.
 
         Hidden keys are never reported, as `after` could probe their names.
         """
-        rights = who.authorizer
+        rights = caller.authorizer
         is_blind = rights.keys.highest_below(request.prefix) < READ
 
         def query(store: Store, watch: WatchSet) -> Steps[KeyPage]:

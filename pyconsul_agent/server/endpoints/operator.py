@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import Family, StoreFamily, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, StoreService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.server_health import ServerState, health_reply, state_reply
 from pyconsul_agent.server.protocols import Leadership, Membership, MemberView, Proposer
@@ -37,21 +37,21 @@ from pyconsul_agent.version import REFERENCE, Presented
 UNKNOWN_NODE = "(unknown)"
 
 
-class AutopilotOperator(StoreFamily):
+class AutopilotOperator(StoreService):
     """The endpoints for autopilot's configuration (a single replicated row) and its evaluation of the servers."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         server_states: Callable[[], Mapping[str, ServerState]],
     ) -> None:
         super().__init__(store, blocking)
         self._proposer = proposer
         self._server_states = server_states
 
-    @serves(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION)
+    @rpc_handler(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> AutopilotConfig:
         """Return the stored configuration."""
         _, config = system.autopilot_config(self._store, WatchSet())
@@ -59,12 +59,12 @@ class AutopilotOperator(StoreFamily):
             raise RPCError("autopilot config not initialized yet")
         return config
 
-    @serves(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION)
+    @rpc_handler(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION)
     async def set_configuration(self, request: AutopilotSetConfigRequest) -> bool:
         """Store a configuration. Return whether a conditional write succeeded, and False for unconditional ones."""
         return await propose(self._proposer, CommandType.AUTOPILOT, request, prefix="raft apply failed: ") is True
 
-    @serves(methods.OPERATOR_SERVER_HEALTH)
+    @rpc_handler(methods.OPERATOR_SERVER_HEALTH)
     async def server_health(self, request: DCSpecificRequest) -> AutopilotHealthReply:
         """Return each server's health.
 
@@ -72,7 +72,7 @@ class AutopilotOperator(StoreFamily):
         """
         return health_reply(self._server_states())
 
-    @serves(methods.OPERATOR_AUTOPILOT_STATE)
+    @rpc_handler(methods.OPERATOR_AUTOPILOT_STATE)
     async def state(self, request: DCSpecificRequest) -> AutopilotState:
         """Return autopilot's full state. Routed like `server_health`."""
         return self._with_meta(state_reply(self._server_states()))
@@ -87,7 +87,7 @@ class AutopilotOperator(StoreFamily):
         return replace(state, servers=servers or None)
 
 
-class RaftOperator(Family):
+class RaftOperator(RPCService):
     """The endpoints that list the raft servers, remove one, and transfer leadership."""
 
     def __init__(
@@ -104,7 +104,7 @@ class RaftOperator(Family):
         self._server_states = server_states
         self._presented = presented
 
-    @serves(methods.OPERATOR_RAFT_GET_CONFIGURATION)
+    @rpc_handler(methods.OPERATOR_RAFT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:
         """List the servers with their names. The index is 0, because raft 1.3 does not report it."""
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
@@ -129,7 +129,7 @@ class RaftOperator(Family):
         configuration, _ = self._membership.configuration()
         return tuple(configuration.servers or ())
 
-    @serves(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS)
+    @rpc_handler(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS)
     async def remove_by_address(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove the server with that address."""
         for server in self._servers():
@@ -137,7 +137,7 @@ class RaftOperator(Family):
                 return await self._remove(server)
         raise RPCError(f'address "{request.address}" was not found in the Raft configuration')
 
-    @serves(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID)
+    @rpc_handler(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID)
     async def remove_by_id(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove the server with that ID."""
         for server in self._servers():
@@ -145,7 +145,7 @@ class RaftOperator(Family):
                 return await self._remove(server)
         raise RPCError(f'id "{request.id}" was not found in the Raft configuration')
 
-    @serves(methods.OPERATOR_RAFT_TRANSFER_LEADER)
+    @rpc_handler(methods.OPERATOR_RAFT_TRANSFER_LEADER)
     async def transfer_leader(self, request: TransferLeaderRequest) -> Empty:
         """Transfer leadership to another voter, and reply once this server has stepped down."""
         voters = [server.id for server in self._servers() if server.suffrage == Suffrage.VOTER]

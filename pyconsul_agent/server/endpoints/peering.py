@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler
 from pyconsul_agent.state import virtual_ip
 from pyconsul_agent.state.keys import PEERING_INDEX, raw
 from pyconsul_agent.state.schema import INDEX_TABLE
@@ -27,45 +27,45 @@ from pyconsul_agent.structs.requests import (
 )
 
 
-class Peerings(StoreFamily):
+class Peerings(StoreService):
     """Reads exports, trust bundles and virtual IPs."""
 
-    def __init__(self, store: Store, blocking: Blocking, *, datacenter: str) -> None:
+    def __init__(self, store: Store, blocking: BlockingQueries, *, datacenter: str) -> None:
         super().__init__(store, blocking)
         self._datacenter = datacenter
 
-    @queries(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
+    @query_handler(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
     def exported(
-        self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedExportedServiceList:
         """List the services that a mesh gateway offers to each peer."""
         index, by_peer = _exports(store, watch, with_chains=True)
         lists = {
-            peer: tuple(ServiceName(name=name) for name in sorted(names) if who.authorizer.service_read(name))
+            peer: tuple(ServiceName(name=name) for name in sorted(names) if caller.authorizer.service_read(name))
             for peer, names in sorted(by_peer.items())
         }
         return IndexedExportedServiceList(index=index, services={peer: rows for peer, rows in lists.items() if rows})
 
-    @queries(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
+    @query_handler(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
     def exported_to(
-        self, request: ServiceDumpRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: ServiceDumpRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedServiceList:
         """List the services that are exported to one peer."""
         if not request.peer_name:
             raise RPCError("must provide PeerName")
         index, by_peer = _exports(store, watch, with_chains=False)
         names = sorted(by_peer.get(request.peer_name.lower(), ()))
-        shown = (name for name in names if who.authorizer.mesh_write() or who.authorizer.service_read(name))
+        shown = (name for name in names if caller.authorizer.mesh_write() or caller.authorizer.service_read(name))
         return IndexedServiceList(index=index, services=tuple(ServiceName(name=name) for name in shown) or None)
 
-    @queries(methods.INTERNAL_PEERED_UPSTREAMS)
+    @query_handler(methods.INTERNAL_PEERED_UPSTREAMS)
     def upstreams(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPeeredServiceList:
         """List the imported services that have a virtual IP."""
         watch.table(virtual_ip.TABLE)
         services = tuple(row.service for row in store.tables.virtual_ips.scan() if row.service.peer)
         return IndexedPeeredServiceList(index=store.index(f"{virtual_ip.TABLE}.imported"), services=services)
 
-    @queries(methods.PEERING_TRUST_BUNDLES)
+    @query_handler(methods.PEERING_TRUST_BUNDLES)
     def trust_bundles(self, request: ServiceSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:
         """List the trust bundles of the peers that may call a service.
 

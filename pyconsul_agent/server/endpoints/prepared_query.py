@@ -15,11 +15,11 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.query import template
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.acl.view import View, on_frozen_view, view_of
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.acl.view import View, filtered_store, on_frozen_view
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, propose
-from pyconsul_agent.server.protocols import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state import health, prepared_query
 from pyconsul_agent.state.keys import row_id, uuid_key
 from pyconsul_agent.state.kv import find_session
@@ -53,10 +53,10 @@ from pyconsul_agent.structs.slices import Steps, selected
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 AGENT = "_agent"
-CLIENT = "_ip"
+NEAR_CLIENT_IP = "_ip"
 HIDDEN = "<hidden>"
 """The placeholder for a token that the caller may not see."""
-PREFIX = "raft apply failed: "
+APPLY_ERROR_PREFIX = "raft apply failed: "
 NEAREST_SOUGHT_MAX = 10
 """How many sorted results are searched for the requesting node, which is then moved to the front."""
 
@@ -71,7 +71,7 @@ def check_query(query: PreparedQuery) -> None:
         try:
             template.check(query)
         except template.BadTemplate as error:
-            raise RPCError(f"{PREFIX}failed compiling template: {error}") from error
+            raise RPCError(f"{APPLY_ERROR_PREFIX}failed compiling template: {error}") from error
 
 
 def _query_problem(query: PreparedQuery) -> str | None:
@@ -129,21 +129,21 @@ def is_wanted(row: CheckServiceNode, query: ServiceQuery) -> bool:
     )
 
 
-class PreparedQueries(StoreFamily):
+class PreparedQueries(StoreService):
     """The `PreparedQuery` endpoints. `others` returns the other datacenters, nearest first."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         near: DistanceSorter,
         *,
         datacenter: str,
         draw: random.Random,
         uuid: Callable[[], str],
         others: Callable[[], Sequence[str]],
-        remote: Remote,
+        remote: RemoteCaller,
         tokens: TokenResolver,
         log: Log,
         gate: VersionGate = REFERENCE_GATE,
@@ -160,8 +160,8 @@ class PreparedQueries(StoreFamily):
         self._remote = remote
         self._log = log
 
-    @serves(methods.PREPARED_QUERY_APPLY)
-    async def apply(self, request: PreparedQueryRequest, *, who: ResolvedToken) -> str:
+    @rpc_handler(methods.PREPARED_QUERY_APPLY)
+    async def apply(self, request: PreparedQueryRequest, *, caller: ResolvedToken) -> str:
         """Create, update or delete a query, and return its ID."""
         query, existing = request.query or PreparedQuery(), None
         if request.op == "create":
@@ -178,15 +178,17 @@ class PreparedQueries(StoreFamily):
         else:
             raise RPCError(f"Unknown prepared query operation: {request.op}")
         if existing is not None:
-            self._allow_write(who.authorizer, existing)
+            self._allow_write(caller.authorizer, existing)
         if request.op != "delete":
-            self._allow_write(who.authorizer, query)
+            self._allow_write(caller.authorizer, query)
             if query.service.failover.targets and (
                 problem := self._gate.refusal("failover_targets", "Failover.Targets")
             ):
                 raise RPCError(problem)
             check_query(query)
-        await propose(self._proposer, CommandType.PREPARED_QUERY, replace(request, query=query), prefix=PREFIX)
+        await propose(
+            self._proposer, CommandType.PREPARED_QUERY, replace(request, query=query), prefix=APPLY_ERROR_PREFIX
+        )
         return query.id
 
     def _allow_write(self, rights: Authorizer, query: PreparedQuery) -> None:
@@ -202,24 +204,24 @@ class PreparedQueries(StoreFamily):
             rights.sessions.highest >= WRITE if session is None else rights.session_write(session.node), "session:write"
         )
 
-    @queries(methods.PREPARED_QUERY_GET)
+    @query_handler(methods.PREPARED_QUERY_GET)
     def get(
-        self, request: PreparedQuerySpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: PreparedQuerySpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedPreparedQueries:
         """Read one query. Raises RPCError (`Query not found`) if it does not exist."""
         index, row = self._lookup(watch, request.query_id)
         if row is None:
             raise RPCError("Query not found")
-        require_allowed(not _has_name(row) or who.authorizer.query_read(row.name))
+        require_allowed(not _has_name(row) or caller.authorizer.query_read(row.name))
         return IndexedPreparedQueries(index=index, queries=(row,))
 
-    @queries(methods.PREPARED_QUERY_LIST, View)
+    @query_handler(methods.PREPARED_QUERY_LIST, View)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPreparedQueries:
         """List all queries."""
         index, rows = prepared_query.list_all(store, watch)
         return IndexedPreparedQueries(index=index, queries=tuple(rows) or None)
 
-    @serves(methods.PREPARED_QUERY_EXECUTE)
+    @rpc_handler(methods.PREPARED_QUERY_EXECUTE)
     async def execute(self, request: PreparedQueryExecuteRequest) -> PreparedQueryExecuteResponse:
         """Return the matching instances, shuffled or sorted by distance. Fail over if there are none locally."""
         found = self._resolve(request)
@@ -229,7 +231,7 @@ class PreparedQueries(StoreFamily):
         reply = self._blocking.finish(self._reply(found, rows))
         return reply if rows else await self._failover(found, request, reply, rights)
 
-    @serves(methods.PREPARED_QUERY_EXECUTE_REMOTE)
+    @rpc_handler(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
         """Execute a query sent by another datacenter. The results are shuffled, and there is no further failover."""
         rights = await self._rights(request.query, request)
@@ -237,13 +239,13 @@ class PreparedQueries(StoreFamily):
         rows = rows[: request.limit] if request.limit > 0 else rows
         return self._blocking.finish(self._reply(request.query, rows))
 
-    @serves(methods.PREPARED_QUERY_EXPLAIN)
+    @rpc_handler(methods.PREPARED_QUERY_EXPLAIN)
     async def explain(
-        self, request: PreparedQueryExecuteRequest, *, who: ResolvedToken
+        self, request: PreparedQueryExecuteRequest, *, caller: ResolvedToken
     ) -> PreparedQueryExplainResponse:
         """Return the query that would be executed. A template is rendered for the requested name."""
         found = self._resolve(request)
-        require_allowed(not _has_name(found) or who.authorizer.query_read(found.name))
+        require_allowed(not _has_name(found) or caller.authorizer.query_read(found.name))
         return self._blocking.finish(PreparedQueryExplainResponse(query=found))
 
     def _lookup(self, watch: WatchSet, query_id: str) -> tuple[int, PreparedQuery | None]:
@@ -294,7 +296,7 @@ class PreparedQueries(StoreFamily):
         datacenter = source.datacenter or request.agent.datacenter
         if node == AGENT:
             node = request.agent.node
-        elif node == CLIENT:
+        elif node == NEAR_CLIENT_IP:
             node = self._node_at(source.ip, rights)
         rows = self._near.sort(replace(source, node=node, datacenter=datacenter), rows, _node_name, rights)
         if node and datacenter == self._datacenter:
@@ -306,7 +308,7 @@ class PreparedQueries(StoreFamily):
 
     def _node_at(self, address: str, rights: Authorizer) -> str:
         """Return the name of the node with that address, or an empty string if there is none."""
-        rows = view_of(self._store, rights).tables.nodes.scan() if address else ()
+        rows = filtered_store(self._store, rights).tables.nodes.scan() if address else ()
         return next((row.node for row in rows if row.address == address), "")
 
     def _reply(self, found: PreparedQuery, rows: Sequence[CheckServiceNode]) -> PreparedQueryExecuteResponse:
@@ -325,7 +327,7 @@ class PreparedQueries(StoreFamily):
         with instances.
         """
         tried, is_incomplete = 0, False
-        for target in candidates(found.service.failover, self._others()):
+        for target in failover_targets(found.service.failover, self._others()):
             tried += 1
             if target.peer:
                 reply = await self._at_peer(found, request, rights, target.peer)
@@ -362,7 +364,7 @@ def _has_name(query: PreparedQuery) -> bool:
     return bool(query.name) or is_template(query)
 
 
-def candidates(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[QueryFailoverTarget]:
+def failover_targets(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[QueryFailoverTarget]:
     """Return the failover targets in order: the nearest datacenters, then the named ones that exist, and
     named peers.
     """

@@ -9,8 +9,8 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import Proposer
@@ -36,7 +36,7 @@ TTL_MIN_S = 10.0
 TTL_MAX_NS = 24 * 3600 * 1_000_000_000
 
 
-def checked_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> Session:
+def validate_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> Session:
     """Validate the session, and return it with its defaults filled in for the log. Raises RPCError."""
     session = request.session
     if request.op == "destroy" and not session.id:
@@ -56,14 +56,14 @@ def checked_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> Se
     return replace(session, behavior=session.behavior or sessions.RELEASE)
 
 
-class Sessions(StoreFamily):
+class Sessions(StoreService):
     """The `Session` endpoints, which also keep the leader's TTL timers up to date."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         timers: SessionTimers,
         *,
         now: Callable[[], float],
@@ -82,17 +82,17 @@ class Sessions(StoreFamily):
         self._ttl_min_s = ttl_min_s
         self._introduce = introduce
 
-    @serves(methods.SESSION_APPLY)
-    async def apply(self, request: SessionRequest, *, who: ResolvedToken) -> str:
+    @rpc_handler(methods.SESSION_APPLY)
+    async def apply(self, request: SessionRequest, *, caller: ResolvedToken) -> str:
         """Create a session and return its ID, or destroy one and return an empty string."""
-        session = checked_session(request, self._ttl_min_s)
+        session = validate_session(request, self._ttl_min_s)
         if request.op != "destroy":
-            require_allowed(who.authorizer.session_write(session.node), "session:write", session.node)
-        elif who is not UNRESTRICTED:
+            require_allowed(caller.authorizer.session_write(session.node), "session:write", session.node)
+        elif caller is not UNRESTRICTED:
             known = await self._known(session.id)
             if known is None:
                 return ""  # an unknown session cannot be authorized, so write nothing
-            _allow_write(who, known)
+            _allow_write(caller, known)
         if request.op == "create":
             session = replace(session, id=self._fresh_id())
             if self._introduce is not None:
@@ -125,33 +125,33 @@ class Sessions(StoreFamily):
                 return session_id
         raise RPCError("failed to generate a unique session ID")
 
-    @queries(methods.SESSION_GET, View, row="sessions")
+    @query_handler(methods.SESSION_GET, View, row="sessions")
     def get(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
         """Read one session. The reply has no sessions if it is unknown."""
         session_id = request.session_id or request.session
         index, row = sessions.get(store, watch, session_id)
         return IndexedSessions(index=index, sessions=None if row is None else (row,))
 
-    @queries(methods.SESSION_LIST, View)
+    @query_handler(methods.SESSION_LIST, View)
     def list(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
         """List all sessions."""
         index, rows = sessions.list_all(store, watch)
         return IndexedSessions(index=index, sessions=tuple(rows))
 
-    @queries(methods.SESSION_NODE_SESSIONS, View)
+    @query_handler(methods.SESSION_NODE_SESSIONS, View)
     def node_sessions(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
         index, rows = sessions.of_node(store, watch, request.node)
         return IndexedSessions(index=index, sessions=tuple(rows))
 
-    @serves(methods.SESSION_RENEW)
-    async def renew(self, request: SessionSpecificRequest, *, who: ResolvedToken) -> IndexedSessions:
+    @rpc_handler(methods.SESSION_RENEW)
+    async def renew(self, request: SessionSpecificRequest, *, caller: ResolvedToken) -> IndexedSessions:
         """Reset a session's TTL. The reply has no sessions if it is unknown or is already expiring.
 
         compat: 1.10 acknowledges a renewal that races with the expiry, and the session expires anyway.
         """
         index, row = sessions.get(self._store, WatchSet(), request.session_id or request.session)
         if row is not None:
-            _allow_write(who, row)
+            _allow_write(caller, row)
         # The TTL may have just expired, with the destroy proposed but not applied. The row still exists, but
         # acknowledging the renewal would let the client rely on locks that are about to be released.
         if row is None or row.id in self._timers.ending:
@@ -160,6 +160,6 @@ class Sessions(StoreFamily):
         return IndexedSessions(index=index, sessions=(row,))
 
 
-def _allow_write(who: ResolvedToken, session: Session) -> None:
+def _allow_write(caller: ResolvedToken, session: Session) -> None:
     """Require write access to the session. The error may name the node, because the caller knows the secret ID."""
-    require_allowed(who.authorizer.session_write(session.node), "session:write", session.node)
+    require_allowed(caller.authorizer.session_write(session.node), "session:write", session.node)

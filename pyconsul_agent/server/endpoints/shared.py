@@ -10,7 +10,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.errors import ConsulError, RaftError, RPCError, as_rpc_error
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.query.near import CoordinateSet, sort_near
-from pyconsul_agent.server.acl.view import view_of
+from pyconsul_agent.server.acl.view import filtered_store
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.keys import node_prefix
 from pyconsul_agent.state.store import Store
@@ -41,7 +41,7 @@ async def propose(
     return result
 
 
-def filtered(text: str, form: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
+def filter_rows(text: str, form: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
     """Return the rows that match the filter. With no filter, return all rows, or None if empty. Raises RPCError."""
     if not text:
         return tuple(rows) or None
@@ -80,7 +80,7 @@ class DistanceSorter:
             return rows
         if rows and _is_imported(rows[0]):  # a local node of the same name says nothing about its distance
             return rows
-        origin = _coordinates(view_of(self._store, rights), source.node)
+        origin = _coordinates(filtered_store(self._store, rights), source.node)
         return sort_near(rows, origin, node_of, partial(_coordinates, self._store))
 
 

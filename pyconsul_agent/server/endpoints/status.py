@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.protocols import Leadership, Membership
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS, STATUS_PING, STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
 
-class Status(Family):
+class Status(RPCService):
     """The `Status` endpoints, which report the leader, the peers and the log position."""
 
     def __init__(self, leadership: Leadership, membership: Membership, position: Callable[[], RaftStats]) -> None:
@@ -22,23 +22,23 @@ class Status(Family):
         self._membership = membership
         self._position = position
 
-    @serves(STATUS_PING)
+    @rpc_handler(STATUS_PING)
     async def ping(self, request: Empty) -> Empty:
         """Return an empty reply to show that this server is alive."""
         return Empty()
 
-    @serves(STATUS_LEADER)
+    @rpc_handler(STATUS_LEADER)
     async def leader(self, request: DCSpecificRequest) -> str:
         """Return the raft leader's `ip:port`, or an empty string if there is no leader."""
         return self._leadership.leader_address
 
-    @serves(STATUS_PEERS)
+    @rpc_handler(STATUS_PEERS)
     async def peers(self, request: DCSpecificRequest) -> list[str]:
         """Return the addresses of all servers in the raft configuration."""
         configuration, _ = self._membership.configuration()
         return [server.address for server in configuration.servers or ()]
 
-    @serves(STATUS_RAFT_STATS)
+    @rpc_handler(STATUS_RAFT_STATS)
     async def raft_stats(self, request: Empty) -> RaftStats:
         """Return this server's raft statistics for the leader's autopilot."""
         return self._position()

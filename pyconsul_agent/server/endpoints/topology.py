@@ -9,9 +9,9 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import can_see_intention
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import NameView, View
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED, NO_CA_CONFIG
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.state import catalog, connect_ca, intention
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -26,19 +26,27 @@ if TYPE_CHECKING:
     from pyconsul_agent.server.ca.duty import CADuty
 
 
-class Topology(StoreFamily):
+class Topology(StoreService):
     """Reads the upstreams and downstreams of services, and the intentions of gateways."""
 
     def __init__(
-        self, store: Store, blocking: Blocking, *, ca: Callable[[], CADuty | None], datacenter: str, default_allow: bool
+        self,
+        store: Store,
+        blocking: BlockingQueries,
+        *,
+        ca: Callable[[], CADuty | None],
+        datacenter: str,
+        default_allow: bool,
     ) -> None:
         super().__init__(store, blocking)
         self._ca = ca
         self._datacenter = datacenter
         self._default_allow = default_allow
 
-    @serves(methods.INTERNAL_SERVICE_TOPOLOGY)
-    async def service_topology(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> IndexedServiceTopology:
+    @rpc_handler(methods.INTERNAL_SERVICE_TOPOLOGY)
+    async def service_topology(
+        self, request: ServiceSpecificRequest, *, caller: ResolvedToken
+    ) -> IndexedServiceTopology:
         """Return a service's upstreams and downstreams. Fails if there is no CA, because there is then no mesh."""
         from pyconsul_agent.state.topology import Mesh
 
@@ -54,12 +62,12 @@ class Topology(StoreFamily):
                 chain = f'failed to fetch discovery chain for "{name}": {NO_CA_CONFIG}'
                 raise RPCError(f'failed to get sources for discovery chain target "{name}": {chain}')
             mesh = Mesh(self._store, watch, self._datacenter, default_allow=self._default_allow)
-            found = mesh.around(name, request.service_kind, who.authorizer.service_read)
+            found = mesh.around(name, request.service_kind, caller.authorizer.service_read)
             return IndexedServiceTopology(index=mesh.index, service_topology=found)
 
         return await self._blocking.run(request, query)
 
-    @queries(methods.INTERNAL_INTENTION_UPSTREAMS, NameView)
+    @query_handler(methods.INTERNAL_INTENTION_UPSTREAMS, NameView)
     def intention_upstreams(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, external: bool = False
     ) -> IndexedServiceList:
@@ -74,16 +82,16 @@ class Topology(StoreFamily):
         names = (mesh.allowed_destinations if external else mesh.allowed_upstreams)(request.service_name)
         return IndexedServiceList(index=mesh.index, services=tuple(ServiceName(name=name) for name in names))
 
-    @queries(methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION, NameView)
+    @query_handler(methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION, NameView)
     def intention_destinations(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedServiceList:
         """List the external destinations that a service may call."""
         return self.intention_upstreams(request, store, watch, external=True)
 
-    @queries(methods.INTERNAL_GATEWAY_INTENTIONS, View)
+    @query_handler(methods.INTERNAL_GATEWAY_INTENTIONS, View)
     def gateway_intentions(
-        self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+        self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedIntentions:
         """List the intentions whose destination is a service behind a gateway."""
         asked = request.match.entries if request.match is not None else None
@@ -96,6 +104,6 @@ class Topology(StoreFamily):
             index = max(index, own)
             for row in rows:
                 # compat: Consul 1.10 deduplicates intentions by ID, but intentions from config entries have no ID.
-                if can_see_intention(who.authorizer, row):
+                if can_see_intention(caller.authorizer, row):
                     found.setdefault(row.id, row)
         return IndexedIntentions(index=index, intentions=tuple(found.values()))

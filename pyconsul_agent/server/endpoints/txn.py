@@ -12,8 +12,8 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError, bounded
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.acl.txn import DELETE_VERBS, TxnAuthorizer
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.catalog import (
     IMPORTS_ARE_READ_ONLY,
     blocking_checks,
@@ -21,11 +21,11 @@ from pyconsul_agent.server.endpoints.catalog import (
     check_native_port,
     check_node,
     check_service_meta,
-    checked_service,
+    validate_service,
 )
-from pyconsul_agent.server.endpoints.external_nodes import refuse_unstored, with_marks
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.external_nodes import check_storable, with_external_markers
 from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import txn as transactions
@@ -61,14 +61,14 @@ class _Checked(Record):
         return form(results=tuple(await run_paced(outcome.results())), errors=None)
 
 
-class Txn(Family):
+class Txn(RPCService):
     """The `Txn` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
+        blocking: BlockingQueries,
         now: Callable[[], float],
         *,
         ready: Callable[[], bool],
@@ -89,19 +89,19 @@ class Txn(Family):
         self._gate = gate
         self._proposed = proposed
 
-    @serves(methods.TXN_APPLY)
-    async def apply(self, request: TxnRequest, *, who: ResolvedToken) -> TxnResponse:
+    @rpc_handler(methods.TXN_APPLY)
+    async def apply(self, request: TxnRequest, *, caller: ResolvedToken) -> TxnResponse:
         """Apply a transaction. Rejected operations are listed in the reply's errors, with their positions."""
-        asked = self._checked(request.ops or (), who)
-        if not asked.errors and who is not UNRESTRICTED and not any(map(_writes, asked.ops)):
-            return await self._without_entry(request, who)
+        asked = self._checked(request.ops or (), caller)
+        if not asked.errors and caller is not UNRESTRICTED and not any(map(_writes, asked.ops)):
+            return await self._without_entry(request, caller)
         errors = asked.errors
         # A lock holder's session may have its destroy proposed but not applied. A transaction proposed now would follow
         # that entry and take the lock without the lock delay. So wait for earlier entries to be applied, and validate
         # again against the resulting state.
         if not errors and self._is_doubtful(asked):
             await self._proposer.barrier()
-            asked = self._checked(request.ops or (), who)
+            asked = self._checked(request.ops or (), caller)
             errors = asked.errors or (asked.placed(self._tried(asked)) if self._is_doubtful(asked) else ())
         if errors:
             return TxnResponse(results=None, errors=errors)
@@ -131,22 +131,22 @@ class Txn(Family):
         errors = self._tried(asked).errors if compares else ()
         return any(transactions.is_overlooked(asked.ops, error) for error in errors)
 
-    async def _without_entry(self, request: TxnRequest, who: ResolvedToken) -> TxnResponse:
+    async def _without_entry(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
         """Run a read-only transaction on the current state.
 
         Read access must not allow a caller to append to the log.
         """
         if self._prove is not None:
             await self._prove()
-        asked = self._checked(request.ops or (), who)
+        asked = self._checked(request.ops or (), caller)
         if asked.errors:
             return TxnResponse(results=None, errors=asked.errors)
         return await asked.reply(TxnResponse, self._tried(asked))
 
-    @serves(methods.TXN_READ)
-    async def read(self, request: TxnReadRequest, *, who: ResolvedToken) -> TxnReadResponse:
+    @rpc_handler(methods.TXN_READ)
+    async def read(self, request: TxnReadRequest, *, caller: ResolvedToken) -> TxnReadResponse:
         """Run a read-only transaction."""
-        asked = self._checked(request.ops or (), who, read=True)
+        asked = self._checked(request.ops or (), caller, read=True)
         if asked.errors:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
             # compat: later versions omit the index and leader metadata if the state was not read.
@@ -161,20 +161,20 @@ class Txn(Family):
         finally:
             txn.abort()
 
-    def _checked(self, ops: Sequence[TxnOp], who: ResolvedToken, *, read: bool = False) -> _Checked:
+    def _checked(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _Checked:
         reworded = self._gate.presented.reworded_registration_errors
-        judge = None if who is UNRESTRICTED else TxnJudge(self._store, who.authorizer, reworded=reworded)
+        judge = None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, reworded=reworded)
         done, places, errors = [], [], []
         for place, op in enumerate(ops):
             try:
                 op = self._checked_op(op, read)
                 if judge is not None:
-                    judge.judge(op)
+                    judge.authorize(op)
                     if judge.hides(op):
                         continue
                 self._refuse_delayed(op)
             except RPCError as error:
-                shown = explain_denial(error, who) if self._gate.presented.names_permissions else error
+                shown = explain_denial(error, caller) if self._gate.presented.names_permissions else error
                 errors.append(TxnError(op_index=place, what=bounded(str(shown))))
             else:
                 done.append(op)
@@ -206,20 +206,23 @@ class Txn(Family):
         if peer_of_op(op):
             raise RPCError(IMPORTS_ARE_READ_ONLY)
         if op.check is not None and op.check.verb in ("set", "cas"):
-            refuse_unstored(self._store, self._gate, op.check.check.node, None, (op.check.check,))
+            check_storable(self._store, self._gate, op.check.check.node, None, (op.check.check,))
         op = as_presented(op, self._gate)
         if read and _writes(op):
             raise RPCError("cannot write in a read-only transaction")  # otherwise the write would appear to succeed
         if op.node is not None and op.node.verb != "get":
             node = op.node.node
             check_node(node.node, node.id)
-            if op.node.verb not in DELETES and (meta := with_marks(self._store, node.node, node.meta)) is not node.meta:
+            if (
+                op.node.verb not in DELETE_VERBS
+                and (meta := with_external_markers(self._store, node.node, node.meta)) is not node.meta
+            ):
                 return replace(op, node=replace(op.node, node=replace(node, meta=meta)))
         elif op.node is not None and not read and op.node.node.id and node_id_problem(op.node.node.id):
             raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":
-            service = checked_service(op.service.service, reworded=self._gate.presented.reworded_registration_errors)
-            if op.service.verb not in DELETES:
+            service = validate_service(op.service.service, reworded=self._gate.presented.reworded_registration_errors)
+            if op.service.verb not in DELETE_VERBS:
                 check_native_port(self._store, self._gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
             elif blocking := blocking_checks(self._store, self._gate, op.service.node, service.id):
@@ -233,7 +236,7 @@ class Txn(Family):
                 raise RPCError(problem)
             check_id = check_id_of(check) if op.check.verb in ("set", "cas") else check.check_id or check.name
             # Consul cannot apply this. A check without an ID that an earlier release stored can still be deleted.
-            is_vague = op.check.verb in DELETES and not (check.node and check_id)
+            is_vague = op.check.verb in DELETE_VERBS and not (check.node and check_id)
             if is_vague and self._store.tables.checks.get(check_key(check.node, check_id)) is None:
                 raise RPCError("check lookup failed: index error: object is missing a value for this index")
             return replace(op, check=replace(op.check, check=replace(check, check_id=check_id)))

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, serves
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.state.catalog import NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -20,18 +20,23 @@ from pyconsul_agent.structs.usage import OperatorUsageRequest, ServiceUsage, Usa
 NATIVE = "connect-native"
 
 
-class UsageOperator(StoreFamily):
+class UsageOperator(StoreService):
     """Counts nodes, services and instances. `others` names the other datacenters."""
 
     def __init__(
-        self, store: Store, blocking: Blocking, datacenter: str, others: Callable[[], Sequence[str]], remote: Remote
+        self,
+        store: Store,
+        blocking: BlockingQueries,
+        datacenter: str,
+        others: Callable[[], Sequence[str]],
+        remote: RemoteCaller,
     ) -> None:
         super().__init__(store, blocking)
         self._datacenter = datacenter
         self._others = others
         self._remote = remote
 
-    @serves(OPERATOR_USAGE)
+    @rpc_handler(OPERATOR_USAGE)
     async def usage(self, request: OperatorUsageRequest) -> Usage:
         """Return the usage counts, blocking only on this datacenter.
 

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
@@ -23,7 +23,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 ADDRESSES_MAX = 8
 
 
-class ManualIPs(Family):
+class ManualIPs(RPCService):
     """The endpoint that assigns manual virtual IPs. The addresses are read through discovery chains."""
 
     def __init__(self, store: Store, proposer: Proposer, gate: VersionGate) -> None:
@@ -31,8 +31,8 @@ class ManualIPs(Family):
         self._proposer = proposer
         self._gate = gate
 
-    @serves(INTERNAL_ASSIGN_MANUAL_IPS)
-    async def assign(self, request: ManualIPsRequest, *, who: ResolvedToken) -> ManualIPsResponse:
+    @rpc_handler(INTERNAL_ASSIGN_MANUAL_IPS)
+    async def assign(self, request: ManualIPsRequest, *, caller: ResolvedToken) -> ManualIPsResponse:
         """Replace the manual addresses of a service. Raises RPCError."""
         _validate(request.addresses or ())
         if problem := self._gate.refusal("manual_ips", "a manual virtual IP"):
@@ -46,7 +46,7 @@ class ManualIPs(Family):
         row = ServiceVirtualIP(service=service, manual_ips=request.addresses)
         reply: ManualIPsResponse = await propose(self._proposer, CommandType.UPDATE_VIRTUAL_IP, row)
         seen = tuple(
-            each for each in reply.unassigned_from or () if who.authorizer.service_read(each.service_name.name)
+            each for each in reply.unassigned_from or () if caller.authorizer.service_read(each.service_name.name)
         )
         return replace(reply, unassigned_from=seen or None)
 

@@ -16,10 +16,10 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import vouchers
 from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
 from pyconsul_agent.runtime.raft.proposals import acting_as
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.presence import Presence
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.presence import PresenceTracker
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
     CLIENT,
@@ -52,14 +52,14 @@ def is_server_proof(trust: Trust, request: AdmitRequest) -> bool:
     return _equal(server_proof(trust, request.fingerprint), request.agent_token)
 
 
-class Admission(Family):
+class Admission(RPCService):
     """Serves admission requests. `is_ready` returns whether this server leads and has applied all earlier commits."""
 
     def __init__(
         self,
-        rows: Rows,
+        rows: EnrollmentRows,
         roll: MachineList,
-        presence: Presence,
+        presence: PresenceTracker,
         log: Log,
         *,
         now: Callable[[], int],
@@ -72,7 +72,7 @@ class Admission(Family):
         self._now = now
         self._is_ready = is_ready
 
-    @serves(enrollment.ADMIT)
+    @rpc_handler(enrollment.ADMIT)
     async def admit(self, request: AdmitRequest) -> GrantReply:
         """Enroll a machine's key under a node name.
 
@@ -90,7 +90,7 @@ class Admission(Family):
             refusal = f"the name {departed.name} is taken by a running machine: choose another with -node"
             return GrantReply(refusal=refusal)
         with acting_as("enrollment"):
-            async with self._roll.changing() as trust:
+            async with self._roll.lock_for_change() as trust:
                 # Decide again under the lock. While this request probed or waited, another may have taken the name or
                 # the token's last use, the token may have been revoked, or the name's holder may have come back.
                 if isinstance(decision := self._decide(request), GrantReply):
@@ -131,7 +131,7 @@ class Admission(Family):
         earlier = self._rows.machine(machine.name)
         is_same = earlier is not None and earlier.fingerprint == machine.fingerprint
         if earlier is not None and earlier.join_token != machine.join_token:
-            await self._roll.keep_use(earlier)
+            await self._roll.record_token_use(earlier)
         await self._rows.put(machine)
         if earlier is not None and is_same and earlier.role == machine.role:
             return

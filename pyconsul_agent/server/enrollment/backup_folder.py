@@ -18,7 +18,7 @@ KEPT_WHEN_FULL = 2
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
 
-def pieces_of(files: Files, path: str) -> Iterator[bytes]:
+def read_chunks(files: Files, path: str) -> Iterator[bytes]:
     """Yield a file's content."""
     for start in range(0, files.size(path), BLOCK_BYTES):
         yield from files.read_parts(path, [(start, start + BLOCK_BYTES)])
@@ -82,7 +82,7 @@ class BackupFolder:
             yield
         self._files.append(self._unverified, b"", sync=True)
         reader = ArchiveReader(lambda state: None)
-        yield from map(reader.feed, archive_in(pieces_of(self._files, self._unverified)))
+        yield from map(reader.feed, archive_in(read_chunks(self._files, self._unverified)))
         reader.finish()
         self._files.rename(self._unverified, self.path_at(time))
         self._files.sync_dir(self._path)

@@ -18,9 +18,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server import metadata_tables
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.server.metadata import CachedReader
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY, BackupKey
@@ -48,7 +48,7 @@ class BackupKeys:
         self._log = log.named("backup")
         self._identity_store = identity_store
         self._cluster = identity_store.trust.cluster
-        self._rows = Rows(store, raft, lambda: identity_store.trust)
+        self._rows = EnrollmentRows(store, raft, lambda: identity_store.trust)
         self._newest = self._read_record()
         self._stored_key = CachedReader(metadata_tables.BACKUP_KEY, store)
         self._derived: tuple[str, BackupKey] = "", BackupKey()
@@ -172,7 +172,7 @@ class BackupKeys:
         return backup.decode_keys(self._files.read(self._path(name), bytes_max=backup.KEY_FILE_BYTES_MAX))
 
 
-class BackupKeyEndpoints(Family):
+class BackupKeyEndpoints(RPCService):
     """Serves `cluster rotate backup` on the leader."""
 
     def __init__(self, keys: BackupKeys, machines: MachineList, is_ready: Callable[[], bool]) -> None:
@@ -180,14 +180,14 @@ class BackupKeyEndpoints(Family):
         self._machines = machines
         self._is_ready = is_ready
 
-    @serves(BACKUP_KEY)
+    @rpc_handler(BACKUP_KEY)
     async def read(self, request: OperatorRequest) -> BackupKey:
         """Return the current key, with the private keys if the servers hold them."""
         if not self._is_ready() or (key := self._keys.current()) is None:
             raise NoLeader
         return key
 
-    @serves(SET_BACKUP_KEY)
+    @rpc_handler(SET_BACKUP_KEY)
     async def set(self, request: OperatorRequest) -> BackupKey:
         """Encrypt all later backups to the public key in `subject`."""
         try:
@@ -196,7 +196,7 @@ class BackupKeyEndpoints(Family):
             next(backup.encrypted([], public_key, bytes(backup.KEY_BYTES), bytes))
         except ValueError:
             raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`") from None
-        async with self._machines.changing() as trust:
+        async with self._machines.lock_for_change() as trust:
             key = await self._keys.replace_by(public_key)
             await self._machines.publish(trust)  # each server saves a backup after a new generation
         return key

@@ -52,7 +52,7 @@ class BackupWriter:
                 file_key = token_bytes(backup.KEY_BYTES)
                 content = backup.encrypted(content, public_key, file_key, token_bytes)
                 archive_in = partial(backup.decrypted_with_file_key, file_key=file_key)
-            await self.carry_out(folder.saving(content, archive_in, time, size))
+            await self.run_on_worker(folder.saving(content, archive_in, time, size))
         finally:
             with suppress(OSError):  # the next save tries again
                 await self._worker(folder.discard)
@@ -62,7 +62,7 @@ class BackupWriter:
             self._log.warn("removed a backup early, because its disk is nearly full", path=path)
         return folder.path_at(time)
 
-    async def carry_out(self, steps: Iterator[object]) -> None:
+    async def run_on_worker(self, steps: Iterator[object]) -> None:
         """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
         while await self._worker(lambda: list(islice(steps, STEPS_AT_ONCE))):
             continue

@@ -11,7 +11,7 @@ from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, 
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_copies import BackupCopies, Destination, Series
-from pyconsul_agent.server.enrollment.backup_folder import BackupFolder, pieces_of
+from pyconsul_agent.server.enrollment.backup_folder import BackupFolder, read_chunks
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeys
 from pyconsul_agent.server.enrollment.backup_retention import Retention
 from pyconsul_agent.server.enrollment.backup_writer import (
@@ -20,7 +20,7 @@ from pyconsul_agent.server.enrollment.backup_writer import (
     before_restore_folder,
     save_before_restore,
 )
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.wire.backup import FORMAT_1, without_checksum
@@ -51,7 +51,7 @@ class Backups:
         self._interval_s = retention.interval_s
         self._log = core.log.named("backup")
         self._now = env.clock.monotonic
-        self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
+        self._rows = EnrollmentRows(core.store, core.raft, lambda: identity_store.trust)
         # A new or restored cluster gets another owner name, so its backups never displace those of the earlier one.
         lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
         self._path = path
@@ -177,7 +177,7 @@ class Backups:
         try:
             if await env.blocking(lambda: env.files.read_parts(path, [(0, len(FORMAT_1))])) == [FORMAT_1]:
                 return False  # the old format has no checksum to verify
-            await self._writer.carry_out(without_checksum(pieces_of(env.files, path)))
+            await self._writer.run_on_worker(without_checksum(read_chunks(env.files, path)))
         except (OSError, DecodeError):
             return False
         return True

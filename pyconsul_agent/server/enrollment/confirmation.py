@@ -8,7 +8,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment.granting import TRIAL, EarlierCluster
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.structs import enrollment
@@ -19,7 +19,7 @@ GENERATIONS_OVERTAKEN = 1000
 """The margin for machines that are even further ahead, but are currently offline."""
 
 
-class Confirmation(Family):
+class TakeoverConfirmation(RPCService):
     """Serves `cluster takeover` on the leader."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Confirmation(Family):
         """Return the enrolled machines and whether they are current. Must run on the leader. Raises RPCError."""
         return (await self._progress(OperatorRequest())).machines
 
-    @serves(enrollment.TAKE_OVER)
+    @rpc_handler(enrollment.TAKE_OVER)
     async def take_over(self, request: OperatorRequest) -> Progress:
         """Allow this cluster, from now on, to take over any machine that has no leader."""
         own = self._identity_store
@@ -69,7 +69,7 @@ class Confirmation(Family):
         if not own.trust.restored:
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
         await self._earlier().refuse_if_alive()
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             terms = replace(trust.takeover, began=own.now, confirmed=own.now)
             await self._roll.publish(replace(trust, takeover=terms))
         self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
@@ -80,6 +80,6 @@ class Confirmation(Family):
 
         This is never automatic, because the lost changes may have removed a stolen machine.
         """
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             await self._roll.publish(replace(trust, generation=generation + GENERATIONS_OVERTAKEN))
         self._log.warn("the operator has accepted that the servers were reverted: taking back their machines")

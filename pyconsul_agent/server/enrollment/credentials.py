@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.server.enrollment.stages import rotation_due, secrets_digest
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
@@ -29,18 +29,18 @@ from pyconsul_agent.structs.enrollment import (
 )
 
 
-class Issuer(Family):
+class Issuer(RPCService):
     """Serves `cluster credentials`. `servers` returns the gossip addresses of the live servers."""
 
     def __init__(
-        self, rows: Rows, roll: MachineList, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
+        self, rows: EnrollmentRows, roll: MachineList, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
     ) -> None:
         self._rows = rows
         self._roll = roll
         self._now = now
         self._servers = servers
 
-    @serves(enrollment.ISSUE)
+    @rpc_handler(enrollment.ISSUE)
     async def issue(self, request: OperatorRequest) -> Credentials:
         """Create or renew credentials. Renewals reuse the key, so that removing a name revokes all its certificates."""
         name, role = request.subject, request.role
@@ -54,7 +54,7 @@ class Issuer(Family):
         except ValueError as error:
             raise RPCError(str(error)) from None
         fingerprint = certificates.fingerprint(key)
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
             ends = min(self._now() + request.ttl_s, rotation_due(trust))
             # Credentials issued between two stages of a rotation could contain a secret that a later stage drops, and

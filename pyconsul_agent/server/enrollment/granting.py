@@ -24,8 +24,8 @@ from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RPCLimits
 from pyconsul_agent.server.enrollment.admission import REMOVED, is_server_proof
-from pyconsul_agent.server.enrollment.rows import Rows
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.enrollment import (
     ADMIT,
     CLIENT,
@@ -52,7 +52,7 @@ NONCES_MAX = RPCLimits().connections_max
 REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
 """How many times, and how often, a server polls for the row that the leader has written."""
 MARKING_S_MAX = 2.0
-BEHIND = "this server has not caught up with the cluster yet"
+NOT_CAUGHT_UP_ERROR = "this server has not caught up with the cluster yet"
 TRIAL = "this server is running a trial restore and does not admit machines"
 REPLAYABLE = (
     "this machine has proven its key with a nonce before, so a request without one may be a replay: "
@@ -92,8 +92,8 @@ class GrantService:
         raft: RaftNode,
         lan: GossipPool,
         identity_store: IdentityStore,
-        rows: Rows,
-        remote: Remote,
+        rows: EnrollmentRows,
+        remote: RemoteCaller,
         others: RequestDispatcher,
         *,
         lifetime_s: int,
@@ -206,7 +206,7 @@ class GrantService:
         elif signs_nonce:
             await self._mark(admission)
         if not self._is_known(admission):
-            raise RPCError(BEHIND)
+            raise RPCError(NOT_CAUGHT_UP_ERROR)
         if self._is_of_earlier_cluster(request, fingerprint):
             if request.objects:
                 self._earlier().note_objection(request.name)
@@ -232,7 +232,7 @@ class GrantService:
         # The machine may already have received a newer generation from a server that is ahead of this one. A grant from
         # here would then contain outdated secrets, so make it try again.
         if not (role := self._role(request.name, fingerprint)) or own.trust.generation < request.generation:
-            raise RPCError(BEHIND)
+            raise RPCError(NOT_CAUGHT_UP_ERROR)
         if request.wait_ms > 0 and own.trust.generation == request.generation:
             return GrantReply()
         lifetime_s, names = self._lifetime_s, self._https_names

@@ -11,10 +11,10 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprint
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.presence import Presence
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.presence import PresenceTracker
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.server.metadata_tables import JOIN_TOKENS_MAX
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
@@ -35,14 +35,14 @@ ENDED_KEPT_S = 7 * 86400
 """How long an expired token is kept, so that it is reported as expired and not as unknown."""
 
 
-class JoinTokenEndpoints(Family):
+class JoinTokenEndpoints(RPCService):
     """Serves `cluster token`. `is_ready` returns whether this server leads and has applied all earlier commits."""
 
     def __init__(
         self,
-        rows: Rows,
+        rows: EnrollmentRows,
         roll: MachineList,
-        presence: Presence,
+        presence: PresenceTracker,
         *,
         now: Callable[[], int],
         agreed_now: Callable[[], int],
@@ -57,12 +57,12 @@ class JoinTokenEndpoints(Family):
         self._token_bytes = token_bytes
         self._is_ready = is_ready
 
-    @serves(enrollment.TOKEN_CREATE)
+    @rpc_handler(enrollment.TOKEN_CREATE)
     async def create(self, request: OperatorRequest) -> JoinTokenInfo:
         """Create a join token. Its secret is returned only this once."""
         return await self._create(request, retire_after_s=0)
 
-    @serves(enrollment.EPHEMERAL_TOKEN_CREATE)
+    @rpc_handler(enrollment.EPHEMERAL_TOKEN_CREATE)
     async def create_ephemeral(self, request: OperatorRequest) -> JoinTokenInfo:
         """Return a new join token whose machines are retired automatically."""
         if request.subject != CLIENT:
@@ -89,7 +89,7 @@ class JoinTokenEndpoints(Family):
             uses_max=request.uses,
             retire_after_s=retire_after_s,
         )
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             # A server's removal has started, but the CA has not been replaced yet. A token created now would pin the
             # old CA, whose private key the removed server still has.
             if trust.removal == SERVER:
@@ -116,7 +116,7 @@ class JoinTokenEndpoints(Family):
             if old.ends + kept_s <= self._agreed_now() and not is_needed:
                 await self._rows.delete(old)
 
-    @serves(enrollment.TOKEN_LIST)
+    @rpc_handler(enrollment.TOKEN_LIST)
     async def list(self, request: OperatorRequest) -> JoinTokens:
         """Return the join tokens with which a machine can still enroll."""
         if not self._is_ready():
@@ -125,10 +125,10 @@ class JoinTokenEndpoints(Family):
         rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row))
         return JoinTokens(tokens=tuple(_shown(row, uses[row.id]) for row in rows))
 
-    @serves(enrollment.TOKEN_REVOKE)
+    @rpc_handler(enrollment.TOKEN_REVOKE)
     async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:
         """Delete a join token. Machines that enrolled with it stay enrolled."""
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             if (row := self._rows.join_token(request.subject)) is None:
                 raise RPCError("there is no such join token: `cluster token -list` shows their IDs")
             # Publish a generation first: restoring a state of an earlier generation deletes its join tokens. If the row

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.enrollment.roster import Roster
-from pyconsul_agent.server.enrollment.rows import Row, Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows, Row
 from pyconsul_agent.server.enrollment.stages import gossip_key_digest, secrets_digest
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
 from pyconsul_agent.server.protocols import Proposer
@@ -37,7 +37,7 @@ class MachineList:
 
     def __init__(
         self,
-        rows: Rows,
+        rows: EnrollmentRows,
         tokens: EnrollmentTokens,
         proposer: Proposer,
         identity_store: IdentityStore,
@@ -65,7 +65,7 @@ class MachineList:
         return self._completed == self._rows.version
 
     @asynccontextmanager
-    async def changing(self) -> AsyncIterator[Trust]:
+    async def lock_for_change(self) -> AsyncIterator[Trust]:
         """Hold the lock for one change, and yield the current trust record.
 
         A change consists of several log entries, so a leader may crash in the middle of one. Unfinished work is
@@ -88,7 +88,7 @@ class MachineList:
         self._published = following
 
     async def count_departure(self, name: str = "") -> None:
-        """Record that a machine's row was just deleted or replaced. Must be called within `changing`.
+        """Record that a machine's row was just deleted or replaced. Must be called within `lock_for_change`.
 
         Until this is committed, a new leader would assume that the row was lost in a restore, and write it back. Pass
         `name` if an operator requested the change and may repeat the request.
@@ -105,31 +105,31 @@ class MachineList:
         before = self._rows.departures()
         await self._rows.put(replace(before, count=before.count + 1))
 
-    async def keep_use(self, machine: Machine) -> None:
+    async def record_token_use(self, machine: Machine) -> None:
         """Record the machine's use of a limited-use join token, before its row stops referring to that token."""
         token = self._rows.join_token(machine.join_token)
         if token is not None and token.uses_max and not token.retire_after_s:
             await self._rows.put(replace(token, spent=token.spent + 1))
 
     async def refuse_unknown(self, trust: Trust, name: str) -> NoReturn:
-        """Raise the error for removing a machine that is not enrolled. Must be called within `changing`.
+        """Raise the error for removing a machine that is not enrolled. Must be called within `lock_for_change`.
 
         After `-restore` or `operator recover`, the machine may have enrolled too recently to be in this state, and
         could still rejoin with its token. The name is therefore barred first.
         """
         terms = trust.takeover
         if not trust.restored:
-            raise self.unknown(name, "no machine of that name is enrolled")
+            raise self.unknown_machine_error(name, "no machine of that name is enrolled")
         if name.lower() not in terms.barred and NODE_NAME.fullmatch(name):
             barred = (*terms.barred, name.lower())[-BARRED_MAX:]
             await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
-        raise self.unknown(
+        raise self.unknown_machine_error(
             name,
             "no machine of that name is enrolled. If its record was lost in the restore, it can no longer return under "
             "that name; if it was stolen, also remove a server, which replaces every agent's token",
         )
 
-    def unknown(self, name: str, otherwise: str) -> RPCError:
+    def unknown_machine_error(self, name: str, otherwise: str) -> RPCError:
         """Return the error for removing a machine that is not enrolled.
 
         If the machine was retired, the error explains that its secrets are still in use.

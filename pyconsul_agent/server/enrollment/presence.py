@@ -15,7 +15,7 @@ from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.runtime.enrollment.renewal import member_generation
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs.enrollment import GENERATION_TAG, SERVER, UNDECIDED, Machine
 from pyconsul_agent.structs.member import Member, MemberStatus
 
@@ -27,7 +27,7 @@ ARRIVAL_S = 30.0
 PROBES = 2
 
 
-class Sighting(MutableRecord):
+class MachineObservation(MutableRecord):
     """This server's observations of one machine, identified by its key, since the server started."""
 
     absent_s: float = 0.0
@@ -35,20 +35,20 @@ class Sighting(MutableRecord):
     release: str = ""
 
 
-class Presence:
+class PresenceTracker:
     """Tracks the absence of machines. It runs on every server, so that a new leader can continue the count.
 
     Absence is measured on the monotonic clock, and only while this server has a leader. The wall clock is therefore
     irrelevant, and a server that was cut off or stopped does not count that time against the machines.
     """
 
-    def __init__(self, lan: GossipPool, raft: RaftNode, clock: Clock, rows: Rows) -> None:
+    def __init__(self, lan: GossipPool, raft: RaftNode, clock: Clock, rows: EnrollmentRows) -> None:
         self._lan = lan
         self._raft = raft
         self._clock = clock
         self._rows = rows
         self._observed_at = self._clock.monotonic()
-        self._sightings: dict[str, Sighting] = {}
+        self._sightings: dict[str, MachineObservation] = {}
 
     def observe(self) -> None:
         """Note which machines gossip reports alive. Call it at least every OBSERVATION_S."""
@@ -60,7 +60,7 @@ class Presence:
         earlier, self._sightings = self._sightings, {}
         now = self._clock.wall_ns() // 10**9
         for machine in self._rows.machines():
-            sighting = self._sightings[machine.fingerprint] = earlier.get(machine.fingerprint) or Sighting()
+            sighting = self._sightings[machine.fingerprint] = earlier.get(machine.fingerprint) or MachineObservation()
             if (member := self._alive(machine.name)) is not None:
                 sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, announced_release(member.tags)
             elif machine.fingerprint in earlier:
@@ -133,5 +133,5 @@ class Presence:
         member = self._lan.member(name)
         return member if member is not None and member.status is MemberStatus.ALIVE else None
 
-    def _sighting(self, machine: Machine) -> Sighting:
-        return self._sightings.get(machine.fingerprint) or Sighting()
+    def _sighting(self, machine: Machine) -> MachineObservation:
+        return self._sightings.get(machine.fingerprint) or MachineObservation()

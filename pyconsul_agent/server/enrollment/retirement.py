@@ -18,12 +18,12 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.agreed_time import AgreedTime
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.presence import Presence
+from pyconsul_agent.server.enrollment.presence import PresenceTracker
 from pyconsul_agent.server.enrollment.rotation import Rotation
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorRequest, Retired, Trust
 
@@ -35,7 +35,7 @@ GOSSIP_KEY_KEPT_S = 3600.0
 """How long a gossip key that a retired machine knows stays in use, so that one rotation covers many retirements."""
 
 
-class Retirement(Family):
+class Retirement(RPCService):
     """Retires machines. Runs on the leader."""
 
     def __init__(
@@ -44,9 +44,9 @@ class Retirement(Family):
         lan: GossipPool,
         agreed_time: AgreedTime,
         log: Log,
-        rows: Rows,
+        rows: EnrollmentRows,
         roll: MachineList,
-        presence: Presence,
+        presence: PresenceTracker,
         rotation: Rotation,
         is_ready: Callable[[], bool],
     ) -> None:
@@ -62,13 +62,13 @@ class Retirement(Family):
         self._known_key = ("", 0.0)
         """The digest of the gossip key that a retired machine knows, and when this server noticed that."""
 
-    @serves(enrollment.RETIRE)
+    @rpc_handler(enrollment.RETIRE)
     async def retire(self, request: OperatorRequest) -> Retired:
         """Retire a machine that is gone. Repeating the call succeeds, and notifies members that missed it."""
         if not self._is_ready():
             raise NoLeader
         retired = await self._retire(request)
-        # `prune_strangers` only covers members that this server knows. After a restore, surviving machines may know
+        # `prune_unenrolled` only covers members that this server knows. After a restore, surviving machines may know
         # others.
         if self._lan.member(retired.name) is None:
             await self._rotation.forget(retired.name)
@@ -78,7 +78,7 @@ class Retirement(Family):
         probed = self._rows.machine(request.subject)
         if probed is not None and await self._presence.is_living(probed):
             raise RPCError(f"{probed.name} is alive: stop its agent first, or run `cluster remove` if it was stolen")
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             machine = self._rows.machine(request.subject)
             if machine is None:
                 if request.subject.lower() not in self._rows.departures().names:
@@ -99,11 +99,11 @@ class Retirement(Family):
     async def _refuse_key(self, trust: Trust, machine: Machine) -> None:
         """Add the machine's key to the removed keys. `MachineList` then deletes its row and its join token."""
         if machine.role == SERVER:
-            await self._rotation.take_out_of_raft(machine)
+            await self._rotation.remove_from_raft(machine)
         if machine.join_token:
-            await self._roll.keep_use(machine)
+            await self._roll.record_token_use(machine)
             await self._rows.put(replace(machine, join_token=""))
-        await self._roll.publish(stages.with_retired(trust, machine))
+        await self._roll.publish(stages.with_retired_key(trust, machine))
 
     async def tidy_up(self) -> None:
         """Run one round of automatic retirement and cleanup. Raises RPCError or RaftError if leadership is lost."""
@@ -129,7 +129,7 @@ class Retirement(Family):
         gone = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
         if not gone:
             return
-        async with self._roll.changing():
+        async with self._roll.lock_for_change():
             for machine in gone:
                 # The machine may have returned or been replaced during the probes, or while earlier rows were being
                 # deleted.
@@ -149,7 +149,7 @@ class Retirement(Family):
 
     async def _note_last_contacts(self) -> None:
         if self._unnoted():
-            async with self._roll.changing():
+            async with self._roll.lock_for_change():
                 for machine in self._unnoted():
                     await self._rows.put(machine)
 
@@ -158,8 +158,8 @@ class Retirement(Family):
         trust = self._rows.trust()
         is_due = len(trust.removed) > stages.REMOVED_MAX and not trust.stage
         if is_due and not self._presence.servers_lacking(Capability.TRIMMED_REMOVALS):
-            async with self._roll.changing() as current:
-                await self._roll.publish(stages.with_fewer_records(current))
+            async with self._roll.lock_for_change() as current:
+                await self._roll.publish(stages.prune_removal_records(current))
 
     async def _replace_known_gossip_key(self) -> None:
         trust, now = self._rows.trust(), self._env.clock.monotonic()
@@ -169,12 +169,12 @@ class Retirement(Family):
             self._known_key = digest, now
         if trust.stage or now - self._known_key[1] < GOSSIP_KEY_KEPT_S or self._would_cut_off_a_member():
             return
-        async with self._roll.changing() as current:
+        async with self._roll.lock_for_change() as current:
             # A removal or rotation may have begun while this waited for the lock. The next round evaluates that state.
             if current.generation == trust.generation:
                 self._log.info("replacing the gossip key because retired machines still have it")
                 wall_s = self._agreed_time.estimate_s()
-                await self._roll.publish(stages.with_new(current, wall_s, self._env.token_bytes, gossip=True))
+                await self._roll.publish(stages.begin_rotation(current, wall_s, self._env.token_bytes, gossip=True))
 
     def _would_cut_off_a_member(self) -> bool:
         """Return whether a Consul agent, which cannot receive a new gossip key, has valid credentials.

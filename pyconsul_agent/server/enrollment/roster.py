@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, reason_of
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.enrollment import SERVER, Departures, Machine, StoredJoinToken, Trust
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
@@ -46,7 +46,7 @@ class Roster:
     without either was lost in a restore.
     """
 
-    def __init__(self, rows: Rows, env: Env, data_dir: str, log: Log) -> None:
+    def __init__(self, rows: EnrollmentRows, env: Env, data_dir: str, log: Log) -> None:
         self._rows = rows
         self._env = env
         self._log = log

@@ -16,11 +16,11 @@ from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.renewal import generation_in
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.presence import Presence
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.presence import PresenceTracker
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import enrollment
@@ -43,22 +43,22 @@ from pyconsul_agent.structs.raft import Suffrage
 
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for live machines. Those that miss it catch up automatically."""
-FORGOTTEN_LOOK_S = 0.2
-GONE = (MemberStatus.FAILED, MemberStatus.LEFT)
+PRUNE_POLL_S = 0.2
+DEPARTED_STATUSES = (MemberStatus.FAILED, MemberStatus.LEFT)
 PRUNED_AT_ONCE_MAX = 64
 REPLACEMENT_WARNED_S = 28 * 86400
 
 
-class Rotation(Family):
+class Rotation(RPCService):
     """Runs rotations and removals on the leader. `is_ready` returns whether it has applied all earlier commits."""
 
     def __init__(
         self,
         core: Core,
-        rows: Rows,
+        rows: EnrollmentRows,
         roll: MachineList,
         identity_store: IdentityStore,
-        presence: Presence,
+        presence: PresenceTracker,
         is_ready: Callable[[], bool],
     ) -> None:
         self._raft = core.raft
@@ -83,14 +83,14 @@ class Rotation(Family):
         if not trust.stage:
             yield Lifetime(CA_REPLACEMENT, "The agents' CA", 0, stages.rotation_due(trust), REPLACEMENT_WARNED_S)
 
-    @serves(enrollment.PROGRESS)
+    @rpc_handler(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
         """Return the current stage, and each machine's progress."""
         if not self._is_ready():
             raise NoLeader
         return self._progress()
 
-    @serves(enrollment.ROTATE)
+    @rpc_handler(enrollment.ROTATE)
     async def rotate(self, request: OperatorRequest) -> Progress:
         """Start a rotation of `gossip` or `ca`, unless one is in progress. `admin` is replaced in one step."""
         if request.subject == "admin":
@@ -98,22 +98,22 @@ class Rotation(Family):
         if request.subject not in ("gossip", "ca"):
             raise RPCError("only admin, gossip and ca can be rotated")
         is_ca = request.subject == "ca"
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
                 if trust.removal:
                     raise RPCError("a removal is in progress: try again when it has finished")
                 now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
-                await self._roll.publish(stages.with_new(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
+                await self._roll.publish(stages.begin_rotation(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._progress()
 
     async def _rotate_admin(self) -> Progress:
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             self._presence.require_on_all_servers(Capability.ADMIN_ROTATION)
             await self._roll.publish(replace(trust, admin_salt=self._env.token_bytes(grants.SECRET_BYTES).hex()))
         self._log.info("admin.token replaced")
         return self._progress()
 
-    @serves(enrollment.PLAN_REMOVAL)
+    @rpc_handler(enrollment.PLAN_REMOVAL)
     async def plan_removal(self, request: OperatorRequest) -> RemovalPlan:
         """Perform a dry run of a machine's removal, and return its effects or raise the error that it would raise."""
         if not self._is_ready():
@@ -122,7 +122,7 @@ class Rotation(Family):
         if machine is None:
             if request.subject.lower() in map(str.lower, trust.leaving):
                 return RemovalPlan(name=request.subject)
-            raise self._roll.unknown(request.subject, "no machine of that name is enrolled")
+            raise self._roll.unknown_machine_error(request.subject, "no machine of that name is enrolled")
         is_server = machine.role == SERVER
         if is_server:
             self._raft_ids(machine)
@@ -138,15 +138,15 @@ class Rotation(Family):
             ended_credentials=tuple(each.name for each in holders),
         )
 
-    @serves(enrollment.REMOVE)
+    @rpc_handler(enrollment.REMOVE)
     async def remove(self, request: OperatorRequest) -> Progress:
         """Start the removal of a machine, unless it is in progress."""
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             good = [each.id for each in self._rows.join_tokens() if each.ends > self._identity_store.now]
             if (machine := self._rows.machine(request.subject)) is not None:
-                shut = stages.with_removed(trust, machine)
+                shut = stages.begin_removal(trust, machine)
                 if machine.role == SERVER:
-                    await self.take_out_of_raft(machine)
+                    await self.remove_from_raft(machine)
                 await self._roll.publish(shut)
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
@@ -180,18 +180,18 @@ class Rotation(Family):
             for name in trust.leaving:
                 await self.forget(name)
             await self._until_forgotten(trust.leaving)
-        async with self._roll.changing() as current:
+        async with self._roll.lock_for_change() as current:
             # An operator may have started another removal during the awaits above. Publishing the stage after `trust`
             # would overwrite it, so leave the decision to the next call.
             if current.generation == trust.generation:
                 await self._publish_following(trust)
 
-    async def prune_strangers(self) -> None:
+    async def prune_unenrolled(self) -> None:
         """Forget members that are gone and not enrolled. A machine that missed a removal can reintroduce a name."""
         peers = {each.id for each in self._raft.configuration()[0].servers or ()}
         names = []
         for member in self._lan.members():
-            is_gone = member.status in GONE and member.tags.get("id") not in peers
+            is_gone = member.status in DEPARTED_STATUSES and member.tags.get("id") not in peers
             if is_gone and self._rows.machine(member.name) is None:
                 names.append(member.name)
         await asyncio.gather(*map(self.forget, names[:PRUNED_AT_ONCE_MAX]))
@@ -201,16 +201,16 @@ class Rotation(Family):
 
         Their keys are unchanged, so no machine loses access.
         """
-        async with self._roll.changing() as trust:
+        async with self._roll.lock_for_change() as trust:
             await self._roll.publish(grants.with_valid_cas(trust, self._identity_store.now))
         self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
 
     async def _publish_following(self, trust: Trust) -> None:
         now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
         if trust.stage:
-            following = stages.following(trust, now, token_bytes)
+            following = stages.next_stage(trust, now, token_bytes)
         else:
-            following = stages.with_new(trust, now, token_bytes, ca=True)
+            following = stages.begin_rotation(trust, now, token_bytes, ca=True)
         await self._roll.publish(following)
         self._log.info("rotation", stage=following.stage or "done")
 
@@ -226,9 +226,9 @@ class Rotation(Family):
         """Wait until gossip has pruned these members, which takes a few seconds if they were alive."""
         deadline = self._env.clock.monotonic() + REMOVAL_STAGE_S_MAX
         while any(map(self._lan.member, names)) and self._env.clock.monotonic() < deadline:
-            await sleep(FORGOTTEN_LOOK_S)
+            await sleep(PRUNE_POLL_S)
 
-    async def take_out_of_raft(self, machine: Machine) -> None:
+    async def remove_from_raft(self, machine: Machine) -> None:
         """Remove a server from Raft. Call it before its key is refused, since its vote may be needed until then."""
         its = self._raft_ids(machine)
         if machine.fingerprint == self._identity_store.fingerprint:

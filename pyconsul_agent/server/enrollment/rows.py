@@ -16,7 +16,7 @@ from pyconsul_agent.wire.enrollment import NewerFormat
 Row = Trust | Machine | StoredJoinToken | Departures
 
 
-class Rows:
+class EnrollmentRows:
     """Reads and writes the enrollment rows. Only the leader can write.
 
     `own_trust` returns the trust record in this server's identity file.

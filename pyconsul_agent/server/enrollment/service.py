@@ -13,23 +13,23 @@ from pyconsul_agent.runtime.enrollment.identity_store import ADMIN_FILE, Identit
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.directory import ALIVE, servers_of
+from pyconsul_agent.server.directory import ALIVE, datacenter_servers
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeyEndpoints
 from pyconsul_agent.server.enrollment.backups import Backups
-from pyconsul_agent.server.enrollment.confirmation import Confirmation
+from pyconsul_agent.server.enrollment.confirmation import TakeoverConfirmation
 from pyconsul_agent.server.enrollment.credentials import Issuer
 from pyconsul_agent.server.enrollment.granting import EarlierCluster, GrantService, Recover
 from pyconsul_agent.server.enrollment.join_tokens import JoinTokenEndpoints
 from pyconsul_agent.server.enrollment.machine_list import MachineList
-from pyconsul_agent.server.enrollment.presence import Presence
+from pyconsul_agent.server.enrollment.presence import PresenceTracker
 from pyconsul_agent.server.enrollment.retirement import Retirement
 from pyconsul_agent.server.enrollment.roster import Roster
 from pyconsul_agent.server.enrollment.rotation import Rotation
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.server.enrollment.tokens import EnrollmentTokens
-from pyconsul_agent.server.enrollment.trial import for_trial
-from pyconsul_agent.server.protocols import Endpoint, Remote
+from pyconsul_agent.server.enrollment.trial import trial_endpoint
+from pyconsul_agent.server.protocols import Endpoint, RemoteCaller
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT, SERVER, AdmitRequest, Trust
 from pyconsul_agent.structs.member import Member
@@ -38,8 +38,8 @@ from pyconsul_agent.structs.raft import LogState
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.enrollment import NewerFormat
 
-LOOK_S = 0.2
-LOOKS_PER_PRUNING = 25
+POLL_INTERVAL_S = 0.2
+POLLS_PER_PRUNING = 25
 ASK_OTHERS_S = 5.0
 CREDENTIALS_WARNED_S = 28 * 86400
 
@@ -54,7 +54,7 @@ class EnrollmentService:
     def __init__(
         self,
         core: Core,
-        remote: Remote,
+        remote: RemoteCaller,
         is_ready: Callable[[], bool],
         identity_store: IdentityStore,
         lifetime_s: int,
@@ -76,7 +76,7 @@ class EnrollmentService:
         self._recover = recover
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._admin_token = ""
-        self._rows = rows = Rows(core.store, core.raft, lambda: identity_store.trust)
+        self._rows = rows = EnrollmentRows(core.store, core.raft, lambda: identity_store.trust)
         self._roster = Roster(rows, env, core.config.data_dir, self._log)
         self._roll = MachineList(
             rows,
@@ -86,7 +86,7 @@ class EnrollmentService:
             self._roster,
             self._log,
         )
-        self._presence = presence = Presence(core.lan, core.raft, env.clock, rows)
+        self._presence = presence = PresenceTracker(core.lan, core.raft, env.clock, rows)
         self._admission = Admission(
             rows, self._roll, presence, self._log, now=core.agreed_time.majority_s, is_ready=is_ready
         )
@@ -106,7 +106,9 @@ class EnrollmentService:
         self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
-        self.confirmation = Confirmation(self._roll, identity_store, earlier, self._rotation.progress, self._log)
+        self.confirmation = TakeoverConfirmation(
+            self._roll, identity_store, earlier, self._rotation.progress, self._log
+        )
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     @property
@@ -142,7 +144,7 @@ class EnrollmentService:
             self.confirmation,
         )
         endpoints = [each for family in families for each in family.endpoints()]
-        return [*map(for_trial, endpoints)] if self._identity_store.identity.is_trial else endpoints
+        return [*map(trial_endpoint, endpoints)] if self._identity_store.identity.is_trial else endpoints
 
     def hosts(self) -> dict[str, str]:
         """Return each enrolled machine's catalog address, keyed by lowercase name. Empty if there is no leader.
@@ -169,7 +171,7 @@ class EnrollmentService:
         return [each.name for each in self._rows.machines() if each.role == SERVER and each.name not in leaving]
 
     def _gossip_addresses(self) -> tuple[str, ...]:
-        found = servers_of(self._core.lan.members(), self._core.config.datacenter)
+        found = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
         return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
 
     def anonymous(self, others: RequestDispatcher) -> RequestDispatcher:
@@ -212,22 +214,22 @@ class EnrollmentService:
 
     async def establish(self) -> None:
         """Commit the enrollment data that a new leader needs before it serves requests."""
-        async with self._roll.changing():
+        async with self._roll.lock_for_change():
             await self._backups.keys.establish()
 
     async def lead(self) -> None:
         """Run the leader's enrollment tasks until cancelled."""
         while True:
             departures = self._rows.departures().count
-            for _ in range(LOOKS_PER_PRUNING):
-                await sleep(LOOK_S)
+            for _ in range(POLLS_PER_PRUNING):
+                await sleep(POLL_INTERVAL_S)
                 if not self._roll.is_complete:
                     await self.establish()
                 await self._rotation.advance()
                 if self._rows.departures().count != departures:
                     break  # a retired machine is reported as failed until it is pruned
             await self._retirement.tidy_up()
-            await self._rotation.prune_strangers()
+            await self._rotation.prune_unenrolled()
 
     async def follow(self) -> None:
         """Adopt each new trust record from the state, and renew this server's certificate, until cancelled."""
@@ -257,7 +259,7 @@ class EnrollmentService:
                 keys = self._roster.fingerprints()
                 self._keys_changed()
             self._presence.observe()
-            await sleep(LOOK_S)
+            await sleep(POLL_INTERVAL_S)
 
     async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
         """While there is no leader, ask the other servers for a newer CA or gossip key. Runs until cancelled.
@@ -274,7 +276,7 @@ class EnrollmentService:
                 if row is None or not row.signs_nonce:
                     await self._ask_for_row()
                 elif self._is_current_follower():
-                    await self._rotation.prune_strangers()
+                    await self._rotation.prune_unenrolled()
 
     def _is_current_follower(self) -> bool:
         """Return whether this server is a follower whose state, as far as it knows, has all machines."""

@@ -47,7 +47,7 @@ def gossip_key_digest(trust: Trust) -> str:
     return hashlib.sha256(trust.gossip_keys[-1].encode()).hexdigest()
 
 
-def with_retired(trust: Trust, machine: Machine) -> Trust:
+def with_retired_key(trust: Trust, machine: Machine) -> Trust:
     """Return a copy of the trust record that rejects the machine's key. No secrets are replaced."""
     lasting = trust.lasting if machine.role == CLIENT else (*trust.lasting, machine.fingerprint)
     return replace(
@@ -58,7 +58,7 @@ def with_retired(trust: Trust, machine: Machine) -> Trust:
     )
 
 
-def with_fewer_records(trust: Trust) -> Trust:
+def prune_removal_records(trust: Trust) -> Trust:
     """Drop the older records of removed client keys.
 
     This sets `horizon`, after which servers accept only clients that are currently enrolled.
@@ -67,7 +67,7 @@ def with_fewer_records(trust: Trust) -> Trust:
     return replace(trust, removed=tuple(each for each in trust.removed if each in kept), horizon=trust.generation + 1)
 
 
-def with_removed(trust: Trust, machine: Machine) -> Trust:
+def begin_removal(trust: Trust, machine: Machine) -> Trust:
     """Return the first stage of a removal, which only rejects the machine's key.
 
     It has no new secret. A server that has not adopted this stage yet still accepts the removed machine, so new secrets
@@ -76,16 +76,16 @@ def with_removed(trust: Trust, machine: Machine) -> Trust:
     _refuse_if_crowded(trust)
     is_thorough = SERVER in (machine.role, trust.removal)
     if machine.role == HTTPS and not is_thorough:  # an HTTPS user holds no cluster secrets
-        return with_retired(trust, machine)
+        return with_retired_key(trust, machine)
     return replace(
-        with_retired(trust, machine),
+        with_retired_key(trust, machine),
         leaving=(*trust.leaving, machine.name),
         stage=SHUT,
         removal=SERVER if is_thorough else CLIENT,
     )
 
 
-def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = False, ca: bool = False) -> Trust:
+def begin_rotation(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = False, ca: bool = False) -> Trust:
     """Return the trust record for the stage that distributes a new gossip key or CA.
 
     If this supersedes an unfinished rotation, that rotation's secrets are replaced again.
@@ -101,12 +101,12 @@ def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = 
     return replace(trust, stage=SPREAD)
 
 
-def following(trust: Trust, now: int, token_bytes: TokenBytes) -> Trust:
+def next_stage(trust: Trust, now: int, token_bytes: TokenBytes) -> Trust:
     """Return the trust record of the next stage. After the last stage, its `stage` is empty."""
     of_server = trust.removal == SERVER
     if trust.stage == SHUT:
         seeds = (*trust.seeds, token_bytes(SECRET_BYTES).hex()) if of_server else trust.seeds
-        return with_new(replace(trust, seeds=seeds), now, token_bytes, gossip=True, ca=of_server)
+        return begin_rotation(replace(trust, seeds=seeds), now, token_bytes, gossip=True, ca=of_server)
     if trust.stage == SPREAD:
         return replace(
             trust,

@@ -10,12 +10,12 @@ from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.structs.backups import SET_BACKUP_KEY
 from pyconsul_agent.structs.enrollment import PLAN_REMOVAL, REMOVE, RETIRE, ROTATE
 
-REFUSED = (PLAN_REMOVAL, REMOVE, RETIRE, ROTATE, SET_BACKUP_KEY)
+REJECTED_METHODS = (PLAN_REMOVAL, REMOVE, RETIRE, ROTATE, SET_BACKUP_KEY)
 
 
-def for_trial(endpoint: Endpoint) -> Endpoint:
+def trial_endpoint(endpoint: Endpoint) -> Endpoint:
     """Return the endpoint to use during a trial restore, which rejects calls if they could be misleading."""
-    return replace(endpoint, run=_refuse, judges=False) if endpoint.method in REFUSED else endpoint
+    return replace(endpoint, run=_refuse, needs_token=False) if endpoint.method in REJECTED_METHODS else endpoint
 
 
 async def _refuse(request: object) -> NoReturn:

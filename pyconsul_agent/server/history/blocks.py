@@ -23,10 +23,10 @@ from pyconsul_agent.server.history.row_types import (
     INDEX,
     Row,
 )
-from pyconsul_agent.server.history.rows import Keeps, is_of_first_format, size_of, upgraded, without_values
+from pyconsul_agent.server.history.rows import KeepPredicate, is_of_first_format, row_size, upgrade_row, without_values
 
 BLOCK_BYTES = 256 * 1024
-"""The target size of a block, by `size_of`. Packing or unpacking a block holds the GIL throughout."""
+"""The target size of a block, by `row_size`. Packing or unpacking a block holds the GIL throughout."""
 BLOCK_ROWS = 32
 """The maximum number of rows per block. It is small because reading one row requires unpacking its whole block."""
 SEALED_BYTES_MAX = 64 * 1024 * 1024
@@ -52,7 +52,7 @@ class Block(NamedTuple):
     def rows(self) -> Sequence[Row]:
         """Unpack the rows, in the current format. Raises DecodeError."""
         rows: Sequence[Row] = _unpacked(self.packed)
-        return [*map(upgraded, rows)] if rows and is_of_first_format(rows[0]) else rows
+        return [*map(upgrade_row, rows)] if rows and is_of_first_format(rows[0]) else rows
 
 
 def _unpacked(data: bytes) -> Any:
@@ -62,7 +62,7 @@ def _unpacked(data: bytes) -> Any:
         raise DecodeError(f"malformed block: {error}") from error
 
 
-def runs(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
+def split_rows(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
     """Split `rows` into runs of at most about `BLOCK_BYTES`. Always yields at least one run, which may be empty."""
     run: list[Row] = []
     size = 0
@@ -71,16 +71,16 @@ def runs(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
             yield run
             run, size = [], 0
         run.append(row)
-        size += size_of(row)
+        size += row_size(row)
     yield run
 
 
-def of_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Block, Sequence[Row]]]:
+def encode_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Block, Sequence[Row]]]:
     """Return the blocks of one write, each with its rows.
 
-    `rows` are all rows up to index `through` that the segment lacks, and `size` is their total `size_of`.
+    `rows` are all rows up to index `through` that the segment lacks, and `size` is their total `row_size`.
     """
-    large = runs(rows) if size > 2 * BLOCK_BYTES else (rows,)
+    large = split_rows(rows) if size > 2 * BLOCK_BYTES else (rows,)
     *first, last = [run[at : at + BLOCK_ROWS] for run in large for at in range(0, len(run), BLOCK_ROWS)] or [rows]
     return [
         *((_block(run, run[-1][INDEX], closes=False), run) for run in first),
@@ -102,7 +102,7 @@ def _framed(body: bytes) -> bytes:
     return _FRAME.pack(len(body), zlib.crc32(body)) + body
 
 
-def readable(data: bytes) -> list[Block]:
+def readable_blocks(data: bytes) -> list[Block]:
     """Return the blocks in `data` up to the first one that is incomplete or damaged."""
     blocks: list[Block] = []
     at, view = 0, memoryview(data)
@@ -119,13 +119,13 @@ def readable(data: bytes) -> list[Block]:
 
 def decode(data: bytes) -> list[Block]:
     """Return the blocks of the complete writes at the start of `data`."""
-    blocks = readable(data)
+    blocks = readable_blocks(data)
     while blocks and not blocks[-1].closes:
         blocks.pop()
     return blocks
 
 
-def scrubbed(data: bytes, keeps: Keeps | None) -> bytes:
+def scrub_segment(data: bytes, keeps: KeepPredicate | None) -> bytes:
     """Rewrite a segment with only the values that `keeps` allows, and drop its unreadable tail. Raises DecodeError."""
     return encode(
         _block(without_values(_unpacked(block.packed), keeps), block.last, closes=block.closes)
@@ -133,20 +133,23 @@ def scrubbed(data: bytes, keeps: Keeps | None) -> bytes:
     )
 
 
-def sealed(value: object) -> bytes:
+def encode_checksummed(value: object) -> bytes:
     """Encode a plain value with a length and a checksum, for index and metadata files."""
     return _framed(msgpack.packb(value))
 
 
-def sealed_size(frame: bytes) -> int:
+def checksummed_size(frame: bytes) -> int:
     """Return the size of a sealed value, given its first `FRAME_BYTES`. Raises DecodeError."""
     if len(frame) < _FRAME.size or (length := int(_FRAME.unpack_from(frame)[0])) > SEALED_BYTES_MAX:
         raise DecodeError("the block's frame is damaged")
     return _FRAME.size + length
 
 
-def unsealed(data: bytes) -> Any:
-    """Verify and decode a value that was encoded by `sealed`. Lists are returned as tuples. Raises DecodeError."""
+def decode_checksummed(data: bytes) -> Any:
+    """Verify and decode a value that was encoded by `encode_checksummed`.
+
+    Lists are returned as tuples. Raises DecodeError.
+    """
     body = data[_FRAME.size :]
     if data[: _FRAME.size] != _FRAME.pack(len(body), zlib.crc32(body)):
         raise DecodeError("the block's checksum does not match")

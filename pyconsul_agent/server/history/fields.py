@@ -29,19 +29,19 @@ _ONLY_NAMED = frozenset({"Proxy", "Connect", "Definition", "Config"})
 _LINKS = frozenset({"Policies", "Roles"})
 
 
-def of_registration(old: Any, new: Any) -> bytes:
+def diff_registration(old: Any, new: Any) -> bytes:
     """Return the diff of a node, a service instance or a check."""
     changed = _changed(old, new, _NEVER | {"Status", "Output"})
     return _listed([_field(*each) for each in changed])
 
 
-def of_acl(old: Any, new: Any) -> bytes:
+def diff_acl(old: Any, new: Any) -> bytes:
     """Return the diff of an ACL object. Either `old` or `new` may be None."""
     changed = _changed(old, new, _NEVER | _TOLD_ELSEWHERE)
     return _listed([_field(name, _by_name(name, was), _by_name(name, now)) for name, was, now in changed])
 
 
-def of_config_entry(old: Any, new: Any) -> bytes:
+def diff_config_entry(old: Any, new: Any) -> bytes:
     """Return the diff of a config entry. Either `old` or `new` may be None.
 
     Only the actions of intentions are shown. Other fields are only named, because the whole entry is kept as a value.

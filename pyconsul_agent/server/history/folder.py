@@ -25,7 +25,14 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
-from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
+from pyconsul_agent.server.history.lookup import (
+    BlockFilter,
+    GrowingIndex,
+    SegmentIndex,
+    StoredIndex,
+    build_index,
+    exact_blocks,
+)
 from pyconsul_agent.server.history.metadata import (
     Term,
     ValueOwner,
@@ -37,7 +44,7 @@ from pyconsul_agent.server.history.row_types import (
     TIME_NS,
     Row,
 )
-from pyconsul_agent.server.history.rows import Keeps
+from pyconsul_agent.server.history.rows import KeepPredicate
 
 T = TypeVar("T")
 
@@ -49,7 +56,7 @@ _NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
 
 
 class Segment(MutableRecord, eq=False):
-    """The changes with an index in (`after`, `through`]. `Folder` maintains the sizes."""
+    """The changes with an index in (`after`, `through`]. `JournalFiles` maintains the sizes."""
 
     after: int
     began_ns: int
@@ -61,9 +68,9 @@ class Segment(MutableRecord, eq=False):
     """The part of `size` taken by values. It is 0 until the segment has been written or indexed."""
     index_bytes: int = 0
     newest_ns: int | None = None
-    """The timestamp of the segment's newest row, or None until `Folder.is_older` has read it."""
+    """The timestamp of the segment's newest row, or None until `JournalFiles.is_older` has read it."""
     value_owners: dict[ValueOwner, int] | None = None
-    """The keys and prefixes with the most value bytes, or None until `Folder.value_owners` has read them."""
+    """The keys and prefixes with the most value bytes, or None until `JournalFiles.value_owners` has read them."""
     ends_at_gap: bool = False
     """Whether a snapshot replaced the state at `through`."""
 
@@ -90,7 +97,7 @@ class SegmentLost(OSError):
         self.segment = segment
 
 
-class Found(NamedTuple):
+class FoundBlocks(NamedTuple):
     """The wanted blocks of a segment, which was complete up to `through`. `blocks` is None if it is damaged."""
 
     segment: Segment
@@ -159,12 +166,12 @@ class MemoryStorage:
         return len(self._file(path))
 
 
-async def at_once(work: Callable[[], T]) -> T:
+async def run_inline(work: Callable[[], T]) -> T:
     """Run `work` immediately. This is the worker for a `MemoryStorage`."""
     return work()
 
 
-class Folder:
+class JournalFiles:
     """Reads and writes the journal's files, which only their owner can read.
 
     All file access runs on `worker`, in the order of the calls, so a read never overlaps a write. Methods raise
@@ -253,7 +260,7 @@ class Folder:
         Losing such a file is safe: readers' saved positions are rejected, and values are kept only from now on.
         """
         try:
-            saved: Sequence[Any] = blocks.unsealed(self._read_if_there(name) or b"")
+            saved: Sequence[Any] = blocks.decode_checksummed(self._read_if_there(name) or b"")
         except DecodeError:
             return ()
         return saved
@@ -269,24 +276,24 @@ class Folder:
     async def save(self, terms: Sequence[Term], floors: Mapping[bytes, int]) -> None:
         """Durably store the raft terms, and the index from which each prefix's values are recorded (its floor)."""
         for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
-            await self._do(partial(self._note, name, blocks.sealed(value)))
+            await self._do(partial(self._note, name, blocks.encode_checksummed(value)))
 
     async def save_setting(self, index: int, text: str) -> None:
         """Durably store the cluster's kept-prefix setting, with the index at which it was set."""
-        await self._do(partial(self._note, SETTING_FILE, blocks.sealed((index, text))))
+        await self._do(partial(self._note, SETTING_FILE, blocks.encode_checksummed((index, text))))
 
     async def save_gaps(self, indexes: Sequence[int]) -> None:
         """Durably store the indexes at which snapshots left gaps.
 
         Call this before the write that closes such a segment.
         """
-        await self._do(partial(self._note, GAPS_FILE, blocks.sealed(indexes)))
+        await self._do(partial(self._note, GAPS_FILE, blocks.encode_checksummed(indexes)))
 
     async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:
-        """Append rows to a segment, creating it if necessary. See `blocks.of_write`. May raise SegmentLost."""
+        """Append rows to a segment, creating it if necessary. See `blocks.encode_write`. May raise SegmentLost."""
 
         def write() -> None:
-            made = blocks.of_write(rows, size, through)
+            made = blocks.encode_write(rows, size, through)
             data = blocks.encode(block for block, _ in made)
             if segment.size:
                 self._require_size(segment, segment.size)
@@ -399,7 +406,7 @@ class Folder:
             segment.newest_ns = await self._do(newest_ns)
         return segment.newest_ns < time_ns
 
-    def _scrub(self, segment: Segment, keeps: Keeps | None, only_with: Sequence[bytes] = (b"",)) -> None:
+    def _scrub(self, segment: Segment, keeps: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)) -> None:
         """Rewrite a segment with only the values that `keeps` allows. Skip it if it contains none of `only_with`."""
         if (before := self._read_if_there(segment.name)) is None:
             segment.value_bytes = 0
@@ -407,7 +414,7 @@ class Folder:
         if not any(key in before for key in only_with):
             return
         try:
-            data = blocks.scrubbed(before, keeps)
+            data = blocks.scrub_segment(before, keeps)
         except DecodeError:
             data = b""  # its first reader reports the damage
         if data == before:
@@ -416,7 +423,7 @@ class Folder:
         segment.index_bytes = 0
         self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
         self._files.write_atomic(self._file(segment), data)
-        index = index_of(data)
+        index = build_index(data)
         segment.value_bytes = index.value_bytes
         if not index.lasts or index.lasts[-1] < segment.last_block:
             # The segment is damaged. Its recorded size stays wrong, so that nothing is appended after the damage.
@@ -436,7 +443,7 @@ class Folder:
             size = self._files.size(self._file(segment))
             index = self._indexes.get(segment)
             if not isinstance(index, GrowingIndex) or size != segment.size:
-                index = index_of(self._files.read(self._file(segment)))
+                index = build_index(self._files.read(self._file(segment)))
             if not index.lasts or index.lasts[-1] < segment.last_block:
                 return False
             segment.size = size
@@ -453,29 +460,31 @@ class Folder:
             raise DecodeError("the index does not belong to this segment")
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
-    async def find(self, segments: Sequence[Segment], wanted: Wanted, after: int, through: int) -> list[Found]:
+    async def find(
+        self, segments: Sequence[Segment], wanted: BlockFilter, after: int, through: int
+    ) -> list[FoundBlocks]:
         """Read the wanted blocks from the first of `segments`, stopping once about `BLOCK_BYTES` have been read."""
         # Take the ends now, on the event loop. The open segment may grow before the caller sees the result. If the
         # caller then used its new end, it would skip rows that were appended after the worker read the file.
         ends = [segment.through for segment in segments]
 
-        def find() -> list[Found]:
-            found: list[Found] = []
+        def find() -> list[FoundBlocks]:
+            found: list[FoundBlocks] = []
             size = 0
             for segment, end in zip(segments, ends, strict=True):
                 try:
                     read = self._find(segment, min(end, segment.last_block), wanted, after, through)
                 # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
                 except (FileNotFoundError, DecodeError):
-                    return [*found, Found(segment, end, None)]
-                found.append(Found(segment, end, read))
+                    return [*found, FoundBlocks(segment, end, None)]
+                found.append(FoundBlocks(segment, end, read))
                 if (size := size + sum(len(block.packed) for block in read)) >= BLOCK_BYTES:
                     break
             return found
 
         return await self._do(find)
 
-    def _find(self, segment: Segment, end: int, wanted: Wanted, after: int, through: int) -> list[Block]:
+    def _find(self, segment: Segment, end: int, wanted: BlockFilter, after: int, through: int) -> list[Block]:
         """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
         parts = None
         if (index := self._indexes.get(segment)) is not None and index.lasts and index.lasts[-1] >= end:

@@ -22,8 +22,8 @@ from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES
-from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
-from pyconsul_agent.server.history.lookup import Wanted
+from pyconsul_agent.server.history.folder import FoundBlocks, JournalFiles, Segment, SegmentLost
+from pyconsul_agent.server.history.lookup import BlockFilter
 from pyconsul_agent.server.history.metadata import KeptValues, Terms
 from pyconsul_agent.server.history.row_types import (
     INDEX,
@@ -32,7 +32,7 @@ from pyconsul_agent.server.history.row_types import (
 )
 from pyconsul_agent.server.history.rows import (
     ROW_BYTES,
-    size_of,
+    row_size,
     without_values,
 )
 from pyconsul_agent.server.history.segments import MIB, Segments
@@ -60,15 +60,15 @@ PARTS = 16
 """A segment takes at most 1/PARTS of each size limit and of `max_age`."""
 IDLE_S = 60.0
 
-AGED = "the changes are older than history.max_age"
-FULL = "the journal exceeded history.max_bytes"
+REASON_TOO_OLD = "the changes are older than history.max_age"
+REASON_FULL = "the journal exceeded history.max_bytes"
 REPLACED = "the server's state was replaced by a snapshot, in a restore or to catch up"
 NOT_SEEN = "the server's journal ended before the snapshot that the server started from"
 OTHER_LOG = "the server's journal was ahead of its raft log"
 DAMAGED = "the server's journal was damaged, or one of its files was removed"
-UNWRITTEN = "the server could not write its journal"
-DEFECT = "the server could not record a commit"
-EARLIER = "the changes were removed from the journal before the server's last start"
+REASON_WRITE_FAILED = "the server could not write its journal"
+REASON_DEFECT = "the server could not record a commit"
+REASON_BEFORE_START = "the changes were removed from the journal before the server's last start"
 
 _INDEX = itemgetter(INDEX)
 
@@ -84,7 +84,7 @@ class Journal:
     def __init__(
         self,
         config: HistoryConfig,
-        folder: Folder,
+        folder: JournalFiles,
         log: Log,
         *,
         applied: Callable[[], int],
@@ -99,7 +99,7 @@ class Journal:
         self.trouble = ""
         """Why the journal cannot be written, or "" if it can."""
         self.since = 0
-        self.why = EARLIER
+        self.why = REASON_BEFORE_START
         """The reason why the changes up to index `since` are no longer available."""
         self._config = config
         self._folder = folder
@@ -144,7 +144,7 @@ class Journal:
                 changed_at, text = saved
                 self.setting = setting.decode(text)
                 self.values.change(self.setting.effective(self._config).prefixes, changed_at)
-            self.values.take_up(floors)
+            self.values.restore_floors(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
             self.why, self._unreadable = DAMAGED, True
@@ -164,7 +164,7 @@ class Journal:
         if self.known > last_index:
             self.begin_anew(0, OTHER_LOG)
             self.terms.unknown_from(0)
-            self.values.take_up({})
+            self.values.restore_floors({})
         if self.values.changed_at > last_index:  # the setting is from another log
             self.setting = None
             self._unsaved_settings.append((0, setting.Setting()))
@@ -187,7 +187,7 @@ class Journal:
         before = self._unwritten_bytes
         self._unwritten_bytes += size
         if before > UNWRITTEN_BYTES_MAX:
-            self.begin_anew(index, UNWRITTEN)
+            self.begin_anew(index, REASON_WRITE_FAILED)
         elif before + size > WRITE_AFTER_BYTES and not self.trouble:
             self._due.set()
         elif not before:
@@ -206,7 +206,7 @@ class Journal:
         self.values.forgotten[key] = index
         self._tail = without_values(self._tail, self.values.allows)
         if len(self.values.forgotten) > FORGOTTEN_MAX:
-            self.begin_anew(max(index, self.known), UNWRITTEN)
+            self.begin_anew(max(index, self.known), REASON_WRITE_FAILED)
             # This entry stands for all the others, so `has_erased` stays false until the files are removed.
             self.values.forgotten = {key: index}
         self.write_now()
@@ -269,7 +269,9 @@ class Journal:
     @property
     def is_young(self) -> bool:
         """Whether changes are missing for a reason other than the limits, so that another server may have them."""
-        return self.complete_after > 0 and self.why_incomplete != FULL and self.complete_since_ns > self.oldest_ns
+        return (
+            self.complete_after > 0 and self.why_incomplete != REASON_FULL and self.complete_since_ns > self.oldest_ns
+        )
 
     @property
     def since_ns(self) -> int:
@@ -294,7 +296,7 @@ class Journal:
         return self._agreed.now_ns_after(self._last_run_ns) - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
 
     @property
-    def reach_s(self) -> float:
+    def coverage_s(self) -> float:
         """How many seconds back the journal is complete."""
         return max(self._wall_ns() - self.complete_since_ns, 0) / NANOSECONDS_PER_SECOND
 
@@ -321,7 +323,7 @@ class Journal:
         rows = self._tail
         return rows[bisect_right(rows, after, key=_INDEX) : bisect_right(rows, through, key=_INDEX)]
 
-    async def read(self, wanted: Wanted, after: int, through: int, *, newest: bool) -> list[Found]:
+    async def read(self, wanted: BlockFilter, after: int, through: int, *, newest: bool) -> list[FoundBlocks]:
         """Return the wanted blocks of the first (or last) segments between two indexes. Raises OSError.
 
         Both indexes must lie between `since` and `tail_after`.
@@ -351,7 +353,7 @@ class Journal:
 
     def begin_anew(self, index: int, why: str) -> None:
         """Drop all rows and start over after `index`."""
-        if why != AGED and (self.known or self.has_rows()):
+        if why != REASON_TOO_OLD and (self.known or self.has_rows()):
             say = self._log.info if why == REPLACED else self._log.warn  # a restore is not an error
             say("starting a new journal", index=index, reason=why)
         self.segments.dropped += self.segments.live
@@ -382,11 +384,11 @@ class Journal:
     def _keep_limits(self) -> None:
         """Drop the oldest segments that exceed `max_bytes` or `max_age`."""
         if count := self.segments.count_over_limit():
-            self._drop(count, FULL)
+            self._drop(count, REASON_FULL)
         oldest_ns = self._expired_ns
         # Check both ends of a segment. If the clock was set back while it was open, its end looks older than it is.
         while len(self.segments.live) > 1 and max(each.began_ns for each in self.segments.live[:2]) <= oldest_ns:
-            self._drop(1, AGED)
+            self._drop(1, REASON_TOO_OLD)
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -515,7 +517,7 @@ class Journal:
         gap = self._unwritten_gaps[0] if self._unwritten_gaps else 0
         through, resets = gap or self.head, self._resets
         rows = self.tail(self._written, through)
-        size = sum(map(size_of, rows)) if gap else self._unwritten_bytes
+        size = sum(map(row_size, rows)) if gap else self._unwritten_bytes
         if (segment := self.segments.open) is None:
             # Wait until dropped files are removed. One from another history may have the same name as the new segment,
             # or would appear to precede it after a crash.

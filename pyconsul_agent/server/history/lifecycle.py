@@ -15,9 +15,9 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.history.folder import Folder, MemoryStorage, at_once
+from pyconsul_agent.server.history.folder import JournalFiles, MemoryStorage, run_inline
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.history.metadata import term_of
+from pyconsul_agent.server.history.metadata import parse_history_id
 from pyconsul_agent.server.history.recorder import JournalRecorder
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
@@ -63,9 +63,9 @@ class JournalLifecycle:
         self._is_restoring = False
         self._path = f"{config.data_dir}/{FOLDER}" if config.data_dir else ""
         if config.history is not None:
-            folder = Folder(MemoryStorage(), FOLDER, at_once)
+            folder = JournalFiles(MemoryStorage(), FOLDER, run_inline)
             if self._path:
-                folder = Folder(env.files, self._path, env.blocking.worker("journal"))
+                folder = JournalFiles(env.files, self._path, env.blocking.worker("journal"))
             self.journal = Journal(
                 config.history,
                 folder,
@@ -85,9 +85,9 @@ class JournalLifecycle:
         return "" if self.journal is None else self.journal.trouble
 
     @property
-    def reach_s(self) -> float | None:
+    def coverage_s(self) -> float | None:
         """How many seconds back the journal is complete, or None if it is disabled."""
-        return None if self.journal is None else self.journal.reach_s
+        return None if self.journal is None else self.journal.coverage_s
 
     async def start_raft(self, has_peers: Callable[[], bool]) -> None:
         """Load the journal and start raft. Only raft raises StorageError. For `has_peers`, see `RaftNode.start`."""
@@ -133,7 +133,7 @@ class JournalLifecycle:
         if self.journal is None or not (taken_ms.isascii() and taken_ms.isdigit() and len(taken_ms) < 19):
             return saved.index
         taken_ns = (int(taken_ms) + 1) * NANOSECONDS_PER_MS
-        if saved.index <= self._raft.applied_index and self.journal.terms.had(saved.index, saved.term, taken_ns):
+        if saved.index <= self._raft.applied_index and self.journal.terms.had_term(saved.index, saved.term, taken_ns):
             return saved.index
         return saved.index + INDEXES_PER_MS * max(self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0)
 
@@ -167,7 +167,7 @@ class JournalLifecycle:
             except ConsulError as error:
                 self._log.debug("the leader did not report the journal's history ID", error=str(error))
             else:
-                if (term := term_of(told.history)) is not None:
+                if (term := parse_history_id(told.history)) is not None:
                     journal.terms.learn(term, told.index)
             self._asks_left -= 1
         self._asks_left = 0

@@ -43,34 +43,34 @@ Range = tuple[bytes, bytes]
 """A half-open range of index keys (subjects)."""
 Condition = Sequence[Range]
 """A list of index key ranges. A block matches if it has a key in any of them."""
-Wanted = Sequence[Sequence[Condition]]
+BlockFilter = Sequence[Sequence[Condition]]
 """An index query, as a list of alternatives. A block matches if it meets every condition of one alternative."""
 Parts = Callable[[Sequence[tuple[int, int]]], list[bytes]]
 """Reads byte ranges from one file."""
 
 
-def exactly(subject: bytes) -> Range:
+def exact_range(subject: bytes) -> Range:
     """Return the range that contains only `subject`."""
     return subject, subject + b"\0"
 
 
-def beginning(prefix: bytes) -> Range:
+def prefix_range(prefix: bytes) -> Range:
     """Return the range of index keys that start with `prefix`, which includes the leading type letter."""
     return prefix, prefix_end(prefix) or b"\xff"
 
 
-def moment(time_ns: int) -> bytes:
+def time_key(time_ns: int) -> bytes:
     """Return the index key for a timestamp."""
     return TIME + (min(max(time_ns, 0), 2**63) >> TIME_BITS).to_bytes(4)
 
 
-def subjects_of(rows: Sequence[Row]) -> set[bytes]:
+def index_keys(rows: Sequence[Row]) -> set[bytes]:
     """Return all index keys for these rows."""
     forms = {row[row_types.FORM] for row in rows}
     times = {row[row_types.TIME_NS] >> TIME_BITS for row in rows}
     actors = {row[row_types.ACTOR] for row in rows}
     found = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
-    found.update([FORM + bytes((form,)) for form in forms], [moment(time << TIME_BITS) for time in times])
+    found.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_BITS) for time in times])
     found.update([ACTOR + raw(actor) for actor in actors])
     if forms == {KEY_SET}:
         return found
@@ -110,7 +110,7 @@ class SegmentIndex:
         """Return the numbers of the blocks that meet `condition`. Raises DecodeError or OSError."""
         raise NotImplementedError
 
-    def parts(self, wanted: Wanted, after: int, through: int) -> list[tuple[int, int]]:
+    def parts(self, wanted: BlockFilter, after: int, through: int) -> list[tuple[int, int]]:
         """Return the byte ranges of the wanted blocks that may have rows in (`after`, `through`].
 
         Adjacent blocks are merged.
@@ -141,7 +141,7 @@ class GrowingIndex(SegmentIndex):
     def add(self, block: Block, rows: Sequence[Row]) -> None:
         """Index the segment's next block."""
         number, known = len(self.lasts), self._blocks
-        subjects = subjects_of(rows)
+        subjects = index_keys(rows)
         new = subjects.difference(known)
         for subject in subjects - new:
             if isinstance(numbers := known[subject], list):
@@ -172,10 +172,10 @@ class GrowingIndex(SegmentIndex):
         """Return the contents of the index file. `file_size` is the size of the segment's file."""
         subjects = self._subjects()
         pieces = [subjects[at : at + PAGE_SUBJECTS] for at in range(0, len(subjects), PAGE_SUBJECTS)]
-        pages = [blocks.sealed((piece, [*map(self._blocks.get, piece)])) for piece in pieces]
+        pages = [blocks.encode_checksummed((piece, [*map(self._blocks.get, piece)])) for piece in pieces]
         firsts, ends = [piece[0] for piece in pieces], [*accumulate(map(len, pages), initial=0)]
         head = (file_size, self.offsets.tolist(), self.lasts.tolist(), self.value_bytes, firsts, ends)
-        return b"".join((blocks.sealed(head), *pages))
+        return b"".join((blocks.encode_checksummed(head), *pages))
 
 
 class StoredIndex(SegmentIndex):
@@ -184,8 +184,8 @@ class StoredIndex(SegmentIndex):
     def __init__(self, read: Parts) -> None:
         """Read the head of the index. Raises DecodeError or OSError."""
         self._read = read
-        self._start = blocks.sealed_size(read([(0, blocks.FRAME_BYTES)])[0])
-        head = blocks.unsealed(read([(0, self._start)])[0])
+        self._start = blocks.checksummed_size(read([(0, blocks.FRAME_BYTES)])[0])
+        head = blocks.decode_checksummed(read([(0, self._start)])[0])
         file_size, offsets, lasts, value_bytes, firsts, ends = head[:6]
         super().__init__(offsets, lasts, value_bytes)
         self.file_size: int = file_size
@@ -198,7 +198,7 @@ class StoredIndex(SegmentIndex):
         spans = [range(max(bisect_right(firsts, low) - 1, 0), bisect_left(firsts, high)) for low, high in condition]
         numbers = sorted(set().union(*spans))
         data = self._read([(start + ends[number], start + ends[number + 1]) for number in numbers]) if numbers else ()
-        pages = dict(zip(numbers, map(blocks.unsealed, data), strict=True))
+        pages = dict(zip(numbers, map(blocks.decode_checksummed, data), strict=True))
         found: set[int] = set()
         for (low, high), span in zip(condition, spans, strict=True):
             for subjects, lists in map(pages.__getitem__, span):
@@ -206,7 +206,7 @@ class StoredIndex(SegmentIndex):
         return found
 
 
-def index_of(data: bytes) -> GrowingIndex:
+def build_index(data: bytes) -> GrowingIndex:
     """Build the index of the complete writes in a segment. Raises DecodeError."""
     index = GrowingIndex()
     for block in blocks.decode(data):
@@ -216,7 +216,7 @@ def index_of(data: bytes) -> GrowingIndex:
 
 def exact_blocks(data: bytes, size: int) -> list[Block]:
     """Decode a byte range that an index refers to. Raises DecodeError unless all of it is readable."""
-    found = blocks.readable(data)
+    found = blocks.readable_blocks(data)
     if sum(block.size for block in found) != size:
         raise DecodeError("a journal block is damaged")
     return found

@@ -25,13 +25,13 @@ Term = tuple[int, int, int]
 """
 
 
-def history_of(term: Term) -> str:
+def format_history_id(term: Term) -> str:
     """Return the history ID that clients see for a Raft term, or "" if the term is unknown."""
     return "" if term[1:] == UNKNOWN else ".".join(f"{number:x}" for number in term)
 
 
-def term_of(history: str) -> Term | None:
-    """Parse the result of `history_of`. Returns None for any other text."""
+def parse_history_id(history: str) -> Term | None:
+    """Parse the result of `format_history_id`. Returns None for any other text."""
     found = _HISTORY.fullmatch(history)
     return None if found is None else (int(found[1], 16), int(found[2], 16), int(found[3], 16))
 
@@ -47,7 +47,7 @@ class Terms:
         self.all = list(terms)
         self.is_saved = True
 
-    def began(self, term: Term) -> None:
+    def record_start(self, term: Term) -> None:
         """Record the start of a term. Recording it again, as happens when raft replays its log, has no effect."""
         if term not in self.all:
             self.all = [*self.all[: bisect_left(self.all, term[0], key=_START)], term][-TERMS_MAX:]
@@ -55,7 +55,7 @@ class Terms:
 
     def unknown_from(self, index: int) -> None:
         """Record that the term at `index` is unknown, because this server did not see the entries up to it."""
-        self.began((index, *UNKNOWN))
+        self.record_start((index, *UNKNOWN))
 
     def learn(self, term: Term, through: int) -> None:
         """Replace an unknown last term with `term`, which another server reports to last until index `through`."""
@@ -66,19 +66,19 @@ class Terms:
     def history_at(self, index: int) -> str:
         """Return the history ID of the term that `index` belongs to, or "" if it is unknown."""
         at = bisect_right(self.all, index, key=_START)
-        return history_of(self.all[at - 1]) if at else ""
+        return format_history_id(self.all[at - 1]) if at else ""
 
     def has(self, history: str, index: int) -> bool:
         """Return whether this log matches another server's log up to `index`.
 
         `history` is the history ID that the other server reported at or after `index`.
         """
-        if (term := term_of(history)) is None:
+        if (term := parse_history_id(history)) is None:
             return False
         at = bisect_left(self.all, term[0], key=_START)
         return self.all[at : at + 1] == [term] and all(index < later[0] for later in self.all[at + 1 : at + 2])
 
-    def had(self, index: int, raft_term: int, time_ns: int) -> bool:
+    def had_term(self, index: int, raft_term: int, time_ns: int) -> bool:
         """Return whether this log was in `raft_term` at `index`, and that term began no later than `time_ns`."""
         at = bisect_right(self.all, index, key=_START)
         return at > 0 and self.all[at - 1][1] == raft_term and self.all[at - 1][2] <= time_ns
@@ -109,16 +109,16 @@ class KeptValues:
     def change(self, prefixes: tuple[bytes, ...], index: int) -> None:
         """Keep the values under `prefixes` for changes after `index`."""
         self.prefixes, self.changed_at, self.is_saved = prefixes, index, False
-        self.take_up(self.floors)
+        self.restore_floors(self.floors)
 
-    def take_up(self, floors: Mapping[bytes, int]) -> None:
+    def restore_floors(self, floors: Mapping[bytes, int]) -> None:
         """Restore the saved start indexes (`floors`) of the prefixes whose values are still kept."""
         self.floors = {prefix: floor for prefix, floor in floors.items() if prefix.startswith(self.prefixes)}
         for prefix in self.prefixes:
             if wider := [floor for each, floor in floors.items() if prefix.startswith(each)]:
                 self.floors[prefix] = min(wider)
 
-    def begin_behind(self, index: int) -> None:
+    def start_recording_after(self, index: int) -> None:
         """Start recording new prefixes after `index`, the end of the cluster's log when this server caught up."""
         if new := [prefix for prefix in self.prefixes if prefix not in self.floors]:
             self.floors = self.floors | dict.fromkeys(new, max(index, self.changed_at))

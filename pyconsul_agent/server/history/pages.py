@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block, runs
+from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block, split_rows
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.row_types import (
     FORM,
@@ -80,7 +80,7 @@ class Page:
         self.changes.append(change)
         self._bytes += _bytes_of(change)
 
-    def take(self, rows: Sequence[Row], after: int, through: int) -> None:
+    def add_changes(self, rows: Sequence[Row], after: int, through: int) -> None:
         """Add the matching changes with an index in (`after`, `through`], oldest first."""
         behind, changes = self.behind, self.changes
         for row in self.selection.candidates(rows):
@@ -96,7 +96,7 @@ class Page:
                         self.rest, self.is_closed = change.key, True
                         return
 
-    def take_newest(self, rows: Sequence[Row], after: int, through: int) -> None:
+    def add_newest(self, rows: Sequence[Row], after: int, through: int) -> None:
         """Add the matching changes in (`after`, `through`], newest first.
 
         The page may end in the middle of a commit.
@@ -134,7 +134,7 @@ class Reader:
             after = await self._of_segments(page, after, through, newest=False)
         return True
 
-    async def backward(self, page: Page, after: int, through: int) -> None:
+    async def read_backward(self, page: Page, after: int, through: int) -> None:
         """Fill the page with the newest changes, going back as far as the journal reaches."""
         journal = self._journal
         while through > max(after, journal.since) and page.selection.forms and not page.is_closed:
@@ -146,7 +146,7 @@ class Reader:
         page.changes.reverse()
 
     async def _of_tail(self, page: Page, after: int, through: int, *, newest: bool) -> None:
-        take = page.take_newest if newest else page.take
+        take = page.add_newest if newest else page.add_changes
         # Take the rows before the first await. The writer may trim the tail while this reader yields, and a later read
         # of the same range would silently miss rows.
         rows = self._journal.tail(after, through)
@@ -159,7 +159,7 @@ class Reader:
         await self._pacer.wait_turn()
         if behind := page.behind:
             rows = [row for row in rows if row[FORM] == KEYS_DELETED and as_keys_deleted(row).keys[-1] > behind]
-        for run in runs(reversed(rows) if newest else rows):
+        for run in split_rows(reversed(rows) if newest else rows):
             take(run[::-1] if newest else run, after, through)
             if page.is_closed:
                 return
@@ -167,7 +167,7 @@ class Reader:
 
     async def _of_segments(self, page: Page, after: int, through: int, *, newest: bool) -> int:
         """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
-        journal, take = self._journal, page.take_newest if newest else page.take
+        journal, take = self._journal, page.add_newest if newest else page.add_changes
         reached = through if newest else after
         async with self._places:
             # The journal may have dropped segments, or started over, while this reader waited for the semaphore. If the

@@ -83,7 +83,7 @@ class PeerJournals:
         return Responses(pages, silent)
 
 
-def nobody_has(reason: str, silent: Sequence[str]) -> str:
+def explain_missing_changes(reason: str, silent: Sequence[str]) -> str:
     """Extend the explanation for missing changes with a note on whether another server might still have them."""
     if silent:
         return f"{reason}; these servers may have the changes, but did not respond: {', '.join(sorted(silent))}"
@@ -124,7 +124,7 @@ def _with_skipped_commits(
     return replace(combined, index=last, rest=source.rest if source.index == last else b"")
 
 
-def merged(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> IndexedChanges:
+def merge_pages(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> IndexedChanges:
     """Return the page that goes back furthest, with missing commits and values filled in from the others.
 
     The first page wins a tie.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.server.history.journal import AGED, DEFECT, NOT_SEEN, Journal
+from pyconsul_agent.server.history.journal import NOT_SEEN, REASON_DEFECT, REASON_TOO_OLD, Journal
 from pyconsul_agent.server.history.metadata import UNKNOWN
 from pyconsul_agent.server.history.row_types import (
     INDEX,
@@ -17,12 +17,12 @@ from pyconsul_agent.server.history.rows import (
     FORGET_TREE_NOTE,
     RESTORE_NOTE,
     ROW_BYTES,
-    Commit,
-    forgot,
-    key_set,
+    CommitRowBuilder,
+    forget_row,
+    key_set_row,
     read_forget_tree_note,
-    restored,
-    size_of,
+    restore_row,
+    row_size,
 )
 from pyconsul_agent.server.history.segments import MIB
 from pyconsul_agent.server.metadata_tables import KEPT_VALUES
@@ -81,21 +81,21 @@ class JournalRecorder:
             self._prepare_replayed(entry.index)
         if forgets:
             self._journal.forget(forgets, entry.index)
-            self._add_row(forgot(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
+            self._add_row(forget_row(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
         if actor.startswith((RESTORE_NOTE, FORGET_TREE_NOTE)):
             self._apply_note(entry.index, actor)
 
     def _apply_note(self, index: int, note: str) -> None:
         if note.startswith(RESTORE_NOTE):
-            self._add_row(restored(index, self._time_ns(), note))
+            self._add_row(restore_row(index, self._time_ns(), note))
             return
         actor, prefix = read_forget_tree_note(note)
         self._journal.forget_prefix(prefix, index)
-        self._add_row(forgot(index, self._time_ns(), prefix, actor, is_prefix=True))
+        self._add_row(forget_row(index, self._time_ns(), prefix, actor, is_prefix=True))
 
     def _add_row(self, row: Row) -> None:
         if row[INDEX] > self._journal.known:
-            self._journal.add((row,), size_of(row), self._entry.index)
+            self._journal.add((row,), row_size(row), self._entry.index)
 
     def _follow_setting(self, index: int, text: str) -> None:
         self._journal.change_setting(index, text)
@@ -108,12 +108,12 @@ class JournalRecorder:
         not bring them back.
         """
         if (met_at := self._met_at()) is not None:
-            self._journal.values.begin_behind(met_at)
+            self._journal.values.start_recording_after(met_at)
             self._replays = index <= max([met_at, *self._journal.values.floors.values()])
         self._is_aged = self._replays and self._time_ns() < self._journal.oldest_ns
         self._recorded = () if self._is_aged else self._journal.values.recorded_at(index)
         if self._is_aged and index > self._journal.known and not self._journal.has_rows():
-            self._journal.begin_anew(index, AGED)
+            self._journal.begin_anew(index, REASON_TOO_OLD)
 
     def applied_empty(self, entry: LogEntry) -> None:
         """Record the start of a term at a no-op, which follows an election or a restore.
@@ -123,7 +123,9 @@ class JournalRecorder:
         is_noop = entry.type == EntryType.NOOP
         if is_noop or self._lacks_term:
             self._lacks_term = is_noop and not _time_of(entry)
-            self._journal.terms.began((entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _time_of(entry)))))
+            self._journal.terms.record_start(
+                (entry.index, *(UNKNOWN if self._lacks_term else (entry.term, _time_of(entry))))
+            )
             self._journal.write_now()
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
@@ -133,10 +135,10 @@ class JournalRecorder:
             if old is not None and key.startswith(REPORTS):
                 return
             kept = key.startswith(self._recorded)
-            row = key_set(self._time_ns(), old, new, kept, self._actor)
+            row = key_set_row(self._time_ns(), old, new, kept, self._actor)
             if key in self._store.expiries.rows:
                 row = with_temporary(row, (key,))
-            self._journal.add((row,), size_of(row) if kept else ROW_BYTES + len(key), self._entry.index)
+            self._journal.add((row,), row_size(row) if kept else ROW_BYTES + len(key), self._entry.index)
 
     def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
         """Record any commit that `key_committed` does not cover."""
@@ -146,14 +148,14 @@ class JournalRecorder:
         if index > self._journal.known:
             room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
-                commit = Commit(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
+                commit = CommitRowBuilder(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
                 rows = commit.derive(replaced, cleared, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.
             except Exception as error:
                 self._log.error(
                     "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
                 )
-                self._journal.begin_anew(index, DEFECT)
+                self._journal.begin_anew(index, REASON_DEFECT)
                 return
             if rows:
                 self._journal.add(rows, commit.size, self._entry.index)

@@ -76,7 +76,7 @@ class Plan:
         if self._bytes > BYTES_MAX or other.refusal:
             self.refusal = other.refusal or TOO_LARGE
 
-    def against(
+    def steps_for(
         self, keys: Table[DirEntry], expiring: Container[bytes], index: int, prefix: bytes, planned_at: int
     ) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
         """Return the steps that roll back `keys`, which are the state at `index`, and the operations to perform.

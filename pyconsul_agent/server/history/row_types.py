@@ -5,7 +5,7 @@ tuples below describes it. Code that reads a row views it through that class, fo
 fields that all forms share are also available by position, as in `row[INDEX]`.
 
 The order of the fields is the file format, so it must not change. Rows of the first format lack the actor, and the
-fields that are marked below. `rows.upgraded` adds them when a block is read.
+fields that are marked below. `rows.upgrade_row` adds them when a block is read.
 """
 
 from __future__ import annotations

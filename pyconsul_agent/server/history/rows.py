@@ -47,7 +47,7 @@ from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.external_checks import REPORTS
 
-Keeps = Callable[[int, bytes], bool]
+KeepPredicate = Callable[[int, bytes], bool]
 """A predicate that takes a change's index and key, and returns whether to keep the change's values."""
 
 KEYS_PER_ROW = 256
@@ -73,7 +73,7 @@ _CATALOG_TEXTS = slice(CatalogRow._fields.index("node"), CatalogRow._fields.inde
 _NAMED_TEXTS = slice(NamedRow._fields.index("type"), _ENTRY)
 
 
-class Commit:
+class CommitRowBuilder:
     """Builds the rows of one transaction. Values under `prefixes` are kept until they take `value_bytes_max`."""
 
     def __init__(
@@ -83,7 +83,7 @@ class Commit:
         self._tables = tables
         self.rows: list[Row] = []
         self.size = 0
-        """The total size of the rows according to `size_of`, summed while each row is still in the CPU cache."""
+        """The total size of the rows according to `row_size`, summed while each row is still in the CPU cache."""
         self._index, self._time_ns = index, time_ns
         self._prefixes = prefixes
         self._room = value_bytes_max
@@ -129,13 +129,13 @@ class Commit:
         if old is not None and new.key.startswith(REPORTS):
             return
         kept = self._room > 0 and new.key.startswith(self._prefixes)
-        row = key_set(self._time_ns, old, new, kept, self._actor)
+        row = key_set_row(self._time_ns, old, new, kept, self._actor)
         size = self._add(with_temporary(row, (new.key,)) if new.key in expiring else row)
         self._room -= size if kept else 0
 
     def _add(self, row: Row) -> int:
         self.rows.append(row)
-        self.size += (size := size_of(row))
+        self.size += (size := row_size(row))
         return size
 
     def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
@@ -172,7 +172,7 @@ class Commit:
         action, changed = "create", b""
         if old is not None:
             action = "update"
-            changed = fields.of_registration(*((old.service, new.service) if form == SERVICE else (old, new)))
+            changed = fields.diff_registration(*((old.service, new.service) if form == SERVICE else (old, new)))
         status = new.status if form == CHECK else ""
         previous = old.status if form == CHECK and old is not None else ""
         output = new.output[:OUTPUT_CHARACTERS] if status != previous else ""
@@ -209,9 +209,9 @@ class Commit:
         present = new or old
         entry = previous = None
         if form == ACL:
-            names, changed = fields.acl_names(table.name, present), fields.of_acl(old, new)
+            names, changed = fields.acl_names(table.name, present), fields.diff_acl(old, new)
         else:
-            names, changed = fields.config_names(present), fields.of_config_entry(old, new)
+            names, changed = fields.config_names(present), fields.diff_config_entry(old, new)
             if self._room > 0:
                 entry, was = (None if each is None else fields.config_body(each) for each in (new, old))
                 previous = None if was is None else (old.modify_index, was)
@@ -240,7 +240,7 @@ def _joined(trees: Sequence[tuple[list[bytes], list[DirEntry]]], *, copy: bool) 
     return [row.key for row in rows], rows
 
 
-def key_set(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor: str) -> Row:
+def key_set_row(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor: str) -> Row:
     """Return the row for a write of a key. It includes the new and previous value if `kept` is true."""
     holder = None if old is None else old.session
     if not kept:
@@ -257,7 +257,7 @@ def restore_note(actor: str, snapshot_id: str) -> str:
     return f"{RESTORE_NOTE}{actor} {snapshot_id[:SNAPSHOT_ID_CHARACTERS]}"
 
 
-def restored(index: int, time_ns: int, note: str) -> Row:
+def restore_row(index: int, time_ns: int, note: str) -> Row:
     """Build the journal row for a log entry that is annotated with a `restore_note`."""
     actor, _, snapshot_id = note.removeprefix(RESTORE_NOTE).partition(" ")
     return index, time_ns, RESTORE, False, "snapshot", snapshot_id, "", "restore", b"", None, None, actor
@@ -274,7 +274,7 @@ def read_forget_tree_note(note: str) -> tuple[str, bytes]:
     return actor, bytes.fromhex(prefix)
 
 
-def forgot(index: int, time_ns: int, key: bytes, actor: str, *, is_prefix: bool) -> Row:
+def forget_row(index: int, time_ns: int, key: bytes, actor: str, *, is_prefix: bool) -> Row:
     """Build the row that records who erased the values of a key or a prefix."""
     scope, name = "prefix" if is_prefix else "key", key.decode("utf-8", "surrogateescape")
     return index, time_ns, RESTORE, False, scope, name, "", FORGET, b"", None, None, actor
@@ -294,7 +294,7 @@ def is_of_first_format(row: Row) -> bool:
     return len(row) == _FIRST_LENGTHS.get(row[FORM])
 
 
-def upgraded(row: Row) -> Row:
+def upgrade_row(row: Row) -> Row:
     """Convert a row from the original file format to the current one."""
     if row[FORM] == KEY_SET:
         written = as_key_set(row)
@@ -312,7 +312,7 @@ def upgraded(row: Row) -> Row:
     return *row, action, "", b"", (), ""
 
 
-def size_of(row: Row) -> int:
+def row_size(row: Row) -> int:
     """Estimate how many bytes a row takes in memory."""
     form = row[FORM]
     if form == KEY_SET:
@@ -363,7 +363,7 @@ def deleted_version(row: KeysDeletedRow, at: int) -> Version | None:
     return None if values[at] is None else (indexes[at], flags[at], values[at])
 
 
-def without_values(rows: Iterable[Row], keeps: Keeps | None) -> list[Row]:
+def without_values(rows: Iterable[Row], keeps: KeepPredicate | None) -> list[Row]:
     """Return the rows, of either format, with only the key values that `keeps` allows.
 
     If `keeps` is None, remove all values, including the bodies of config entries.
@@ -381,7 +381,7 @@ def without_values(rows: Iterable[Row], keeps: Keeps | None) -> list[Row]:
     return kept
 
 
-def _kept_versions(row: KeysDeletedRow, keeps: Keeps | None) -> Columns:
+def _kept_versions(row: KeysDeletedRow, keeps: KeepPredicate | None) -> Columns:
     if keeps is None:
         return ()
     indexes, flags, values = row.previous

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.server.history.folder import Folder, Segment
+from pyconsul_agent.server.history.folder import JournalFiles, Segment
 from pyconsul_agent.server.history.metadata import KeptValues, busiest_owner
 
 MIB = 1024 * 1024
@@ -24,7 +24,7 @@ def _row_bytes(segment: Segment) -> int:
 class Segments:
     """The segments of one journal. The journal may add or drop segments during any await of these methods."""
 
-    def __init__(self, config: HistoryConfig, folder: Folder) -> None:
+    def __init__(self, config: HistoryConfig, folder: JournalFiles) -> None:
         self._config = config
         self._folder = folder
         self.live: list[Segment] = []

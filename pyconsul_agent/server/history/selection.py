@@ -15,7 +15,7 @@ from pyconsul_agent.acl.rules import LIST, READ
 from pyconsul_agent.acl.visible import can_read_config_entry
 from pyconsul_agent.server.history import lookup
 from pyconsul_agent.server.history.fields import ACL_TYPES
-from pyconsul_agent.server.history.lookup import Condition, Wanted, beginning, exactly
+from pyconsul_agent.server.history.lookup import BlockFilter, Condition, exact_range, prefix_range
 from pyconsul_agent.server.history.metadata import KeptValues
 from pyconsul_agent.server.history.row_types import (
     ACL,
@@ -91,7 +91,7 @@ class Selection:
         self._key_level = LIST if lists and not request.key else READ
         self._node, self._service, self._name = fold(request.node), fold(request.service), fold(request.name)
         self._actor = "" if request.actor == UNKNOWN else request.actor or None
-        self._wanted: Wanted | None = None
+        self._wanted: BlockFilter | None = None
         self._keys: tuple[bytes, bytes] | None = None
         """The bounds of the keys that can match, once `wanted` has computed them."""
         self.unattributed = False
@@ -138,7 +138,7 @@ class Selection:
 
     # --- blocks -------------------------------------------------------------------------------------------------------
 
-    def wanted(self) -> Wanted:
+    def wanted(self) -> BlockFilter:
         """Return the index conditions for the blocks that may contain a matching row."""
         if self._wanted is None:
             self._wanted = self._alternatives()
@@ -146,18 +146,18 @@ class Selection:
         shared: list[Condition] = []
         if self._actor is not None:
             actors = {self._actor} if self.unattributed else {self._actor, ""}
-            shared.append([exactly(lookup.ACTOR + raw(actor)) for actor in actors])
+            shared.append([exact_range(lookup.ACTOR + raw(actor)) for actor in actors])
         if request.since_ns or request.until_ns:
-            shared.append([(lookup.moment(request.since_ns), lookup.moment(request.until_ns or 2**63) + b"\0")])
+            shared.append([(lookup.time_key(request.since_ns), lookup.time_key(request.until_ns or 2**63) + b"\0")])
         if request.op == "delete":
-            shared.append([exactly(lookup.DELETION)])
+            shared.append([exact_range(lookup.DELETION)])
         return [[*shared, *conditions] for conditions in self._wanted]
 
-    def _alternatives(self) -> Wanted:
+    def _alternatives(self) -> BlockFilter:
         request, rights = self._request, self._rights
         keys: list[Condition] = []
         if request.key:
-            keys.append([exactly(lookup.KEY + request.key)])
+            keys.append([exact_range(lookup.KEY + request.key)])
         elif request.prefix or rights.keys.lowest < self._key_level:
             keys.append(_readable(lookup.KEY, rights.keys, self._key_level, request.prefix))
         if keys and (ranges := keys[0]):
@@ -165,19 +165,19 @@ class Selection:
             if high.startswith(lookup.KEY):
                 self._keys = low.removeprefix(lookup.KEY), high.removeprefix(lookup.KEY)
         catalog: list[Condition] = [
-            [exactly(letter + name)]
+            [exact_range(letter + name)]
             for letter, name in ((lookup.SERVICE_FOLDED, self._service), (lookup.NODE_FOLDED, self._node))
             if name
         ]
         if rights.nodes.lowest < READ:
             catalog.append(_readable(lookup.NODE_NAME, rights.nodes, READ))
         if rights.services.lowest < READ:
-            catalog.append([exactly(lookup.SERVICE_NAME), *_readable(lookup.SERVICE_NAME, rights.services, READ)])
-        named: list[Condition] = [[exactly(lookup.NAME_FOLDED + self._name)]] if self._name else []
+            catalog.append([exact_range(lookup.SERVICE_NAME), *_readable(lookup.SERVICE_NAME, rights.services, READ)])
+        named: list[Condition] = [[exact_range(lookup.NAME_FOLDED + self._name)]] if self._name else []
         found = []
         for family, conditions in ((KEYS, keys), (CATALOG, catalog), (CONFIG | ACL | RESTORE, named)):
             if forms := self.forms & family:
-                bits = [exactly(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
+                bits = [exact_range(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
                 found.append(conditions if conditions and forms == family else [bits, *conditions])
         return found
 
@@ -349,11 +349,11 @@ def _readable(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = 
     edges.
     """
     is_text = letter != lookup.KEY
-    first, end = beginning(letter + prefix)
+    first, end = prefix_range(letter + prefix)
     edges = {first, end}
     for name in rules.names():
         subject = letter + (raw(name) if is_text else name)
-        edges.update(edge for edge in (*exactly(subject), beginning(subject)[1]) if first < edge < end)
+        edges.update(edge for edge in (*exact_range(subject), prefix_range(subject)[1]) if first < edge < end)
     ordered = sorted(edges)
     # As bytes, since an edge may end inside a character.
     as_bytes: NameRules[bytes] = rules.as_bytes() if is_text else rules

@@ -16,7 +16,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, RPCError, bounded
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.protocols import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state.keys import row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -46,7 +46,7 @@ BATCH_BYTES = 256 * 1024
 NO_RIGHTS = "the replication token may not read the secrets of tokens: it needs acl:write"
 
 
-class Kind(Record, kw_only=True):
+class ReplicatedKind(Record, kw_only=True):
     """A kind of replicated row, with the RPCs that fetch it and the commands that store it."""
 
     name: str
@@ -65,7 +65,7 @@ class Kind(Record, kw_only=True):
     """The name of the status field that reports this kind's replicated index."""
 
 
-POLICIES = Kind(
+POLICIES = ReplicatedKind(
     name="policies",
     key="id",
     rows="policies",
@@ -78,7 +78,7 @@ POLICIES = Kind(
     set=lambda rows: (CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=tuple(rows))),
     delete=lambda ids: (CommandType.ACL_POLICY_DELETE, ACLPolicyBatchDeleteRequest(policy_ids=tuple(ids))),
 )
-ROLES = Kind(
+ROLES = ReplicatedKind(
     name="roles",
     key="id",
     rows="roles",
@@ -91,7 +91,7 @@ ROLES = Kind(
     set=lambda rows: (CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=tuple(rows), allow_missing_links=True)),
     delete=lambda ids: (CommandType.ACL_ROLE_DELETE, ACLRoleBatchDeleteRequest(role_ids=tuple(ids))),
 )
-TOKENS = Kind(
+TOKENS = ReplicatedKind(
     name="tokens",
     key="accessor_id",
     rows="tokens",
@@ -116,7 +116,7 @@ class ACLReplication:
         self,
         store: Store,
         proposer: Proposer,
-        remote: Remote,
+        remote: RemoteCaller,
         log: Log,
         *,
         primary: str,
@@ -143,7 +143,7 @@ class ACLReplication:
         """Return the duties that the leader runs, each with its name."""
         return [(f"copying of {kind.name}", lambda kind=kind: self._run(kind)) for kind in self._kinds]  # type: ignore[misc]
 
-    async def _run(self, kind: Kind) -> None:
+    async def _run(self, kind: ReplicatedKind) -> None:
         """Replicate one kind until cancelled."""
         index, failures = 0, 0
         self._set_running(1)
@@ -174,7 +174,7 @@ class ACLReplication:
     def _now(self) -> GoTime:
         return GoTime(self._wall_ns() // NANOSECONDS_PER_SECOND)
 
-    async def _round(self, kind: Kind, after: int, secret: str) -> int:
+    async def _round(self, kind: ReplicatedKind, after: int, secret: str) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
         asked = {"datacenter": self._primary, "token": secret}

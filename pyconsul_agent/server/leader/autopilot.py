@@ -25,9 +25,9 @@ from pyconsul_agent.server.leader.server_health import (
     Moment,
     Removals,
     ServerState,
-    judge,
-    promotable,
-    removable,
+    evaluate_servers,
+    promotable_servers,
+    removable_servers,
 )
 from pyconsul_agent.server.protocols import Membership
 from pyconsul_agent.state import system
@@ -146,7 +146,9 @@ class Autopilot:
         answers = await asyncio.gather(*(self._stats(known[server_id]) for server_id in present))
         fetched = {id_: stats for id_, stats in zip(present, answers, strict=True) if stats is not None}
         config, before = self._config(), self._server_states
-        self._server_states = judge(configuration, known, fetched, leader, config, self._now(), before, self._errors)
+        self._server_states = evaluate_servers(
+            configuration, known, fetched, leader, config, self._now(), before, self._errors
+        )
         self.on_evaluated()
         return {server_id: known[server_id] for server_id in fetched}
 
@@ -184,7 +186,7 @@ class Autopilot:
         server.
         """
         now = self._clock.monotonic()
-        for server_id in promotable(self._server_states.values(), self._config(), now, self._running_since):
+        for server_id in promotable_servers(self._server_states.values(), self._config(), now, self._running_since):
             if server_id not in answered or await self._stats(answered[server_id]) is None:
                 continue
             if not self._raft.is_replica(server_id):
@@ -230,7 +232,7 @@ class Autopilot:
                     await self._remove_failed(info.name, server_id)
 
     def _removable(self, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
-        dead = removable(configuration, known, self._config())
+        dead = removable_servers(configuration, known, self._config())
         return worth_removing(dead, configuration, known) if self._keeps_voters else dead
 
     async def _remove_failed(self, name: str, server_id: str) -> None:

@@ -23,7 +23,7 @@ from pyconsul_agent.server.leader.intentions import IntentionMigration, establis
 from pyconsul_agent.server.leader.key_expiry import KeyReaper
 from pyconsul_agent.server.leader.loop import Duty, LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
-from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, lasting_sessions
+from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, surviving_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.methods import ServerMethods
 from pyconsul_agent.server.protocols import Proposer, ServerEnrollment
@@ -36,7 +36,7 @@ from pyconsul_agent.structs.health import EXTERNAL_CHECKS
 from pyconsul_agent.structs.requests import AutopilotSetConfigRequest
 from pyconsul_agent.wire import msgpack
 
-EXTERNAL_CHECKS_LOOK_S = 10.0
+EXTERNAL_CHECKS_POLL_S = 10.0
 CONNECT_POLL_S = 10.0
 GATEWAY_KINDS = (API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE)
 GATEWAYS_PAUSE_S, GATEWAYS_RETRY_S = 0.05, 5.0
@@ -57,7 +57,7 @@ def make_autopilot(core: Core, *, is_enrolled: bool) -> Autopilot:
         members=core.lan.members,
         force_leave=core.lan.force_leave,
         config=lambda: autopilot_config(core.store),
-        has_sessions=lambda node: bool(lasting_sessions(core.store, node)),
+        has_sessions=lambda node: bool(surviving_sessions(core.store, node)),
         keeps_voters=is_enrolled,
     )
 
@@ -159,14 +159,14 @@ async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
     """Periodically check for external checks that no agent runs, while this datacenter is known to use any."""
     duty = None
     while True:
-        await sleep(EXTERNAL_CHECKS_LOOK_S)
+        await sleep(EXTERNAL_CHECKS_POLL_S)
         if not (core.config.external_checks or core.store.tables.kvs.has_prefix(EXTERNAL_CHECKS)):
             duty = None
             continue
         from pyconsul_agent.server.leader.external_checks import UnattendedChecks
 
         duty = duty or UnattendedChecks(core.store, core.raft, gate, core.env.clock.monotonic, core.log)
-        await duty.look()
+        await duty.fail_unattended()
 
 
 async def _control_api_gateways(core: Core, gate: VersionGate) -> None:

@@ -19,7 +19,7 @@ from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry,
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 
 
-def judged(entry: ConfigEntry) -> ConfigEntry:
+def prepare_entry(entry: ConfigEntry) -> ConfigEntry:
     """Validate the entry, and return it with its defaults filled in. Raises RPCError."""
     return checked(entry)
 

@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.endpoints.config_entry import DELETE, UPSERT
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.protocols import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.intention import in_config_entries
 from pyconsul_agent.state.intention_rules import as_enforced
@@ -60,7 +60,7 @@ class EntryReplication:
         self,
         store: Store,
         proposer: Proposer,
-        remote: Remote,
+        remote: RemoteCaller,
         config: ServerConfig,
         log: Log,
         token: Callable[[], str],

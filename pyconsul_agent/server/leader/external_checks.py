@@ -49,7 +49,7 @@ class UnattendedChecks:
         self._unattended_since: dict[tuple[str, str], float] = {}
         self._gone_since: dict[str, float] = {}
 
-    async def look(self) -> None:
+    async def fail_unattended(self) -> None:
         """Fail checks that were unattended for `GRACE_S`, and delete old reports.
 
         Failed writes are retried next time.

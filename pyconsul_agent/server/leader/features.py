@@ -19,7 +19,7 @@ from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTU
 from pyconsul_agent.structs.raft import Configuration
 from pyconsul_agent.version import Presented, of_release
 
-LOOK_INTERVAL_S = 5.0
+POLL_INTERVAL_S = 5.0
 
 
 class Features:
@@ -57,7 +57,7 @@ class Features:
     async def run(self) -> None:
         """Keep checking until all features are enabled. Raises RPCError."""
         while self._missing():
-            await sleep(LOOK_INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
             await self.establish()
 
     def servers_without_virtual_ips(self) -> list[str]:

@@ -1,9 +1,9 @@
 """Federation states: a leader reports its datacenter's mesh gateways to the primary, and copies those of others.
 
-There are three duties (docs/internals/raft.md#leader-duties). `tell` compares this datacenter's stored state with the
-mesh gateways in its catalog, and writes it to the primary when they differ, so each datacenter has a state as soon as
-it has a leader. `copy` runs in secondary datacenters and keeps their table equal to the primary's. `prune` runs in the
-primary and deletes the states of datacenters that no longer have a server in the WAN pool.
+There are three duties (docs/internals/raft.md#leader-duties). `publish_state` compares this datacenter's stored state
+with the mesh gateways in its catalog, and writes it to the primary when they differ, so each datacenter has a state as
+soon as it has a leader. `copy` runs in secondary datacenters and keeps their table equal to the primary's. `prune` runs
+in the primary and deletes the states of datacenters that no longer have a server in the WAN pool.
 
 Nothing is written while any known server may not understand the command (older than Consul 1.8).
 """
@@ -19,10 +19,10 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.protocols import Proposer, Remote
+from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state import health, system
 from pyconsul_agent.state.keys import kind_index
 from pyconsul_agent.state.registration import same_check
@@ -55,8 +55,8 @@ class Federation:
         self,
         store: Store,
         proposer: Proposer,
-        blocking: Blocking,
-        remote: Remote,
+        blocking: BlockingQueries,
+        remote: RemoteCaller,
         datacenters: Datacenters,
         clock: Clock,
         log: Log,
@@ -75,14 +75,14 @@ class Federation:
 
     def duties(self) -> tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...]:
         """Return the duties that this datacenter's leader runs, each with its name."""
-        found = ("federation state", self.tell)
+        found = ("federation state", self.publish_state)
         if self._datacenters.own == self._datacenters.primary:
             return (found, ("federation state pruning", self.prune))
         return (found, ("federation state replication", self.copy))
 
     # --- our own --------------------------------------------------------------------------------------------------
 
-    async def tell(self) -> None:
+    async def publish_state(self) -> None:
         """Keep this datacenter's federation state in sync with its catalog, until cancelled."""
         while not self._all_know():
             await sleep(PAUSE_S)

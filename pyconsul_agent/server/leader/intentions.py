@@ -20,7 +20,7 @@ from pyconsul_agent.structs.intention_requests import IntentionRequest
 
 FEATURE = "si"
 """Tag `ft_si` of servers that read intentions from config entries."""
-LOOK_INTERVAL_S = 5.0
+POLL_INTERVAL_S = 5.0
 PAUSE_S = 0.02
 """The pause between two entries, which lets other writes proceed while thousands are migrated."""
 
@@ -81,7 +81,7 @@ class IntentionMigration:
             self._log.warn("intentions from before Consul 1.9 are kept as they are and cannot be changed")
             return
         while not _all_read_entries(self._servers()):
-            await sleep(LOOK_INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
         entries = moved_to_entries(self._store.tables.intentions.scan())
         try:
             for entry in entries:

@@ -17,7 +17,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import LeadershipLost, RestoredWhileCommitting, RPCError
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.leader.reconcile import Reconciler
-from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
+from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.member import Member, MemberEvent
 
@@ -54,7 +54,7 @@ class LeaderLoop:
         announce: Callable[[], None],
         establish: Sequence[Callable[[], Awaitable[None]]],
         duties: Sequence[tuple[str, Duty]],
-        measure: Measure = unmeasured,
+        measure: Measure = discard_measurement,
         after_reconciling: Sequence[tuple[str, Duty]] = (),
         on_ready: Callable[[], None] = lambda: None,
         on_lost: Callable[[], None] = lambda: None,
@@ -220,7 +220,7 @@ class LeaderLoop:
         await self._reassert()
         self._overflow = False
         began = loop.time()
-        await self._reconciler.everyone(self._members())
+        await self._reconciler.reconcile_all(self._members())
         self._measure("leader.reconcile", loop.time() - began)
         self._begin_later()
         deadline = loop.time() + RECONCILE_INTERVAL_S
@@ -233,4 +233,4 @@ class LeaderLoop:
             await self._reassert()
             self._begin_later()
             if event is not None:
-                await self._reconciler.event(event.kind, event.member)
+                await self._reconciler.reconcile_event(event.kind, event.member)

@@ -12,10 +12,10 @@ from typing import Protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.serf.consul import ServerInfo, grpc_ports, parse_server
-from pyconsul_agent.server.directory import ALIVE, address_of, servers_of
+from pyconsul_agent.server.directory import ALIVE, datacenter_servers, rpc_address
 from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
-from pyconsul_agent.server.leader.session_ttl import patience_s
-from pyconsul_agent.server.protocols import Measure, Membership, Proposer, unmeasured
+from pyconsul_agent.server.leader.session_ttl import reap_delay_s
+from pyconsul_agent.server.protocols import Measure, Membership, Proposer, discard_measurement
 from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -57,7 +57,7 @@ class Reconciler:
         own_name: str,
         members: Callable[[], Sequence[Member]],
         now: Callable[[], float] = lambda: 0.0,
-        measure: Measure = unmeasured,
+        measure: Measure = discard_measurement,
         is_refused: Callable[[Member], bool] = lambda member: False,
         keeps_voters: bool = False,
     ) -> None:
@@ -82,19 +82,19 @@ class Reconciler:
         self._unknown_since: dict[bytes, float] = {}
         """The catalog nodes that gossip did not know at the last full reconcile, by folded name."""
 
-    async def everyone(self, members: Sequence[Member]) -> None:
+    async def reconcile_all(self, members: Sequence[Member]) -> None:
         """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
         living = [member for member in members if member.status in ALIVE and not self._is_refused(member)]
         self._holders = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
         peers = {(server.id, server.address) for server in self._membership.configuration()[0].servers or ()}
         for member in living:  # if two live members share an ID, prefer the one that raft knows
             server = parse_server(member)
-            if server is not None and (server.id, address_of(server)) in peers:
+            if server is not None and (server.id, rpc_address(server)) in peers:
                 self._holders[server.id] = member.name
         known = set()
         for member in members:
             known.add(fold(member.name))
-            await self.member(member)
+            await self.reconcile_member(member)
         nodes = [node for node in self._store().tables.nodes.scan() if fold(node.node) not in known]
         unknown = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
         self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown}
@@ -106,37 +106,37 @@ class Reconciler:
         for member in members:
             check = self._serf_check(member.name)
             if check is not None and (check.status == "passing") != (member.status in ALIVE):
-                await self.member(member)
+                await self.reconcile_member(member)
 
     async def _unknown(self, node: Node, for_s: float) -> None:
         """Handle a node unknown to gossip. It may only be down, because a restarted server forgets failed members."""
-        if for_s >= patience_s(self._store(), node.node):
+        if for_s >= reap_delay_s(self._store(), node.node):
             await self._gone(node.node, MemberEventKind.REAP)
         elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
             # compat: Consul deregisters the node immediately, which invalidates its sessions before their TTL.
             self._log.event("member_failed", name=node.node)
-            self._log.warn(UNKNOWN_NODE, node=node.node, wait=f"{patience_s(self._store(), node.node):.0f}s")
+            self._log.warn(UNKNOWN_NODE, node=node.node, wait=f"{reap_delay_s(self._store(), node.node):.0f}s")
             await self._mark_failed(node.node, node.id, node.address)
 
-    async def event(self, kind: MemberEventKind, member: Member) -> None:
+    async def reconcile_event(self, kind: MemberEventKind, member: Member) -> None:
         """Reconcile the member that an event is about."""
         if kind is MemberEventKind.REAP:
             if self._is_ours(member):
                 await self._left(member, MemberEventKind.REAP)
         else:
-            await self.member(member)
+            await self.reconcile_member(member)
         if parse_server(member) is not None:
             await self._those_who_waited(member.name)
 
     async def _those_who_waited(self, news_of: str) -> None:
         """Retry server additions blocked by an address conflict, and removals that would have broken quorum."""
         configured = {server.id for server in self._membership.configuration()[0].servers or ()}
-        for member, info in servers_of(self._members(), self._datacenter):
+        for member, info in datacenter_servers(self._members(), self._datacenter):
             waits = info.id not in configured if member.status in ALIVE else info.id in configured
             if waits and member.status is not MemberStatus.FAILED and member.name != news_of:
-                await self.member(member)
+                await self.reconcile_member(member)
 
-    async def member(self, member: Member) -> None:
+    async def reconcile_member(self, member: Member) -> None:
         """Bring one member's node, check and raft membership in line with its status. Errors are logged."""
         if not self._is_ours(member):
             return
@@ -234,14 +234,14 @@ class Reconciler:
 
     async def _join(self, server: ServerInfo) -> None:
         """Add a server to the raft configuration as a non-voter. One that only changed its address keeps its role."""
-        alive = self._living_servers() | {server.id: address_of(server)}
-        addresses = moved(self._membership.configuration()[0], alive)
+        alive = self._living_servers() | {server.id: rpc_address(server)}
+        addresses = changed_addresses(self._membership.configuration()[0], alive)
         if addresses:
             self._log.info("Server addresses have changed", addresses=addresses)
             await self._membership.move_servers(addresses)
         configuration, _ = self._membership.configuration()
         servers = configuration.servers or ()
-        address = address_of(server)
+        address = rpc_address(server)
         if server.name == self._own_name or any((other.id, other.address) == (server.id, address) for other in servers):
             return
         for present in servers:
@@ -258,8 +258,8 @@ class Reconciler:
     def _living_servers(self) -> dict[str, str]:
         """Return the live servers' addresses by raft ID. If two share an ID, the one that claimed it wins."""
         return {
-            info.id: address_of(info)
-            for member, info in servers_of(self._members(), self._datacenter)
+            info.id: rpc_address(info)
+            for member, info in datacenter_servers(self._members(), self._datacenter)
             if member.status in ALIVE and self._holders.get(info.id, info.name) == info.name
             if not self._is_refused(member)
         }
@@ -354,7 +354,7 @@ def may_remove(configuration: Configuration, ids: Sequence[str]) -> bool:
     return removed <= len(voters) - quorum
 
 
-def moved(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, str]:
+def changed_addresses(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, str]:
     """Return the addresses to change, by raft ID. `alive` maps each live server's raft ID to its `ip:port`.
 
     If a configured server has taken the address of one that is down, the latter gets the vacated address: containers

@@ -88,7 +88,7 @@ class ServerState(Record):
     """Why the server did not respond, or empty if it did."""
     lag: str = ""
     """How the server is behind the leader according to its response, or empty if it is not."""
-    judged_at: float = 0.0
+    evaluated_at: float = 0.0
     awaited: AwaitedEntry | None = None
     commits_stalled: bool = False
     headroom: Headroom | None = None
@@ -112,7 +112,7 @@ class LeaderPosition(Record):
     index: int
 
 
-def contact(text: str) -> Duration:
+def parse_last_contact(text: str) -> Duration:
     """Parse a server's LastContact. Returns NEVER for "never" and for invalid text."""
     if text == "0":
         return Duration(0)
@@ -122,7 +122,7 @@ def contact(text: str) -> Duration:
         return NEVER
 
 
-def judge(
+def evaluate_servers(
     configuration: Configuration,
     known: Mapping[str, ServerInfo],
     fetched: Mapping[str, RaftStats],
@@ -152,7 +152,7 @@ def judge(
 
 
 def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
-    last_contact = contact(stats.last_contact)
+    last_contact = parse_last_contact(stats.last_contact)
     if last_contact < 0:
         return "it has never heard from the leader"
     if last_contact > config.last_contact_threshold:
@@ -183,7 +183,7 @@ def _judge_one(
 ) -> ServerState:
     last_contact, last_term, last_index = Duration(0), 0, 0
     if stats is not None:
-        last_contact, last_term, last_index = contact(stats.last_contact), stats.last_term, stats.last_index
+        last_contact, last_term, last_index = parse_last_contact(stats.last_contact), stats.last_term, stats.last_index
     elif before is not None:
         last_contact, last_term, last_index = before.last_contact, before.last_term, before.last_index
     node_status = _node_status(info)
@@ -210,7 +210,7 @@ def _judge_one(
         last_term=last_term,
         last_index=last_index,
         lag=lag,
-        judged_at=now.monotonic,
+        evaluated_at=now.monotonic,
         awaited=awaited,
         commits_stalled=evidence is not None and evidence.commits_stalled,
         headroom=None if evidence is None else evidence.headroom,
@@ -233,9 +233,9 @@ def _version(info: ServerInfo) -> str:
     return ".".join(str(part) for part in info.build)
 
 
-def if_recent(server_states: Mapping[str, ServerState], now: float) -> Mapping[str, ServerState]:
+def states_if_fresh(server_states: Mapping[str, ServerState], now: float) -> Mapping[str, ServerState]:
     """Return the health evaluation, or an empty one if it is stale."""
-    is_recent = all(now - server.judged_at < JUDGMENT_VALID_S for server in server_states.values())
+    is_recent = all(now - server.evaluated_at < JUDGMENT_VALID_S for server in server_states.values())
     return server_states if is_recent else {}
 
 
@@ -282,7 +282,7 @@ def _spare_without(links: Sequence[tuple[str, str]], spare: int) -> int:
     return max(_spare_without([link for link in links if end not in link], spare - 1) for end in links[0])
 
 
-def shown_healthy(server_states: Mapping[str, ServerState]) -> set[str]:
+def reported_healthy_ids(server_states: Mapping[str, ServerState]) -> set[str]:
     """Return the IDs of the servers that are reported to operators as healthy.
 
     This is stricter than `ServerState.healthy`, which decides promotions and ignores links. A broken link must not
@@ -293,7 +293,9 @@ def shown_healthy(server_states: Mapping[str, ServerState]) -> set[str]:
     return working - unreachable
 
 
-def promotable(servers: Iterable[ServerState], config: AutopilotConfig, now: float, running_since: float) -> list[str]:
+def promotable_servers(
+    servers: Iterable[ServerState], config: AutopilotConfig, now: float, running_since: float
+) -> list[str]:
     """Return the IDs of the non-voters that have been healthy for long enough to be promoted."""
     needed = seconds(config.server_stabilization_time)
     if now - running_since < needed:
@@ -312,7 +314,9 @@ class Removals(Record):
     failed_names: tuple[str, ...] = ()
 
 
-def removable(configuration: Configuration, servers: Mapping[str, ServerInfo], config: AutopilotConfig) -> Removals:
+def removable_servers(
+    configuration: Configuration, servers: Mapping[str, ServerInfo], config: AutopilotConfig
+) -> Removals:
     """Return the dead servers that can be removed without endangering the quorum. `servers` has all known ones by ID.
 
     Non-voters go first. Among voters, those unknown to gossip go before failed ones. Fewer than half of the voters are
@@ -352,7 +356,7 @@ def removable(configuration: Configuration, servers: Mapping[str, ServerInfo], c
 
 def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthReply:
     """Build the reply to `Operator.ServerHealth`. Before the first evaluation it is unhealthy and lists no servers."""
-    healthy = shown_healthy(server_states)
+    healthy = reported_healthy_ids(server_states)
     servers = tuple(
         AutopilotServerHealth(
             id=server.id,
@@ -380,7 +384,7 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
 def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
     """Build the reply to `Operator.AutopilotState`."""
     voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare))
-    healthy = shown_healthy(server_states)
+    healthy = reported_healthy_ids(server_states)
     return AutopilotState(
         healthy=all_healthy(server_states),
         failure_tolerance=failure_tolerance(server_states.values()),
@@ -392,7 +396,7 @@ def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
 
 def all_healthy(server_states: Mapping[str, ServerState]) -> bool:
     """Return whether there is an evaluation, and every server is shown as healthy."""
-    return bool(server_states) and len(shown_healthy(server_states)) == len(server_states)
+    return bool(server_states) and len(reported_healthy_ids(server_states)) == len(server_states)
 
 
 def _server_state(server: ServerState, is_healthy: bool) -> AutopilotServerState:

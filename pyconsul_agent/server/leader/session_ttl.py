@@ -17,7 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
+from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
 from pyconsul_agent.state.keys import row_id
 from pyconsul_agent.state.schema import session_checks
 from pyconsul_agent.state.store import Store
@@ -46,15 +46,15 @@ def lifetime_s(session: Session) -> float:
         return 0.0
 
 
-def lasting_sessions(store: Store, node: str) -> list[Session]:
+def surviving_sessions(store: Store, node: str) -> list[Session]:
     """Return the sessions of a node that survive its failure."""
     sessions = store.tables.sessions.lookup("node", fold(node))
     return [each for each in sessions if fold(SERF_CHECK) not in map(fold, session_checks(each))]
 
 
-def patience_s(store: Store, node: str) -> float:
+def reap_delay_s(store: Store, node: str) -> float:
     """Return how long a node unknown to gossip stays in the catalog. It may be down, or have left unnoticed."""
-    return max((max(UNKNOWN_S_MIN, lifetime_s(each)) for each in lasting_sessions(store, node)), default=0.0)
+    return max((max(UNKNOWN_S_MIN, lifetime_s(each)) for each in surviving_sessions(store, node)), default=0.0)
 
 
 class SessionTimers:
@@ -83,7 +83,7 @@ class SessionTimers:
             self._heap = [(when, name) for name, when in self._deadlines.items()]
             heapq.heapify(self._heap)
 
-    def counts(self, session_id: str) -> bool:
+    def has_timer(self, session_id: str) -> bool:
         """Return whether a timer is running for this session."""
         return session_id in self._deadlines
 
@@ -102,7 +102,7 @@ class SessionTimers:
         self._deadlines.clear()
         self._heap.clear()
 
-    def expired(self, now: float) -> list[str]:
+    def pop_expired(self, now: float) -> list[str]:
         """Remove and return the expired sessions, in order of their deadlines."""
         ended = []
         while self._heap and self._heap[0][0] <= now:
@@ -113,7 +113,7 @@ class SessionTimers:
         return ended
 
     def next_deadline(self) -> float | None:
-        """Return when `expired` should be called next, or None if there are no timers."""
+        """Return when `pop_expired` should be called next, or None if there are no timers."""
         while self._heap and self._deadlines.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
@@ -135,7 +135,7 @@ class SessionExpiry:
         timers: SessionTimers,
         now: Callable[[], float],
         log: Log,
-        measure: Measure = unmeasured,
+        measure: Measure = discard_measurement,
     ) -> None:
         self._measure = measure
         self._store = store
@@ -154,9 +154,9 @@ class SessionExpiry:
                 deadline = self._timers.next_deadline()
                 pause = self.POLL_S if deadline is None else min(self.POLL_S, max(0.0, deadline - self._now()))
                 await sleep(pause)
-                for session_id in self._timers.expired(self._now()):
+                for session_id in self._timers.pop_expired(self._now()):
                     # Skip a session that was renewed while the earlier ones were being destroyed.
-                    if not self._timers.counts(session_id):
+                    if not self._timers.has_timer(session_id):
                         await self._destroy(session_id)
         finally:
             self._timers.stop()

@@ -10,7 +10,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.protocols import Measure, Proposer, unmeasured
+from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
@@ -60,7 +60,12 @@ class TombstoneReaper:
     """Tracks new tombstones, and reaps them through the raft log while this server is the leader."""
 
     def __init__(
-        self, store: Store, proposer: Proposer, now: Callable[[], float], log: Log, measure: Measure = unmeasured
+        self,
+        store: Store,
+        proposer: Proposer,
+        now: Callable[[], float],
+        log: Log,
+        measure: Measure = discard_measurement,
     ) -> None:
         self._measure = measure
         self._store = store

@@ -9,7 +9,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.leader.features import LOOK_INTERVAL_S, Features
+from pyconsul_agent.server.leader.features import POLL_INTERVAL_S, Features
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry, virtual_ip
 from pyconsul_agent.state.catalog import SERVICES
@@ -88,7 +88,7 @@ class TransparentMode:
                 message = "Transparent mode needs virtual IPs, which some servers lack: upgrade or remove them"
                 self._log.warn(message, servers=",".join(lacking))
                 reported = lacking
-            await sleep(LOOK_INTERVAL_S)
+            await sleep(POLL_INTERVAL_S)
         await self._features.enable_virtual_ips()
         self._log.info("Enabled virtual IPs, because transparent mode is in use")
 

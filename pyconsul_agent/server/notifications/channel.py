@@ -21,7 +21,12 @@ from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.incidents import IncidentTable
 from pyconsul_agent.server.notifications.messages import Message, render, render_waiting
 from pyconsul_agent.server.notifications.outbox import Outbox
-from pyconsul_agent.server.notifications.problems import is_worse, problems_for, resolution_of, unproven
+from pyconsul_agent.server.notifications.problems import (
+    describe_resolution,
+    is_worse,
+    problems_for,
+    unconfirmed_resolutions,
+)
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
@@ -34,7 +39,7 @@ Post = Callable[[Receiver, Message], Awaitable[None]]
 
 POLL_S = 1.0
 UNRECORDED_PAUSE_S = 10.0
-STANDSTILL_S_MIN = 15.0
+WRITE_OUTAGE_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
 RATES = {"slack": (1.0, 1), "ntfy": (0.2, 10)}
 """The messages per second and the burst for each format, within the limits that Slack and ntfy document."""
@@ -69,9 +74,9 @@ class Channel:
         self._detections: Sequence[Detection] = ()
         """The most recently observed problems, before the receiver's filters are applied."""
         self._paused_until = 0.0
-        self.use(receiver)
+        self.set_receiver(receiver)
 
-    def use(self, receiver: Receiver) -> None:
+    def set_receiver(self, receiver: Receiver) -> None:
         """Apply a receiver's edited settings. Its timers and incidents continue."""
         self.receiver = receiver
         self._episodes.after_s = receiver.after_s
@@ -88,10 +93,10 @@ class Channel:
         """Update the notification timers with the current problems."""
         self._detections = detections
         reported = [incident.problem for incident in self._incidents() if not incident.resolved_at]
-        doubted = unproven(self.receiver, reported, detections, findings, self._sender.store)
+        doubted = unconfirmed_resolutions(self.receiver, reported, detections, findings, self._sender.store)
         self._episodes.update(problems_for(self.receiver, detections), reported, self._now(), doubted)
 
-    def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
+    def track_write_outage(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
         incident = self.standstill
         if problem is None:
@@ -99,7 +104,7 @@ class Channel:
                 self.standstill = replace(
                     incident, resolved_at=self._time(), resolution="The cluster has a working leader again."
                 )
-        elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, STANDSTILL_S_MIN):
+        elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, WRITE_OUTAGE_S_MIN):
             self.standstill = self._new_incident(problem, lasted_s)
 
     async def record(self) -> None:
@@ -120,9 +125,9 @@ class Channel:
         stored = incident.problem
         current = self._episodes.current(stored.key)
         if current is None:
-            if not self._episodes.has_calmed(stored.key, self._now()):
+            if not self._episodes.is_resolved(stored.key, self._now()):
                 return incident
-            resolution = resolution_of(stored, self._detections, self._sender.store)
+            resolution = describe_resolution(stored, self._detections, self._sender.store)
             return replace(incident, resolved_at=self._time(), resolution=resolution)
         if is_worse(current.severity, stored.severity):
             return replace(incident, problem=current)
@@ -135,7 +140,7 @@ class Channel:
         return incident
 
     def _incidents(self) -> list[Incident]:
-        return self._table.of(self.receiver)
+        return self._table.for_receiver(self.receiver)
 
     def _incident(self, incident_id: str) -> Incident | None:
         return next((incident for incident in self._incidents() if incident.id == incident_id), None)
@@ -186,10 +191,10 @@ class Channel:
             if reason != self._error:
                 sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error, self._paused_until = reason, self._now() + error.retry_after_s
-            await sleep(outbox.failed(waiting[0], error))
+            await sleep(outbox.record_failure(waiting[0], error))
             return
         self._error = ""
-        outbox.delivered()
+        outbox.record_delivery()
         try:
             for incident in waiting[:count]:
                 await self._mark_delivered(incident)

@@ -116,7 +116,7 @@ class Episodes:
         """Return the services that a problem has left without a healthy instance, now or a short time ago."""
         return set(self._episodes[key].outages)
 
-    def has_calmed(self, key: Key, now: float) -> bool:
+    def is_resolved(self, key: Key, now: float) -> bool:
         """Return whether a problem has been gone long enough to be resolved.
 
         That time doubles with each of its recent incidents. So a check that keeps flapping soon stays in one incident.

@@ -42,11 +42,11 @@ class IncidentTable:
         self._row_ids: dict[str, str] = {}
         self._by_receiver: dict[Receiver | None, list[Incident]] = {}
 
-    def use(self, receivers: Sequence[Receiver]) -> None:
+    def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers."""
         self._receivers, self._version = receivers, None
 
-    def of(self, receiver: Receiver | None) -> list[Incident]:
+    def for_receiver(self, receiver: Receiver | None) -> list[Incident]:
         """Return a receiver's incidents, the oldest first. Those of None belong to no configured receiver."""
         self._read()
         return self._by_receiver.get(receiver, [])

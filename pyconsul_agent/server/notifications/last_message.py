@@ -31,7 +31,7 @@ RETRY_S = 60.0
 REASON_CHARACTERS_MAX = 300
 
 
-class LastMessage:
+class FatalErrorNotifier:
     """Reports this server's fatal errors to all receivers. `receivers` returns the current ones."""
 
     def __init__(self, sender: Sender, data_dir: str, receivers: Callable[[], Sequence[Receiver]]) -> None:

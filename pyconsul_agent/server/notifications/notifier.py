@@ -15,7 +15,7 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.server.notifications.channel import Channel, Sender
 from pyconsul_agent.server.notifications.episodes import STEP_S_MAX
 from pyconsul_agent.server.notifications.incidents import IncidentFile, IncidentTable, find_receiver
-from pyconsul_agent.server.notifications.problems import missing_leader, stalled_commits, with_findings
+from pyconsul_agent.server.notifications.problems import no_leader_problem, stalled_commits, with_findings
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -52,16 +52,16 @@ class Notifier:
         if data_dir:
             self._tasks.start(self._keep_standstills(IncidentFile(sender.env, sender.log, data_dir)), "incident file")
 
-    def use(self, receivers: Sequence[Receiver]) -> None:
+    def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers. One that was only edited keeps its timers and its incidents."""
         unassigned = list({(receiver.name, receiver.settings_id): receiver for receiver in receivers}.values())
-        self._table.use(tuple(unassigned))
+        self._table.set_receivers(tuple(unassigned))
         by_label = {}
         for channel in list(self._channels):
             former = channel.receiver
             if edited := find_receiver(unassigned, former.name, former.settings_id, former.url_id):
                 unassigned.remove(edited)
-                channel.use(edited)
+                channel.set_receiver(edited)
                 by_label[edited.label] = channel, self._channels[channel]
             else:
                 self._channels[channel].cancel()
@@ -112,13 +112,13 @@ class Notifier:
         if self._raft.leader_id:
             problem, is_reporter = stalled_commits(findings), self._raft.is_leader
         else:
-            problem, is_reporter = missing_leader(self._sender.name), self._is_first_server()
+            problem, is_reporter = no_leader_problem(self._sender.name), self._is_first_server()
         step_s, self._observed_at = min(self._now() - self._observed_at, STEP_S_MAX), self._now()
         self._standstill_s = 0.0 if problem is None else self._standstill_s + step_s
         if problem is None and not self._raft.has_caught_up:  # a restarted server has seen no commit yet
             return
         for channel in self._channels:
-            channel.observe_standstill(problem, self._standstill_s, is_reporter=is_reporter)
+            channel.track_write_outage(problem, self._standstill_s, is_reporter=is_reporter)
 
     async def _keep_standstills(self, file: IncidentFile) -> None:
         """Resume the incidents that this server reported before it restarted, and then save each change."""
@@ -153,7 +153,7 @@ class Notifier:
             self._sender.log.warn("failed to store an incident", error=str(error))
 
     async def _delete_orphans(self) -> None:
-        orphans = self._table.of(None)
+        orphans = self._table.for_receiver(None)
         if not orphans:
             self._orphans_since = self._now()
         elif self._now() - self._orphans_since >= ORPHANS_KEPT_S:

@@ -36,12 +36,12 @@ class Outbox:
 
         return sorted(waiting, key=rank)[: 1 if self._sends_singly else None]
 
-    def delivered(self) -> None:
+    def record_delivery(self) -> None:
         """Note that the receiver has accepted a message."""
         self._failures.clear()
         self._failed_in_a_row, self._sends_singly = 0, False
 
-    def failed(self, first: Incident, error: DeliveryError) -> float:
+    def record_failure(self, first: Incident, error: DeliveryError) -> float:
         """Note a failed message that began with `first`, and return the seconds to wait."""
         if error.status != TOO_MANY_REQUESTS and not error.retry_after_s:
             self._failures[first.id] += 1

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.problems.catalog import Detection, described, limited
+from pyconsul_agent.server.problems.catalog import Detection, describe_problem, truncate_lines
 from pyconsul_agent.state.failing_instances import MAINTENANCE, failing_checks, failing_instances, instance_count
 from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
@@ -39,7 +39,8 @@ def with_findings(detections: Sequence[Detection], findings: Sequence[Finding], 
     An unreachable machine is one problem, whichever checks and findings show it. So is a network that loses packets.
     """
     by_key = {
-        detection.problem.key: replace(detection, problem=described(detection.problem)) for detection in detections
+        detection.problem.key: replace(detection, problem=describe_problem(detection.problem))
+        for detection in detections
     }
     groups: dict[Key, list[Finding]] = defaultdict(list)
     is_server_away = any(finding.kind in SERVER_FINDINGS and finding.node.lower() in excused for finding in findings)
@@ -75,7 +76,7 @@ def problems_for(receiver: Receiver, detections: Iterable[Detection]) -> Iterato
             yield replace(detection, problem=shown)
 
 
-def unproven(
+def unconfirmed_resolutions(
     receiver: Receiver,
     reported: Sequence[Problem],
     detections: Sequence[Detection],
@@ -117,7 +118,7 @@ def is_worse(severity: str, other: str) -> bool:
     return ranks[0] < ranks[1]
 
 
-def missing_leader(server: str) -> Problem:
+def no_leader_problem(server: str) -> Problem:
     """Build the problem that reports that a server has no leader."""
     summary = (
         f"The server {server} has no leader. Unless it is only cut off from the other servers, nothing can be "
@@ -132,7 +133,7 @@ def stalled_commits(findings: Iterable[Finding]) -> Problem | None:
     return next((_finding_problem([finding]) for finding in findings if finding.kind == COMMITS_STALLED), None)
 
 
-def resolution_of(problem: Problem, current: Iterable[Detection], store: Store) -> str:
+def describe_resolution(problem: Problem, current: Iterable[Detection], store: Store) -> str:
     """Describe how a problem was resolved. `current` lists all problems, before the receiver's filters.
 
     The text distinguishes a real recovery from a subject that was removed or drained, or only became less severe.
@@ -169,7 +170,7 @@ def _unreachable_machine(findings: Sequence[Finding], known: Detection | None) -
     problem = replace(
         problem,
         severity=worst.severity if is_worse(worst.severity, problem.severity) else problem.severity,
-        details=(*limited([f"{finding.kind}: {finding.summary}" for finding in findings]), *problem.details),
+        details=(*truncate_lines([f"{finding.kind}: {finding.summary}" for finding in findings]), *problem.details),
         action=problem.action or worst.action,
     )
     is_server = any(finding.kind in SERVER_FINDINGS for finding in findings)
@@ -184,6 +185,6 @@ def _finding_problem(findings: Sequence[Finding]) -> Problem:
         node=findings[0].node,
         severity=findings[0].severity,
         summary=first,
-        details=limited(others),
+        details=truncate_lines(others),
         action=findings[0].action,
     )

@@ -9,7 +9,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.fsm.opaque.peering import PROMOTE
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.peering.leader import TERMINATED, Streams, until_closed
+from pyconsul_agent.server.peering.leader import TERMINATED, PeeringStreams, wait_until_closed
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secret_step
 from pyconsul_agent.server.peering.session import Receive, Send
 from pyconsul_agent.server.peering.status import one_line
@@ -37,7 +37,7 @@ async def exchange_secret(exchange: Exchange, body: bytes, _: Mapping[str, str])
 class Acceptor:
     """Serves `StreamResources`. `streams` returns None unless this server leads."""
 
-    def __init__(self, rows: PeeringRows, streams: Callable[[], Streams | None]) -> None:
+    def __init__(self, rows: PeeringRows, streams: Callable[[], PeeringStreams | None]) -> None:
         self._rows = rows
         self._streams = streams
 
@@ -75,13 +75,13 @@ class Acceptor:
 
     async def _answer_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
         """Notify a dialing peer that its peering was deleted while it was disconnected."""
-        for farewell in self._rows.farewells():
+        for farewell in self._rows.pending_terminations():
             is_ours = farewell.peering.id == opened.peer_id and not farewell.peering.dial_addresses
             if is_ours and is_same_secret(farewell.secret, opened.stream_secret):
                 await send(TERMINATED)
                 with suppress(TimeoutError):
-                    await until_closed(receive)
-                    await self._rows.delete_farewell(opened.peer_id)
+                    await wait_until_closed(receive)
+                    await self._rows.delete_pending_termination(opened.peer_id)
                 return
         if peering is not None:
             raise GRPCError(Status.ABORTED, "peering is marked as deleted")

@@ -23,7 +23,7 @@ from pyconsul_agent.server.peering.identity import dial_addresses, own_addresses
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
-from pyconsul_agent.server.peering.status import Link
+from pyconsul_agent.server.peering.status import LinkStatus
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.keys import peer_key
 from pyconsul_agent.state.peer_catalog import has_imports
@@ -35,7 +35,7 @@ from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMess
 RETRY_S, RETRY_S_MAX = 0.25, 4.0
 STABLE_S = 10.0
 """How long a stream must stay up before the reconnect backoff is reset."""
-FAREWELL_WAIT_S = 2.0
+TERMINATION_WAIT_S = 2.0
 FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX = 2.0, 30.0
 TIDY_INTERVAL_S = 60.0
 STANDBY_REFUSALS = 2
@@ -49,7 +49,7 @@ DUPLICATE = (
 TERMINATED = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signal())))
 
 
-class Streams:
+class PeeringStreams:
     """Manages the peering streams for one leadership term. `changed` signals changes to the stored peerings."""
 
     def __init__(self, core: Core, rows: PeeringRows, changed: Notifier) -> None:
@@ -60,13 +60,13 @@ class Streams:
         self._open_stream = partial(open_peer_stream, core.env, core.log, datacenter=core.config.datacenter)
         self._owner = TaskOwner(self._log)
         self._tasks: dict[tuple[str, ...], asyncio.Task[None]] = {}
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, LinkStatus] = {}
         self._sessions: dict[str, Session] = {}
         self._secrets: dict[str, str] = {}
         """The secret with which the last accepted stream of each peering was opened."""
         self._is_over = False
 
-    def link(self, peering: Peering) -> Link:
+    def link(self, peering: Peering) -> LinkStatus:
         """Return the state of the connection to a peer."""
         if peering.id not in self._links:
             self._links[peering.id] = new_link(self._core.store, self._core.env.clock, self._core.log, peering)
@@ -134,12 +134,12 @@ class Streams:
             await session.run()
         except ConsulError as error:
             if not self._is_over and not session.has_said_farewell:
-                link.failed(error.text if isinstance(error, GRPCError) else str(error))
+                link.record_failure(error.text if isinstance(error, GRPCError) else str(error))
             raise
         finally:
             del self._sessions[peering.id]
             if link.is_up and not self._is_over and not _has_ended(self._rows.with_id(peering.id)):
-                link.failed("the connection was closed")  # a call whose connection breaks is cancelled
+                link.record_failure("the connection was closed")  # a call whose connection breaks is cancelled
             link.is_up = False
 
     def _start_and_stop(self) -> None:
@@ -157,7 +157,7 @@ class Streams:
                     wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
             else:
                 self.link(peering)
-        for farewell in self._rows.farewells():
+        for farewell in self._rows.pending_terminations():
             if farewell.peering.dial_addresses and farewell.peering.id not in peerings:
                 wanted["farewell", farewell.peering.id] = partial(self._say_farewell, farewell)
         for key, task in list(self._tasks.items()):
@@ -171,9 +171,9 @@ class Streams:
 
     async def _tidy(self) -> None:
         rows, now_s = self._rows, self._core.agreed_time.certain_s()
-        for farewell in rows.farewells():
+        for farewell in rows.pending_terminations():
             if farewell.until_s < now_s:
-                await rows.delete_farewell(farewell.peering.id)
+                await rows.delete_pending_termination(farewell.peering.id)
         if rows.all() and not rows.signing_key():  # the peerings were created by a Consul leader
             await rows.put_signing_key(self._core.env.uuid())
 
@@ -208,7 +208,7 @@ class Streams:
             cause = f"none of the peer's reachable servers is the leader; {cause}"
         elif failures[0].status == Status.FAILED_PRECONDITION:
             cause = "none of the peer's servers is the leader"
-        self.link(peering).failed(cause)
+        self.link(peering).record_failure(cause)
         raise failures[0]
 
     async def _end(self, peering_id: str) -> None:
@@ -232,12 +232,12 @@ class Streams:
             return
         session.terminate()
         with suppress(TimeoutError):
-            async with timeout(FAREWELL_WAIT_S):
+            async with timeout(TERMINATION_WAIT_S):
                 await session.closed.wait()
         session.stop()
         await session.closed.wait()
         if session.has_said_farewell:
-            await self._rows.delete_farewell(peering.id)
+            await self._rows.delete_pending_termination(peering.id)
 
     async def _delete_rows(self, peering: Peering) -> None:
         await self._core.raft.barrier()  # a cancelled session's proposals may still be in flight
@@ -255,14 +255,14 @@ class Streams:
         while not await self._has_told(farewell):
             await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
             failures += 1
-        await self._rows.delete_farewell(peering.id)
+        await self._rows.delete_pending_termination(peering.id)
 
     async def _has_told(self, farewell: Farewell) -> bool:
         for address in farewell.peering.dial_addresses:
             try:
                 async with self._open_stream(farewell.peering, address, farewell.secret) as (call, _):
                     await call.send(TERMINATED)
-                    await until_closed(call.receive)
+                    await wait_until_closed(call.receive)
                 return True
             except DialFailed as error:
                 if error.status in (Status.INVALID_ARGUMENT, Status.ABORTED, Status.PERMISSION_DENIED):
@@ -277,7 +277,7 @@ class Streams:
                 )
         return False
 
-    def _new_session(self, peering: Peering, link: Link, receive: Receive, send: Send) -> Session:
+    def _new_session(self, peering: Peering, link: LinkStatus, receive: Receive, send: Send) -> Session:
         core, importer = self._core, self._new_importer(peering)
         addresses = partial(own_addresses, core.config, core.store, core.datacenters, core.lan)
         make_exporter = partial(Exporter, core.store, core.config.datacenter, addresses, peering.name)
@@ -289,16 +289,16 @@ class Streams:
         return Importer(core.store, core.raft, core.env.clock, gate, self._rows, peering)
 
 
-def new_link(store: Store, clock: Clock, log: Log, peering: Peering) -> Link:
+def new_link(store: Store, clock: Clock, log: Log, peering: Peering) -> LinkStatus:
     """Create the initial connection status for a peering, listing the services that it imported earlier."""
     rows = store.tables.imported_services.scan(peer_key(peering.name, ""))
     stored = {row.service.service for row in rows if not row.service.kind}
-    return Link(peering.name, tuple(sorted(stored)), clock, log.named("peering"))
+    return LinkStatus(peering.name, tuple(sorted(stored)), clock, log.named("peering"))
 
 
-async def until_closed(receive: Receive) -> None:
+async def wait_until_closed(receive: Receive) -> None:
     """Wait for the peer to close the stream after a termination message. Raises ConsulError or TimeoutError."""
-    async with timeout(FAREWELL_WAIT_S):
+    async with timeout(TERMINATION_WAIT_S):
         while await receive() is not None:
             await sleep(0)
 

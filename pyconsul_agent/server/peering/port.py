@@ -46,7 +46,7 @@ class PeeringPort:
         self._leaf: _Leaf | None = None
         self._port = GRPCPort(core.env.net, core.env.clock, self._log, lambda: server)
 
-    async def keep(self, *, is_needed: bool) -> None:
+    async def maintain(self, *, is_needed: bool) -> None:
         """Open the port and renew the certificate, or close the port. A failure is stored in `problem`."""
         if not is_needed:
             await self.close()

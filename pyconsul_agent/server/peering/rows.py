@@ -125,16 +125,16 @@ class PeeringRows:
         if PEERING_TOKEN_EXPIRIES.entry(self._store.tables, peering_id):
             await PEERING_TOKEN_EXPIRIES.delete(self._proposer, peering_id)
 
-    def farewells(self) -> list[Farewell]:
+    def pending_terminations(self) -> list[Farewell]:
         """Return the deleted peerings whose peers may not know of the deletion."""
         return DELETED_PEERINGS.values(self._store.tables)
 
-    async def put_farewell(self, farewell: Farewell) -> None:
+    async def put_pending_termination(self, farewell: Farewell) -> None:
         """Remember a deleted peering."""
         slim = replace(farewell, peering=replace(farewell.peering, meta=None))
         await DELETED_PEERINGS.put(self._proposer, slim, farewell.peering.id)
 
-    async def delete_farewell(self, peering_id: str) -> None:
+    async def delete_pending_termination(self, peering_id: str) -> None:
         """Forget a deleted peering, if it is stored."""
         if DELETED_PEERINGS.entry(self._store.tables, peering_id):
             await DELETED_PEERINGS.delete(self._proposer, peering_id)

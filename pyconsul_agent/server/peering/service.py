@@ -18,12 +18,12 @@ from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
-from pyconsul_agent.server.peering.leader import Streams, new_link
+from pyconsul_agent.server.peering.leader import PeeringStreams, new_link
 from pyconsul_agent.server.peering.port import PeeringPort
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.status import STORING_S_MAX
 from pyconsul_agent.server.peering.tokens import Tokens
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import CASignRequest, IssuedCert
 from pyconsul_agent.structs.peering import Peering, PeeringRequest, PeeringSignRequest, PeeringState, StreamStatus
@@ -44,7 +44,7 @@ class PeeringService:
     def __init__(
         self,
         core: Core,
-        remote: Remote,
+        remote: RemoteCaller,
         connect: ConnectSwitch,
         ensure_ca: Callable[[], Awaitable[None]],
         changed: Notifier,
@@ -53,7 +53,7 @@ class PeeringService:
         self._remote = remote
         self._connect = connect
         self._changed = changed
-        self._streams: Streams | None = None
+        self._streams: PeeringStreams | None = None
         self._keeping_port = asyncio.Lock()
         self.rows = PeeringRows(core.store, core.raft)
         self.tokens = Tokens(core, self.rows, ensure_ca)
@@ -70,7 +70,7 @@ class PeeringService:
 
     async def lead(self) -> None:
         """Run the streams, until cancelled."""
-        streams = self._streams = Streams(self._core, self.rows, self._changed)
+        streams = self._streams = PeeringStreams(self._core, self.rows, self._changed)
         self._changed.notify()
         try:
             await streams.run()
@@ -78,7 +78,7 @@ class PeeringService:
             if self._streams is streams:
                 self._streams = None
 
-    async def keep_port(self) -> None:
+    async def maintain_port(self) -> None:
         """Keep the port open while a peer may connect, until cancelled."""
         try:
             while True:
@@ -94,7 +94,7 @@ class PeeringService:
     async def _update_port(self) -> None:
         async with self._keeping_port:
             if self._core.raft.has_caught_up:  # during log replay, every past peering would open the port
-                await self.port.keep(is_needed=self._expects_peers())
+                await self.port.maintain(is_needed=self._expects_peers())
             elif self._expects_peers():
                 self.port.problem = "the server has not caught up with the leader"
 
@@ -104,7 +104,7 @@ class PeeringService:
             has_token = bool(secrets.establishment) and not self.tokens.has_token_expired(peering.id)
             if not (peering.dial_addresses or peering.has_ended) and (has_token or secrets.active or secrets.pending):
                 return True
-        return any(not farewell.peering.dial_addresses for farewell in self.rows.farewells())
+        return any(not farewell.peering.dial_addresses for farewell in self.rows.pending_terminations())
 
     async def generate_token(self, request: PeeringRequest) -> str:
         """Generate a peering token, and make sure that this server is ready to accept it. Raises RPCError."""
@@ -143,7 +143,7 @@ class PeeringService:
         name = server_name(core.config.datacenter, bundle.trust_domain)
         if asked.identity.role != SERVER or [host.value for host in asked.hosts] != [name]:
             raise RPCError(f"the certificate must be valid only for {name}")
-        return await ca.signing.leaf(request.csr, UNRESTRICTED)
+        return await ca.signing.sign_leaf(request.csr, UNRESTRICTED)
 
     async def _sign_own(self, csr: str) -> IssuedCert:
         try:

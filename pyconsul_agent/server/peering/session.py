@@ -12,7 +12,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.server.peering.exporter import Exporter
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import PeeringRows
-from pyconsul_agent.server.peering.status import Link
+from pyconsul_agent.server.peering.status import LinkStatus
 from pyconsul_agent.server.peering.stream import PeerStream, StreamError
 from pyconsul_agent.structs.peering import Peering
 from pyconsul_agent.wire.grpc import encode_message
@@ -36,7 +36,7 @@ class Session:
         clock: Clock,
         rows: PeeringRows,
         peering: Peering,
-        link: Link,
+        link: LinkStatus,
         receive: Receive,
         send: Send,
         importer: Importer,
@@ -109,7 +109,9 @@ class Session:
                 self.has_said_farewell = self._is_terminating
                 raise StreamError("the peer closed the stream")
             message = stream.receive(data, self._clock.monotonic())
-            self._link.received(is_heartbeat=message.heartbeat is not None, is_response=message.response is not None)
+            self._link.record_received(
+                is_heartbeat=message.heartbeat is not None, is_response=message.response is not None
+            )
             self._note_problem()
             self._received += 1
             self._inbox.notify()
@@ -131,7 +133,7 @@ class Session:
                     await self._importer.apply(resources)
             for resource in resources:
                 self._stream.acknowledge(resource)
-            self._link.applied(self._importer.listed)
+            self._link.record_applied(self._importer.listed)
             self._has_work.set()
             await sleep(0)
 
@@ -158,7 +160,7 @@ class Session:
     async def _flush(self) -> None:
         if messages := self._stream.take_outgoing():
             await self._send(b"".join(map(encode_message, messages)))
-            self._link.sent()
+            self._link.record_sent()
 
     async def _keep_time(self) -> None:
         while True:

@@ -15,7 +15,7 @@ CAUSE_CHARACTERS_MAX = 500
 STORING_S_MAX = 30.0
 
 
-class Link:
+class LinkStatus:
     """The state of the connection to one peer. It is up from a stream's first message until that stream ends."""
 
     def __init__(self, name: str, imported: tuple[str, ...], clock: Clock, log: Log) -> None:
@@ -40,7 +40,7 @@ class Link:
         self._last_receive: GoTime | None = None
         self._last_send: GoTime | None = None
 
-    def received(self, *, is_heartbeat: bool, is_response: bool) -> None:
+    def record_received(self, *, is_heartbeat: bool, is_response: bool) -> None:
         """Record that a message was received from the peer."""
         self._heard_at = self._clock.monotonic()
         if is_heartbeat:
@@ -52,7 +52,7 @@ class Link:
             self._log.info("connected to a cluster peer", peer=self._name)
             self.changed.notify()
 
-    def applied(self, imported: tuple[str, ...] | None) -> None:
+    def record_applied(self, imported: tuple[str, ...] | None) -> None:
         """Record the list of services that the peer exports, once it has been received."""
         if imported is not None and not (self.is_listed and imported is self.imported):
             self.imported, self.is_listed = imported, True
@@ -71,11 +71,11 @@ class Link:
         """Return whether imports are outdated because this cluster's writes do not finish, as with a hung disk."""
         return self._storing_since is not None and self._clock.monotonic() - self._storing_since > STORING_S_MAX
 
-    def sent(self) -> None:
+    def record_sent(self) -> None:
         """Record that a message was sent to the peer."""
         self._last_send = self._now()
 
-    def failed(self, cause: str) -> None:
+    def record_failure(self, cause: str) -> None:
         """Note that a stream has ended, or could not be opened. A repeated cause is logged once."""
         cause = one_line(cause)
         if cause != self.cause:

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.protocols import Remote
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
+from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.state.keys import PEERING_INDEX, raw
 from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.watch import WatchSet
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 NO_CONNECT = "connect.enabled must be set to true in the server's configuration when generating peering tokens"
 
 
-class PeeringSwitch(Family):
+class PeeringSwitch(RPCService):
     """Serves the peering RPCs, and starts the peering service on demand.
 
     `remote` calls the leader, whether pyconsul or Consul. `restart_duties` restarts this leader's duties.
@@ -49,8 +49,8 @@ class PeeringSwitch(Family):
     def __init__(
         self,
         core: Core,
-        blocking: Blocking,
-        remote: Remote,
+        blocking: BlockingQueries,
+        remote: RemoteCaller,
         connect: ConnectSwitch,
         restart_duties: Callable[[], Awaitable[None]],
     ) -> None:
@@ -81,10 +81,10 @@ class PeeringSwitch(Family):
         await self._changed.until(self._is_used)
         await self._service.lead()
 
-    async def keep_port(self) -> None:
+    async def maintain_port(self) -> None:
         """Maintain the peering port once peering is in use, until cancelled. Runs on every server."""
         await self._changed.until(self._is_used)
-        await self._service.keep_port()
+        await self._service.maintain_port()
 
     def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
         """Take over a gRPC connection if its TLS ClientHello comes from a cluster peer (see `PeeringPort.claim`)."""
@@ -119,34 +119,34 @@ class PeeringSwitch(Family):
         self._core.log.info("created the Connect CA, which cluster peers use to verify the servers")
         await self._restart_duties()
 
-    @serves(methods.PEERING_GENERATE_TOKEN)
+    @rpc_handler(methods.PEERING_GENERATE_TOKEN)
     async def generate_token(self, request: PeeringRequest) -> str:
         """Generate a peering token for another cluster."""
         return await self._enabled().generate_token(request)
 
-    @serves(methods.PEERING_ESTABLISH)
+    @rpc_handler(methods.PEERING_ESTABLISH)
     async def establish(self, request: PeeringRequest) -> Empty:
         """Establish a peering with the cluster that generated the token."""
         await self._enabled().establish(request)
         return Empty()
 
-    @serves(methods.PEERING_DELETE)
+    @rpc_handler(methods.PEERING_DELETE)
     async def delete(self, request: PeeringRequest) -> Empty:
         """Delete a peering. It is not an error if it does not exist."""
         await self._enabled().tokens.delete(request)
         return Empty()
 
-    @serves(methods.PEERING_EXCHANGE)
+    @rpc_handler(methods.PEERING_EXCHANGE)
     async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
         """Redeem a peering token that a dialing peer presented to one of the servers."""
         return await self._enabled().tokens.exchange(request)
 
-    @serves(methods.PEERING_SIGN)
+    @rpc_handler(methods.PEERING_SIGN)
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """Sign the certificate that a server presents to peers."""
         return await self._enabled().sign(request)
 
-    @serves(methods.PEERING_STATES)
+    @rpc_handler(methods.PEERING_STATES)
     async def states(self, request: DCSpecificRequest) -> IndexedPeerings:
         """List the peerings. A blocking query wakes on changes to stored data, but not on changes in stream status."""
 
@@ -156,7 +156,7 @@ class PeeringSwitch(Family):
 
         return await self._blocking.run(request, query)
 
-    @serves(methods.PEERING_EXPORTS)
+    @rpc_handler(methods.PEERING_EXPORTS)
     async def exports(self, request: DCSpecificRequest) -> IndexedExports:
         """List the exported services with their peers."""
 

@@ -38,7 +38,7 @@ from pyconsul_agent.wire.grpc import Status
 from pyconsul_agent.wire.peering import decode_token, encode_token, server_name
 
 TOKEN_LIFE_S = 24 * 3600
-FAREWELL_LIFE_S = 30 * 24 * 3600
+TERMINATION_TTL_S = 30 * 24 * 3600
 ESTABLISH_S = 25.0
 """The time limit for establishing a peering, after which no more addresses are tried."""
 ROUTE_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
@@ -230,8 +230,8 @@ class Tokens:
             return
         secrets = self._rows.secrets(peering.id)
         if not peering.has_ended and (secret := secrets.active or secrets.pending):
-            until_s = core.agreed_time.estimate_s() + FAREWELL_LIFE_S
-            await self._rows.put_farewell(Farewell(peering=peering, secret=secret, until_s=until_s))
+            until_s = core.agreed_time.estimate_s() + TERMINATION_TTL_S
+            await self._rows.put_pending_termination(Farewell(peering=peering, secret=secret, until_s=until_s))
         now = instant(core.env.clock.wall_ns())
         await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
         self._log.info("deleting a peering", peer=peering.name)

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.server.problems.expected import SERVERS_SERVICE, Expected
+from pyconsul_agent.server.problems.expected import SERVERS_SERVICE, ExpectationTracker
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
     FailingInstance,
@@ -59,7 +59,7 @@ class Detection(Record):
 class CatalogProblems:
     """One evaluation of the catalog. `listed` has the services that must always have an instance."""
 
-    def __init__(self, store: Store, expected: Expected, listed: Sequence[str]) -> None:
+    def __init__(self, store: Store, expected: ExpectationTracker, listed: Sequence[str]) -> None:
         self._store = store
         self._expected = expected
         self._listed = listed
@@ -113,7 +113,7 @@ class CatalogProblems:
                 name=node,
                 severity=severity,
                 summary=f"Node {node} has failed." if has_failed else f"Node {node} has failing checks.",
-                details=(*limited(outputs), *_its_services(services)),
+                details=(*truncate_lines(outputs), *_its_services(services)),
                 services=tuple(services),
                 down=tuple(name for name in services if severity == CRITICAL and name.lower() in self._down),
                 has_checks=True,
@@ -171,7 +171,7 @@ class CatalogProblems:
                 name=name,
                 severity=severity,
                 summary=f"Service {name} is failing on {len(failing)} of {total} instances.",
-                details=limited(details),
+                details=truncate_lines(details),
                 services=(name,),
                 down=(name,) if key in self._down and severity == CRITICAL else (),
                 has_checks=True,
@@ -205,18 +205,18 @@ class CatalogProblems:
             yield Detection(problem)
 
 
-def described(problem: Problem) -> Problem:
+def describe_problem(problem: Problem) -> Problem:
     """Return a problem whose texts name the services in `down` and `missing`, which ACLs may have filtered."""
     summary, action = problem.summary, problem.action
     if problem.kind == NODE and problem.down:
-        summary += f" No healthy instance is left of {', '.join(limited(problem.down))}."
+        summary += f" No healthy instance is left of {', '.join(truncate_lines(problem.down))}."
     if problem.missing:
         name = shlex.quote(problem.missing[0]) if len(problem.missing) == 1 else "SERVICE"
         action = f"{action} If the service is no longer needed, run `pyconsul notify dismiss {name}`.".lstrip()
     return replace(problem, summary=summary, action=action)
 
 
-def limited(lines: Sequence[str]) -> tuple[str, ...]:
+def truncate_lines(lines: Sequence[str]) -> tuple[str, ...]:
     """Return the first lines, and a count of the others."""
     return *lines[:DETAILS_MAX], *([f"and {len(lines) - DETAILS_MAX} more"] if len(lines) > DETAILS_MAX else [])
 
@@ -257,4 +257,4 @@ def _has_failed(failing: Sequence[HealthCheck]) -> bool:
 
 
 def _its_services(services: Sequence[str]) -> tuple[str, ...]:
-    return (f"Its services: {', '.join(limited(services))}",) if services else ()
+    return (f"Its services: {', '.join(truncate_lines(services))}",) if services else ()

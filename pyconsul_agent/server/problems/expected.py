@@ -67,7 +67,7 @@ SERVERS_ADVISED = 3
 SERVERS_SERVICE = "consul"
 
 
-class Run(Record):
+class PresencePeriod(Record):
     """A period in which a service has instances, and the number of short runs directly before it."""
 
     started_at: float
@@ -130,7 +130,7 @@ class Losses(Generic[LossT]):
         return {loss.name.lower(): loss for loss in self._reader.oldest_first()}
 
 
-class Expected:
+class ExpectationTracker:
     """Tracks what should exist, but is not in the catalog. `has_left` returns whether a member left gracefully."""
 
     def __init__(self, store: Store, now: Callable[[], float], has_left: Callable[[str], bool]) -> None:
@@ -140,7 +140,7 @@ class Expected:
         self._enrolled = CachedReader(MACHINES, store)
         self._services = Losses(MISSING_SERVICES, store)
         self._machines = Losses(ABSENT_MACHINES, store)
-        self._runs: BoundedCache[str, Run] = BoundedCache(LOSSES_MAX)
+        self._runs: BoundedCache[str, PresencePeriod] = BoundedCache(LOSSES_MAX)
         self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
         """When each check last turned critical, by its key."""
         self._revived = CachedReader(REVIVED_SERVICES, store)
@@ -258,7 +258,7 @@ class Expected:
     def _start_run(self, name: str) -> None:
         now, last = self._now(), self._runs.get(name)
         is_restart = last is not None and now - last.started_at < RESTART_PERIOD_S
-        self._runs.put(name, Run(now, last.short_runs if last and is_restart else 0))
+        self._runs.put(name, PresencePeriod(now, last.short_runs if last and is_restart else 0))
 
     def _end_run(self, name: str) -> int:
         """Return the number of consecutive short runs, including the one that has just ended."""
@@ -349,7 +349,7 @@ class Expected:
         revived = self._revived.get()
         if all(_is_revived(row, revived) for row in self._store.tables.services.each("name", fold(service.name))):
             return False
-        run = self._runs.get(service.name.lower()) or Run(self._started_at)
+        run = self._runs.get(service.name.lower()) or PresencePeriod(self._started_at)
         return self._now() - run.started_at >= STABLE_S or not self._has_instance_in_use(service.name)
 
 

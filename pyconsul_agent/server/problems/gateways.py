@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent.env.certificates import Certificate, read_certificate
 from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.server.problems.catalog import Detection, limited
+from pyconsul_agent.server.problems.catalog import Detection, truncate_lines
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.api_gateway_rules import services_of
@@ -66,7 +66,7 @@ def _refused(entry: Any, subject: str, severity: str, unmet: list[Condition], se
         name=entry.name,
         severity=severity,
         summary=f"{subject} is not served as configured.",
-        details=limited(list(dict.fromkeys(condition.message for condition in unmet))),
+        details=truncate_lines(list(dict.fromkeys(condition.message for condition in unmet))),
         services=services,
         action="Correct the config entry. `pyconsul config read` shows its status.",
     )

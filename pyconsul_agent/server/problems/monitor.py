@@ -18,10 +18,10 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenied
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
-from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, described
-from pyconsul_agent.server.problems.expected import Expected
+from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, describe_problem
+from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.server.problems.gateways import gateway_problems
 from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
 from pyconsul_agent.state.recorder import Replaced
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 INTERVAL_S = 1.0
 
 
-class ProblemMonitor(Family):
+class ProblemMonitor(RPCService):
     """The problems as one server sees them.
 
     `is_leading` is true once this server is a caught-up leader. `introduce` adds a live member to the catalog.
@@ -79,7 +79,7 @@ class ProblemMonitor(Family):
         self._introduce = introduce
         self._servers = servers
         self._can_store = self._is_restoring = False
-        self._expected = Expected(store, clock.monotonic, self._has_left)
+        self._expected = ExpectationTracker(store, clock.monotonic, self._has_left)
         self._writing = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
         self._counted: set[tuple[str, str]] = set()
@@ -152,19 +152,19 @@ class ProblemMonitor(Family):
         for name in self._down_reads_left:
             yield "health.service_down", float(name in down), {"service": name}
 
-    @serves(methods.PROBLEM_LIST)
-    async def list_problems(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> ProblemList:
+    @rpc_handler(methods.PROBLEM_LIST)
+    async def list_problems(self, request: NodeSpecificRequest, *, caller: ResolvedToken) -> ProblemList:
         """Return the problems that the caller may read, critical ones first. `request.node` is the calling agent.
 
         Raises PermissionDenied for a token that may read no problem at all, so that it cannot cause any work.
         """
-        rights = who.authorizer
+        rights = caller.authorizer
         if max(rights.nodes.highest, rights.services.highest, rights.operator, rights.mesh) < READ:
             raise PermissionDenied(lacks="node:read")
         is_member = rights.node_write(request.node) and self._member(request.node) is not None
         detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
         visible = [_filtered(detection, rights, is_member=is_member) for detection in detections]
-        problems = (*map(described, filter(None, visible)), *self._doubts())
+        problems = (*map(describe_problem, filter(None, visible)), *self._doubts())
         return ProblemList(problems=problems, hidden=visible.count(None))
 
     def _doubts(self) -> Iterator[Problem]:
@@ -181,7 +181,7 @@ class ProblemMonitor(Family):
         summary = f"The problems of services and machines may be outdated, because the responding server {cause}."
         yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Run `troubleshoot` to see why.")
 
-    @serves(methods.PROBLEM_DISMISS)
+    @rpc_handler(methods.PROBLEM_DISMISS)
     async def dismiss(self, request: DismissRequest) -> Empty:
         """Stop expecting a missing service, or without a service, the lost servers. Raises NothingToDismiss."""
         async with self._writing:
@@ -195,7 +195,7 @@ class ProblemMonitor(Family):
                 raise NothingToDismiss(f"the service {quote(request.service)} is not reported as missing")
         return Empty()
 
-    @serves(methods.NOTIFICATION_TEST)
+    @rpc_handler(methods.NOTIFICATION_TEST)
     async def test(self, request: NotificationTestRequest) -> NotificationTest:
         """Send a test message to every receiver, whatever its filters."""
         return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())

@@ -100,7 +100,7 @@ class Quota:
         """
         size = 0
         for place, added in ESTIMATES[method_name](self._store.tables, request):
-            self._usage.note(place, actor)
+            self._usage.record_write(place, actor)
             size += added
         if not size or self._limiting is None:
             return
@@ -126,7 +126,7 @@ class Quota:
 
     def _reserve_lock_key(self, request: object) -> bool:
         key = lock_key(request)
-        return key is not None and self._lock_reserve.take(self._store.tables, key, self._now())
+        return key is not None and self._lock_reserve.try_reserve(self._store.tables, key, self._now())
 
     def status(self) -> QuotaStatus | None:
         """Return the state of the quota for the leader's findings, or None if there is enough room."""

@@ -98,7 +98,7 @@ class LockReserve:
     def __init__(self) -> None:
         self._admitted_at: dict[bytes, float] = {}
 
-    def take(self, tables: Tables, key: bytes, now: float) -> bool:
+    def try_reserve(self, tables: Tables, key: bytes, now: float) -> bool:
         """Reserve a place for the key, and return whether there was one."""
         others = {
             other: admitted_at

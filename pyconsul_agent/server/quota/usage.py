@@ -32,7 +32,7 @@ class Usage:
     def __init__(self) -> None:
         self._writers: BoundedCache[tuple[bool, str], str] = BoundedCache(WRITERS_MAX)
 
-    def note(self, place: bytes | str, actor: str) -> None:
+    def record_write(self, place: bytes | str, actor: str) -> None:
         """Record a write to a key, or to the table with this name."""
         if actor:
             self._writers.put((True, prefix_of(place)) if isinstance(place, bytes) else (False, place), actor)

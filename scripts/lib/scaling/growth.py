@@ -13,7 +13,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from pyconsul_agent.acl.authorizer import MANAGE
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.feeds import Feeds
 from pyconsul_agent.sim.world import World
@@ -36,7 +36,7 @@ class State:
         self.store, self._indexes = Store(), itertools.count(2)
         self.feeds = Feeds(self.store)
         draw, leads = random.Random(0), SimpleNamespace(is_leader=True, lease_valid=True)
-        self._blocking = Blocking(self.store, Consistency(leads, lambda: True, LeaderWait(draw)), draw)
+        self._blocking = BlockingQueries(self.store, Consistency(leads, lambda: True, LeaderWait(draw)), draw)
 
     def register(self, request: RegisterRequest) -> None:
         with self.store.begin(next(self._indexes)) as txn:

@@ -57,7 +57,7 @@ async def verdict(source, row):
     failure = "no method"
     try:
         validator = Validators(web, Clock()).make(ACLAuthMethod(type="jwt", config=row.method(source, URL)))
-        await validator.prove()
+        await validator.check_provider()
         failure = "no rule"
         check_rule(rule, validator.blank)
         failure = "refused"

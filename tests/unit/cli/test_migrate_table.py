@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import pyconsul_agent
-from pyconsul_agent.server.ca.vault_login import REQUIRED
+from pyconsul_agent.server.ca.vault_login import REQUIRED_PARAMS
 from pyconsul_agent.state.migration import (
     CATALOG_SYNC,
     OTHER_PRECEDENCE,
@@ -112,7 +112,7 @@ def test_what_is_served_is_no_obstacle():
     served = provider(), ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
     assert unsupported_features(state_with(TOKEN, *served)) == {}
     assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
-    assert sorted(REQUIRED) == sorted(VAULT_LOGINS)
+    assert sorted(REQUIRED_PARAMS) == sorted(VAULT_LOGINS)
 
 
 @pytest.mark.parametrize(("accepted", "expected"), [("True", {REFUSED_ROUTES: ["http-route/r"]}), ("False", {})])

@@ -110,7 +110,7 @@ def keyrings(wan=True, datacenters=("dc1",), elsewhere=None):
 
 
 def operate(keyrings, **request):
-    return asyncio.run(keyrings.operate(KeyringRequest(**request), who=UNRESTRICTED)).responses
+    return asyncio.run(keyrings.operate(KeyringRequest(**request), caller=UNRESTRICTED)).responses
 
 
 def test_wan_and_lan_are_asked_in_this_order_with_the_decoded_key():

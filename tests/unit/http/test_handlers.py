@@ -696,7 +696,7 @@ def filtered_agent(path, expression, *, services=(), checks=()):
         state.add_service(service)
     for check in checks:
         state.add_check(check)
-    request = Request("GET", path, Query("filter=" + quote(expression)), {}, b"", "10.0.0.9", who=UNRESTRICTED)
+    request = Request("GET", path, Query("filter=" + quote(expression)), {}, b"", "10.0.0.9", caller=UNRESTRICTED)
     handlers = AgentServices(SimpleNamespace(state=state), Defaults("dc1", "n"))
     handler = handlers.services if path.endswith("services") else handlers.checks
     try:

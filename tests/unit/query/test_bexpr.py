@@ -22,7 +22,7 @@ from pyconsul_agent.query.bexpr.expression import (
 from pyconsul_agent.query.bexpr.fields import fields_of
 from pyconsul_agent.query.bexpr.grammar import And, Match, Not, Or
 from pyconsul_agent.query.bexpr.unquote import unquote
-from pyconsul_agent.server.endpoints.shared import filtered
+from pyconsul_agent.server.endpoints.shared import filter_rows
 from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
@@ -316,11 +316,11 @@ def test_all_searches_of_a_filter_together_are_bounded():
 
 def test_rows_that_pass_keep_their_order():
     rows = [NodeService(id=str(number), port=number % 3) for number in range(9)]
-    assert [row.id for row in whole(filtered("Port == 1", NodeService, rows))] == ["1", "4", "7"]
-    assert whole(filtered("", NodeService, [])) is None
-    assert whole(filtered("Port == 1", NodeService, [])) == ()
+    assert [row.id for row in whole(filter_rows("Port == 1", NodeService, rows))] == ["1", "4", "7"]
+    assert whole(filter_rows("", NodeService, [])) is None
+    assert whole(filter_rows("Port == 1", NodeService, [])) == ()
     with pytest.raises(RPCError) as error:
-        whole(filtered("Bogus == 1", NodeService, []))
+        whole(filter_rows("Bogus == 1", NodeService, []))
     assert str(error.value) == 'Failed to create boolean expression evaluator: Selector "Bogus" is not valid'
 
 

@@ -160,7 +160,7 @@ def test_the_build_tells_who_is_asked_also_after_it_failed(build, knows):
         (MemberEventKind.REAP, False),
     ):
         directory.lan_event(kind, member)
-        assert directory.knows_pre_vote("n1") is expected
+        assert directory.supports_pre_vote("n1") is expected
 
 
 class Old(Writer):

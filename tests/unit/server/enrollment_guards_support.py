@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.enrollment import Trust
 from tests.unit.server.blocking_support import run
@@ -19,11 +19,11 @@ class Leader:
 
     def __init__(self, *rows, **trust_fields):
         store, self.trust = Store(), replace(TRUST, **trust_fields)
-        self.rows = Rows(store, DirectProposer(StateMachine(store, lambda: 0.0)), lambda: self.trust)
+        self.rows = EnrollmentRows(store, DirectProposer(StateMachine(store, lambda: 0.0)), lambda: self.trust)
         for row in (self.trust, *rows):
             run(self.rows.put(row))
         self.while_waiting = AsyncMock()
-        self.machine_list = AsyncMock(changing=self._changing)
+        self.machine_list = AsyncMock(lock_for_change=self._changing)
         self.presence = MagicMock(is_living=AsyncMock(return_value=False))
         self.presence.is_alive.return_value = self.presence.may_be_arriving.return_value = False
         self.presence.absent_s.return_value = self.presence.last_contact.return_value = 0

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from pyconsul_agent.server.leader.reconcile import moved
+from pyconsul_agent.server.leader.reconcile import changed_addresses
 from pyconsul_agent.structs.raft import Configuration, Server
 
 
@@ -30,7 +30,7 @@ def configured(**places):
     ],
 )  # fmt: skip
 def test_moves(alive, changes):
-    assert moved(configured(a="1", b="2", c="3"), alive) == changes
+    assert changed_addresses(configured(a="1", b="2", c="3"), alive) == changes
 
 
 def test_whatever_gossip_says_addresses_stay_unique_and_those_seen_are_right():
@@ -40,6 +40,6 @@ def test_whatever_gossip_says_addresses_stay_unique_and_those_seen_are_right():
         before = dict(zip(names, draw.sample("123456789", len(names)), strict=True))
         seen = draw.sample(names, draw.randint(0, len(names)))
         alive = dict(zip(seen, draw.sample("123456789", len(seen)), strict=True))
-        after = before | moved(configured(**before), alive)
+        after = before | changed_addresses(configured(**before), alive)
         assert len(set(after.values())) == len(after)
         assert all(after[name] == place for name, place in alive.items())

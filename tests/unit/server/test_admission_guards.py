@@ -214,7 +214,7 @@ def test_running_holder_keeps_its_name_against_a_join_token_in_any_generation():
         pytest.param(
             [replace(SERVER_TOKEN, uses_max=1), CLIENT],
             replace(JOIN, promotes=True),
-            ["keep_use", "publish"],
+            ["record_token_use", "publish"],
             id="promotion",
         ),
         pytest.param(

@@ -18,12 +18,12 @@ from pyconsul_agent.server.leader.server_health import (
     LeaderPosition,
     Moment,
     Removals,
-    contact,
+    evaluate_servers,
     failure_tolerance,
     health_reply,
-    judge,
-    promotable,
-    removable,
+    parse_last_contact,
+    promotable_servers,
+    removable_servers,
     state_reply,
 )
 from pyconsul_agent.structs.base import duration
@@ -57,7 +57,9 @@ def server_states(names="abc", nonvoters="", *, stats=None, known=None, before=N
     everyone = [*names, *nonvoters]
     known = {name: info(name) for name in everyone} if known is None else known
     fetched = dict.fromkeys(everyone, GOOD) if stats is None else stats
-    return judge(configuration(*names, nonvoters=nonvoters), known, fetched, LEADER, config, now, before or {})
+    return evaluate_servers(
+        configuration(*names, nonvoters=nonvoters), known, fetched, LEADER, config, now, before or {}
+    )
 
 
 def healthy(found):
@@ -117,7 +119,7 @@ def test_stable_since_moves_with_each_change_of_health():
 
 @given(st.text())
 def test_any_contact_text_gives_a_number(text):
-    assert contact(text) == -1 or contact(text) >= 0 or text.lstrip().startswith("-")
+    assert parse_last_contact(text) == -1 or parse_last_contact(text) >= 0 or text.lstrip().startswith("-")
 
 
 def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
@@ -133,13 +135,13 @@ def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
 
 def test_newcomer_gets_its_vote_when_it_was_stable_for_long_enough():
     found = server_states("a", "de", stats={"a": GOOD, "d": GOOD})
-    assert promotable(found.values(), DEFAULTS, now=109.9, running_since=0.0) == []
-    assert promotable(found.values(), DEFAULTS, now=110.0, running_since=0.0) == ["d"]
+    assert promotable_servers(found.values(), DEFAULTS, now=109.9, running_since=0.0) == []
+    assert promotable_servers(found.values(), DEFAULTS, now=110.0, running_since=0.0) == ["d"]
 
 
 def test_young_autopilot_waits_for_nobody():
     found = server_states("a", "d")
-    assert promotable(found.values(), DEFAULTS, now=100.0, running_since=95.0) == ["d"]
+    assert promotable_servers(found.values(), DEFAULTS, now=100.0, running_since=95.0) == ["d"]
 
 
 # --- the dead ---------------------------------------------------------------------------------------------------
@@ -150,40 +152,42 @@ def known(**statuses):
 
 
 def test_failed_voter_leaves_while_a_majority_remains():
-    assert removable(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), DEFAULTS) == Removals((), ("node-b",))
+    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), DEFAULTS) == Removals(
+        (), ("node-b",)
+    )
 
 
 def test_less_than_half_of_the_voters_go_at_once():
     dead = known(a=ALIVE, b=FAILED, c=FAILED)
-    assert removable(configuration(*"abc"), dead, DEFAULTS).failed_names == ("node-b",)
-    assert removable(configuration(*"ab"), known(a=ALIVE, b=FAILED), DEFAULTS) == Removals()
+    assert removable_servers(configuration(*"abc"), dead, DEFAULTS).failed_names == ("node-b",)
+    assert removable_servers(configuration(*"ab"), known(a=ALIVE, b=FAILED), DEFAULTS) == Removals()
     five = known(a=ALIVE, b=ALIVE, c=FAILED, d=FAILED, e=FAILED)
-    assert removable(configuration(*"abcde"), five, DEFAULTS).failed_names == ("node-c", "node-d")
+    assert removable_servers(configuration(*"abcde"), five, DEFAULTS).failed_names == ("node-c", "node-d")
 
 
 def test_no_voter_goes_below_the_minimum():
     config = AutopilotConfig(cleanup_dead_servers=True, min_quorum=3)
-    assert removable(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), config) == Removals()
-    assert removable(configuration(*"abcd"), known(a=ALIVE, b=FAILED, c=ALIVE, d=ALIVE), config).failed_names
+    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), config) == Removals()
+    assert removable_servers(configuration(*"abcd"), known(a=ALIVE, b=FAILED, c=ALIVE, d=ALIVE), config).failed_names
 
 
 def test_servers_that_gossip_does_not_know_go_before_failed_ones():
     dead = known(a=ALIVE, b=FAILED)
-    assert removable(configuration(*"abc"), dead, DEFAULTS) == Removals(("c",), ())
+    assert removable_servers(configuration(*"abc"), dead, DEFAULTS) == Removals(("c",), ())
 
 
 def test_servers_without_a_vote_always_go():
     dead = known(a=ALIVE, d=FAILED)
-    assert removable(configuration("a", nonvoters="de"), dead, DEFAULTS) == Removals(("e",), ("node-d",))
+    assert removable_servers(configuration("a", nonvoters="de"), dead, DEFAULTS) == Removals(("e",), ("node-d",))
 
 
 def test_failed_member_that_is_not_in_raft_is_left_to_gossip():
-    assert removable(configuration("a"), known(a=ALIVE, x=FAILED), DEFAULTS) == Removals()
+    assert removable_servers(configuration("a"), known(a=ALIVE, x=FAILED), DEFAULTS) == Removals()
 
 
 def test_nothing_is_removed_when_cleanup_is_off():
     config = AutopilotConfig(cleanup_dead_servers=False)
-    assert removable(configuration(*"abc"), known(a=ALIVE, b=FAILED), config) == Removals()
+    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED), config) == Removals()
 
 
 # --- what is shown ----------------------------------------------------------------------------------------------
@@ -341,7 +345,7 @@ def test_a_server_with_another_log_or_an_incomplete_one_gets_no_vote():
 def test_an_enrolled_cluster_removes_dead_voters_only_if_the_quorum_shrinks(voters, dead, removed):
     found = configuration(*voters, nonvoters="n")
     servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
-    removals = worth_removing(removable(found, servers, DEFAULTS), found, servers)
+    removals = worth_removing(removable_servers(found, servers, DEFAULTS), found, servers)
     assert removals == Removals(failed_names=tuple(f"node-{name}" for name in f"n{removed}"))
 
 
@@ -381,7 +385,7 @@ def test_no_configuration_loses_half_of_its_voters_or_a_living_one():
         size = draw.randint(1, 9)
         names = "abcdefghi"[:size]
         statuses = {name: draw.choice((ALIVE, FAILED, LEFT)) for name in names if draw.random() < 0.8}
-        gone = removable(configuration(*names), known(**statuses), DEFAULTS)
+        gone = removable_servers(configuration(*names), known(**statuses), DEFAULTS)
         assert len(gone.stale_ids) + len(gone.failed_names) <= (size - 1) // 2
         assert not {name for name, status in statuses.items() if status is ALIVE} & set(gone.stale_ids)
 

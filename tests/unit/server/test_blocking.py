@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.blocking import AFTER_RESTORE_S, Blocking, Threshold, Waits, wait_s
+from pyconsul_agent.server.blocking import AFTER_RESTORE_S, BlockingQueries, IndexThreshold, QueryTimeLimits, wait_s
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper, TombstoneTimer
@@ -42,7 +42,7 @@ class Bench:
     def __init__(self, **options):
         self.store = Store()
         self.leadership = Leadership()
-        self.blocking = Blocking(
+        self.blocking = BlockingQueries(
             self.store,
             Consistency(self.leadership, lambda: True, LeaderWait(random.Random(1))),
             random.Random(7),
@@ -158,7 +158,7 @@ def test_a_cancelled_read_leaves_no_watch_behind():
 
 
 def test_an_absent_row_raises_the_bar_once_the_read_has_waited():
-    threshold = Threshold(5)
+    threshold = IndexThreshold(5)
     assert not threshold.passed(5, found=False)
     assert not threshold.passed(9, found=False)
     assert not threshold.passed(9, found=True)
@@ -166,7 +166,7 @@ def test_an_absent_row_raises_the_bar_once_the_read_has_waited():
 
 
 def test_the_first_answer_about_an_absent_row_returns_if_its_index_has_passed():
-    assert Threshold(5).passed(6, found=False)
+    assert IndexThreshold(5).passed(6, found=False)
 
 
 # --- the leader's timers --------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ def test_a_session_ends_after_twice_its_ttl_unless_touched():
     timers, session = SessionTimers(), Session(id="s", ttl="10s")
     timers.touch(session, 0.0)
     timers.touch(session, 15.0)
-    assert (timers.expired(34.9), timers.next_deadline(), timers.expired(35.0)) == ([], 35.0, ["s"])
+    assert (timers.pop_expired(34.9), timers.next_deadline(), timers.pop_expired(35.0)) == ([], 35.0, ["s"])
     assert timers.next_deadline() is None
 
 
@@ -185,7 +185,7 @@ def test_a_session_without_ttl_or_that_was_cleared_never_ends():
     timers.touch(Session(id="eternal"), 0.0)
     timers.touch(Session(id="gone", ttl="10s"), 0.0)
     timers.clear("gone")
-    assert timers.expired(1e9) == []
+    assert timers.pop_expired(1e9) == []
 
 
 def test_tombstones_go_in_bins_after_their_time():
@@ -260,7 +260,7 @@ def test_an_expired_session_is_destroyed_through_the_log():
 
 
 def test_waits_of_the_configuration_take_the_place_of_consuls():
-    waits, draw = Waits(default_s=20.0, max_s=40.0), random.Random(1)
+    waits, draw = QueryTimeLimits(default_s=20.0, max_s=40.0), random.Random(1)
     for asked, least in ((0, 20), (10, 10), (39, 39), (600, 40)):
         got = wait_s(QueryOptions(max_query_time=duration(asked)), draw, waits)
         assert least <= got <= least * 17 / 16
@@ -268,7 +268,7 @@ def test_waits_of_the_configuration_take_the_place_of_consuls():
 
 def test_blocking_read_without_a_wait_ends_after_the_configured_default():
     async def scenario():
-        bench = Bench(waits=Waits(default_s=5.0))
+        bench = Bench(waits=QueryTimeLimits(default_s=5.0))
         bench.put(3)
         began = asyncio.get_running_loop().time()
         await bench.get(min_query_index=9)

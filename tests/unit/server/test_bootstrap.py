@@ -32,5 +32,5 @@ def test_a_server_that_another_reaches_while_it_asks_for_peers_logs_no_error(ter
             return []
 
     bootstrapper = Bootstrapper(raft, Pool(), log, expect=2, datacenter="dc1", own_name="me", members=lambda: members)
-    run(bootstrapper.consider())
+    run(bootstrapper.maybe_bootstrap())
     assert (raft.voters, bootstrapper.expect, log.messages("error")) == (voters, 0, [])

@@ -9,7 +9,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import NotLeader, RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.state.store import Store
@@ -49,7 +49,7 @@ class Site:
         store = Store()
         self.proposer = Proposer(StateMachine(store, lambda: 0.0))
         self.leadership = Leadership()
-        blocking = Blocking(
+        blocking = BlockingQueries(
             store, Consistency(self.leadership, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
         self.endpoint = ConfigEntries(
@@ -58,7 +58,7 @@ class Site:
 
     def write(self, entry, op="upsert"):
         before = self.proposer.index
-        done = asyncio.run(self.endpoint.apply(ConfigEntryRequest(op=op, entry=entry), who=UNRESTRICTED))
+        done = asyncio.run(self.endpoint.apply(ConfigEntryRequest(op=op, entry=entry), caller=UNRESTRICTED))
         return done, self.proposer.index - before
 
 

@@ -7,13 +7,13 @@ import pytest
 
 from pyconsul_agent.errors import LeadershipLost
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator
 from pyconsul_agent.server.endpoints.txn import Txn
-from pyconsul_agent.server.protocols import unguarded
+from pyconsul_agent.server.protocols import unguarded_handler
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.kv import DirEntry
@@ -43,7 +43,7 @@ class Server:
         self.store, self.leadership = Store(), Leadership(lease)
         wait = LeaderWait(random.Random(1))
         consistency = Consistency(self.leadership, lambda: True, wait)
-        blocking = Blocking(self.store, consistency, random.Random(1))
+        blocking = BlockingQueries(self.store, consistency, random.Random(1))
         families = (
             KeyValues(self.store, None, blocking, lambda: 0.0, ready=lambda: True),
             Txn(self.store, None, blocking, lambda: 0.0, ready=lambda: True),
@@ -55,7 +55,7 @@ class Server:
             consistency,
             None,
             wait,
-            guard=unguarded,
+            guard=unguarded_handler,
             datacenter="dc1",
             settled=lambda: True,
         )

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.errors import LeadershipLost, NoSuccessor, NotLeader, RaftError
-from pyconsul_agent.server.departure import REMOVAL_GRACE_S, Departure
+from pyconsul_agent.server.departure import REMOVAL_GRACE_S, GracefulLeave
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import Recorder
@@ -64,7 +64,9 @@ def leave(consensus, log=None, pools=lambda steps: (Pool(steps, "wan"), Pool(ste
     async def main(world):
         loop = asyncio.get_running_loop()
         me = {"node_id": "id-1", "address": "10.0.0.1:8300"}
-        departure = Departure(consensus, SimpleNamespace(monotonic=loop.time), log or Recorder(), **me, drain_s=DRAIN_S)
+        departure = GracefulLeave(
+            consensus, SimpleNamespace(monotonic=loop.time), log or Recorder(), **me, drain_s=DRAIN_S
+        )
         began = loop.time()
         await departure.run(pools(steps), lambda: steps.append("left"))
         return round(loop.time() - began, 1)

@@ -11,7 +11,7 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.forward import Forwarder, LeaderNotTracked
-from pyconsul_agent.server.protocols import Endpoint, unguarded
+from pyconsul_agent.server.protocols import Endpoint, unguarded_handler
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import (
     KVS_APPLY,
@@ -109,7 +109,7 @@ class Server:
             Consistency(leadership, ready, self.wait),
             self.forwards,
             self.wait,
-            guard=unguarded,
+            guard=unguarded_handler,
             datacenter="dc1",
             **{"settled": lambda: True} | options,
         )
@@ -259,7 +259,7 @@ def test_news_of_a_leader_end_the_wait_at_once():
 
     def elected():
         leadership.is_leader = True
-        server.wait.news()
+        server.wait.wake_waiters()
 
     async def main():
         asyncio.get_running_loop().call_later(2.0, elected)
@@ -276,7 +276,7 @@ def test_news_of_a_leader_that_come_while_the_old_one_is_asked_are_not_lost():
 
     async def to_leader(name, body):
         leadership.is_leader = True
-        server.wait.news()
+        server.wait.wake_waiters()
         raise NoLeader
 
     server.forwards.to_leader = to_leader
@@ -589,7 +589,7 @@ def test_forwarder_reports_the_failed_server_of_another_datacenter():
 
 def test_fast_reads_need_a_ready_leader_with_a_lease_that_is_not_leaving():
     def answers_reads(leadership, **options):
-        return Server(leadership, **options).dispatcher.answers_reads(stale=False)
+        return Server(leadership, **options).dispatcher.can_serve_reads(stale=False)
 
     assert answers_reads(leading())
     assert not answers_reads(leading(lease=False))

@@ -14,7 +14,7 @@ import msgpack
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
@@ -30,9 +30,9 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.status import Status
 from pyconsul_agent.server.endpoints.txn import Txn
-from pyconsul_agent.server.leader.server_health import DEFAULTS, LeaderPosition, Moment, judge
+from pyconsul_agent.server.leader.server_health import DEFAULTS, LeaderPosition, Moment, evaluate_servers
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.protocols import unguarded
+from pyconsul_agent.server.protocols import unguarded_handler
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import GoTime
@@ -97,7 +97,7 @@ class Bench:
         self.machine = StateMachine(self.store, lambda: self.now)
         self.proposer = DirectProposer(self.machine)
         leading = Leading()
-        blocking = Blocking(
+        blocking = BlockingQueries(
             self.store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
         near = DistanceSorter(self.store, "dc1")
@@ -140,7 +140,7 @@ class Bench:
         """(error text, reply as plain values) for a request in wire form."""
         point = self.endpoints[name]
         try:
-            reply = await unguarded(point)(decode(point.method.request, body))
+            reply = await unguarded_handler(point)(decode(point.method.request, body))
         except RPCError as error:
             return str(error), None
         return "", unpack(encode(reply))
@@ -170,7 +170,9 @@ def server_states():
     now = Moment(0.0, STABLE_SINCE.unix_seconds * 10**9 + STABLE_SINCE.nanoseconds)
     stats = RaftStats(last_contact="0", last_term=2, last_index=58)
     leader = LeaderPosition(SERVER_ID, 2, 58)
-    return judge(OneServer().configuration()[0], {SERVER_ID: info}, {SERVER_ID: stats}, leader, DEFAULTS, now, {})
+    return evaluate_servers(
+        OneServer().configuration()[0], {SERVER_ID: info}, {SERVER_ID: stats}, leader, DEFAULTS, now, {}
+    )
 
 
 async def populate(bench):

@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.leader import federation
 from pyconsul_agent.server.leader.federation import Federation
@@ -55,7 +55,7 @@ class World:
             def random(self):
                 return 0.0
 
-        return Blocking(self.store, Consistency(Leadership(), lambda: True, LeaderWait(Draw())), Draw())
+        return BlockingQueries(self.store, Consistency(Leadership(), lambda: True, LeaderWait(Draw())), Draw())
 
     def servers_in(self, name):
         info = ServerInfo(name=name, id="", address="10.0.0.1", port=8300, datacenter=name, features=self.features)
@@ -100,7 +100,7 @@ class World:
 
 def test_leader_of_an_empty_datacenter_writes_its_state_once():
     world = World()
-    world.live(world.duties.tell, 4000)
+    world.live(world.duties.publish_state, 4000)
     assert [request.op for request in world.written] == ["upsert"]
     state = world.states()["dc1"]
     assert (state.mesh_gateways, state.modify_index, state.primary_modify_index) == (None, 11, 11)
@@ -110,8 +110,8 @@ def test_leader_of_an_empty_datacenter_writes_its_state_once():
 def test_new_leader_does_not_repeat_a_state_that_is_right():
     world = World()
     world.register(port=443)
-    world.live(world.duties.tell, 10)
-    world.live(world.duties.tell, 400)
+    world.live(world.duties.publish_state, 10)
+    world.live(world.duties.publish_state, 400)
     assert len(world.written) == 1
 
 
@@ -124,7 +124,7 @@ def test_mesh_gateways_are_told_when_they_come_change_and_go():
             registration.deregister(txn, "n", "gw", "")
 
     steps = [(10, lambda: world.register(port=443)), (20, lambda: world.register(port=8443)), (30, gone)]
-    world.live(world.duties.tell, 100, *steps)
+    world.live(world.duties.publish_state, 100, *steps)
     told = [[row.service.port for row in request.state.mesh_gateways or ()] for request in world.written]
     assert told == [[], [443], [8443], []]
     assert world.written_at == pytest.approx([0, 10, 20, 30], abs=0.1)
@@ -141,21 +141,21 @@ def test_writes_of_other_services_do_not_wake_the_duty(monkeypatch):
             service = NodeService(id="web", service="web")
             registration.register(txn, RegisterRequest(node="m", address="10.0.0.8", service=service))
 
-    world.live(world.duties.tell, 100, (20, lambda: looks.clear()), *((at, other) for at in range(30, 60)))
+    world.live(world.duties.publish_state, 100, (20, lambda: looks.clear()), *((at, other) for at in range(30, 60)))
     assert looks == []
 
 
 def test_flapping_gateways_are_told_at_most_every_few_seconds():
     world = World()
     steps = [(10 + number / 10, lambda port=number: world.register(port=port + 1)) for number in range(100)]
-    world.live(world.duties.tell, 60, *steps)
+    world.live(world.duties.publish_state, 60, *steps)
     assert len(world.asked) <= 5
     assert world.states()["dc1"].mesh_gateways[0].service.port == 100
 
 
 def test_nothing_is_written_beside_servers_that_do_not_know_federation_states():
     world = World(features={})
-    world.live(world.duties.tell, 60, (30, lambda: world.features.update(fs=1)))
+    world.live(world.duties.publish_state, 60, (30, lambda: world.features.update(fs=1)))
     assert world.written_at == pytest.approx([30], abs=federation.PAUSE_S)
 
 
@@ -166,7 +166,7 @@ def test_secondary_tells_the_primary_and_goes_on_when_it_cannot():
         raise RPCError("No path to datacenter")
 
     world.remote = unreachable
-    world.live(world.duties.tell, 1000)
+    world.live(world.duties.publish_state, 1000)
     assert {request.datacenter for _, _, request in world.asked} == {"dc1"}
     assert [round(at) for at, _, _ in world.asked] == [0, 2, 6, 14, 30, 62, 126, 254, 510, 766]
     assert len(world.log.messages("error")) == 10
@@ -201,7 +201,7 @@ def test_primary_forgets_datacenters_of_which_no_server_is_known():
     assert sorted(world.states()) == ["dc1", "dc2"]
 
 
-@pytest.mark.parametrize(("own", "names"), [("dc1", {"tell", "prune"}), ("dc2", {"tell", "copy"})])
+@pytest.mark.parametrize(("own", "names"), [("dc1", {"publish_state", "prune"}), ("dc2", {"publish_state", "copy"})])
 def test_duties_differ_between_the_primary_and_the_others(own, names):
     world = World(own=own, primary="dc1")
     assert {duty.__name__ for _, duty in world.duties.duties()} == names

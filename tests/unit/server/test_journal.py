@@ -17,12 +17,12 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history import journal as module
-from pyconsul_agent.server.history.folder import Folder
+from pyconsul_agent.server.history.folder import JournalFiles
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.recorder import JournalRecorder
 from pyconsul_agent.server.history.row_types import KEY_SET, KEYS_DELETED, as_keys_deleted
-from pyconsul_agent.server.history.rows import Commit, deleted_version
+from pyconsul_agent.server.history.rows import CommitRowBuilder, deleted_version
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.world import World
@@ -60,7 +60,7 @@ class Server:
         self.machine = StateMachine(Store(), lambda: 0.0)
         config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=(b"",))
         self.journal = Journal(
-            config, Folder(files, path, soon), self.log, applied=lambda: self.index, wall_ns=lambda: NOW_NS
+            config, JournalFiles(files, path, soon), self.log, applied=lambda: self.index, wall_ns=lambda: NOW_NS
         )
         self.recorder = JournalRecorder(
             self.journal, config, self.machine.store, self.log, met_at=lambda: 0, wall_ns=lambda: NOW_NS
@@ -91,7 +91,7 @@ class Server:
             Reader(self.journal),
         )
         if request.newest:
-            await reader.backward(page, after, self.journal.head)
+            await reader.read_backward(page, after, self.journal.head)
         elif not await reader.forward(page, after, self.journal.head):
             return None
         return page.changes
@@ -102,7 +102,7 @@ class Server:
 
 
 def written(rows, size, through):
-    return blocks.encode(block for block, _ in blocks.of_write(rows, size, through))
+    return blocks.encode(block for block, _ in blocks.encode_write(rows, size, through))
 
 
 def simulated(scenario, seed=1):
@@ -196,7 +196,7 @@ def test_a_defect_of_the_journal_costs_its_rows_and_not_the_commit(monkeypatch):
         server = await Server(SimFiles(disk)).start()
         server.write(2)
         with monkeypatch.context() as broken:
-            broken.setattr(Commit, "derive", lambda commit, *_: commit._add(()))
+            broken.setattr(CommitRowBuilder, "derive", lambda commit, *_: commit._add(()))
             server.write()
         server.write()
         assert len(server.machine.store.tables.kvs) == 4
@@ -255,7 +255,7 @@ def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_
     class Recorder:
         def committed(self, index, replaced, cleared):
             assert cleared
-            found.extend(Commit(index, 0, (b"",), 100_000, "", store.tables).derive(replaced, cleared))
+            found.extend(CommitRowBuilder(index, 0, (b"",), 100_000, "", store.tables).derive(replaced, cleared))
 
     store.recorder = Recorder()
     with store.begin(2) as txn:

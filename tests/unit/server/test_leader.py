@@ -58,7 +58,7 @@ class Reconciler:
     def __init__(self, *errors):
         self.errors = list(errors)
 
-    async def everyone(self, members):
+    async def reconcile_all(self, members):
         if self.errors:
             raise self.errors.pop(0)
 
@@ -112,7 +112,7 @@ def test_later_duties_begin_after_the_members_were_reconciled_and_anew_after_a_r
     order = []
 
     class Reconciling:
-        async def everyone(self, members):
+        async def reconcile_all(self, members):
             await asyncio.sleep(1.0)
             order.append("reconciled")
 
@@ -196,7 +196,7 @@ OLD_NAME, NEW_NAME = member("old", MemberStatus.LEFT), member("new", MemberStatu
 @pytest.mark.parametrize("members", [(OLD_NAME, NEW_NAME), (NEW_NAME, OLD_NAME)])
 def test_renamed_server_is_not_removed_because_its_old_name_left(members):
     membership = Membership(LEADER, Server(id="id-2", address="10.0.0.2:8300"))
-    run(reconciler(membership).everyone(members))
+    run(reconciler(membership).reconcile_all(members))
     assert membership.changes == []
 
 
@@ -215,8 +215,8 @@ def test_renamed_server_is_removed_when_its_new_name_left():
 
     async def main():
         duty = reconciler(membership)
-        await duty.everyone([OLD_NAME, NEW_NAME])
-        await duty.event(MemberEventKind.LEAVE, member("new", MemberStatus.LEFT))
+        await duty.reconcile_all([OLD_NAME, NEW_NAME])
+        await duty.reconcile_event(MemberEventKind.LEAVE, member("new", MemberStatus.LEFT))
 
     run(main())
     assert membership.changes == [("remove", "id-2")]
@@ -230,7 +230,7 @@ KNOWN = member("server2", MemberStatus.ALIVE)
 def test_a_second_living_server_of_one_id_gets_no_place_and_no_entries(members):
     """A copied data directory: what one of the two stores the other has not promised."""
     membership = Membership(LEADER, Server(id="id-2", address="10.0.0.2:8300"))
-    run(reconciler(membership).everyone(members))
+    run(reconciler(membership).reconcile_all(members))
     assert membership.changes == []
     directory = ServerDirectory("dc1", "me")
     for each in members:
@@ -252,9 +252,9 @@ def test_a_server_that_comes_back_under_another_name_and_address_is_taken_when_t
     duty = reconciler(membership, Autopilot())
 
     async def main():
-        await duty.everyone([KNOWN, TWIN])
-        await duty.event(kind, replace(KNOWN, status=status))
-        await duty.event(MemberEventKind.UPDATE, TWIN)
+        await duty.reconcile_all([KNOWN, TWIN])
+        await duty.reconcile_event(kind, replace(KNOWN, status=status))
+        await duty.reconcile_event(MemberEventKind.UPDATE, TWIN)
 
     run(main())
     assert membership.changes == changes
@@ -269,11 +269,11 @@ def test_a_server_that_left_and_could_not_be_spared_is_removed_when_another_come
     duty = reconciler(membership, others=others)
 
     async def main():
-        await duty.everyone([ME, left, third])
-        await duty.event(MemberEventKind.LEAVE, left)
+        await duty.reconcile_all([ME, left, third])
+        await duty.reconcile_event(MemberEventKind.LEAVE, left)
         membership.remove_server = remove
         others.append(replace(third, status=MemberStatus.ALIVE))
-        await duty.event(MemberEventKind.JOIN, others[1])
+        await duty.reconcile_event(MemberEventKind.JOIN, others[1])
 
     run(main())
     assert membership.changes == [("remove", "id-2")]
@@ -302,7 +302,7 @@ def test_new_leader_knows_the_lock_delays_of_before_when_it_decides_on_a_lock(ki
         else:
             ops = (TxnOp(kv=TxnKVOp(verb="lock", dir_ent=entry)),)
             reply = await Txn(store, proposer, None, lambda: 0.0, **options).apply(
-                TxnRequest(ops=ops), who=UNRESTRICTED
+                TxnRequest(ops=ops), caller=UNRESTRICTED
             )
             assert reply.errors[0].what == 'failed to lock key "k" due to lock delay'
         return proposer.written
@@ -322,7 +322,7 @@ def test_read_only_transaction_does_not_pretend_to_write():
     ops = (TxnOp(node=TxnNodeOp(verb="set", node=Node(node="n", address="10.0.0.1"))),)
     reply = run(
         Txn(store, Proposer(), Blocking(), lambda: 0.0, ready=lambda: True).read(
-            TxnReadRequest(ops=ops), who=UNRESTRICTED
+            TxnReadRequest(ops=ops), caller=UNRESTRICTED
         )
     )
     assert [error.what for error in reply.errors] == ["cannot write in a read-only transaction"]
@@ -370,7 +370,7 @@ def test_session_whose_end_is_being_written_is_not_renewed():
         answers = []
         for pause in (19.5, 20.5, 5.0):  # in time; while the end of 39.5 is written; after that had no effect
             await asyncio.sleep(pause)
-            reply = await asked.renew(SessionSpecificRequest(session_id=session_id), who=UNRESTRICTED)
+            reply = await asked.renew(SessionSpecificRequest(session_id=session_id), caller=UNRESTRICTED)
             answers.append(reply.sessions is not None)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

@@ -126,13 +126,13 @@ def test_a_transaction_behind_the_end_of_the_session_is_delayed_too():
     async def test(leader, _):
         endpoint = Txn(leader.store, leader, None, lambda: leader.now, ready=lambda: True)
         ops = (TxnOp(kv=TxnKVOp(verb="lock", dir_ent=DirEntry(key=b"k", value=b"v", session=OTHER))),)
-        reply = await endpoint.apply(TxnRequest(ops=ops), who=UNRESTRICTED)
+        reply = await endpoint.apply(TxnRequest(ops=ops), caller=UNRESTRICTED)
         assert [error.what for error in reply.errors] == ['failed to lock key "k", lock is already held']
         leader.put(CommandType.SESSION, SessionRequest(op="destroy", session=Session(id=HOLDER)))
-        reply = await endpoint.apply(TxnRequest(ops=ops), who=UNRESTRICTED)
+        reply = await endpoint.apply(TxnRequest(ops=ops), caller=UNRESTRICTED)
         assert [error.what for error in reply.errors] == ['failed to lock key "k" due to lock delay']
         leader.now += 15.1
-        assert (await endpoint.apply(TxnRequest(ops=ops), who=UNRESTRICTED)).errors is None
+        assert (await endpoint.apply(TxnRequest(ops=ops), caller=UNRESTRICTED)).errors is None
 
     scene(test)
 
@@ -145,7 +145,7 @@ def kv_op(verb, session="", **entry):
 def test_a_lock_that_the_transaction_itself_releases_is_had(release):
     async def test(leader, _):
         endpoint = Txn(leader.store, leader, None, lambda: leader.now, ready=lambda: True)
-        reply = await endpoint.apply(TxnRequest(ops=(release, kv_op("lock", OTHER))), who=UNRESTRICTED)
+        reply = await endpoint.apply(TxnRequest(ops=(release, kv_op("lock", OTHER))), caller=UNRESTRICTED)
         assert reply.errors is None
         assert leader.store.tables.kvs.get(b"k").session == OTHER
 
@@ -157,7 +157,7 @@ def test_a_refused_lock_is_told_beside_what_else_fails_and_nothing_is_written():
         endpoint = Txn(leader.store, leader, None, lambda: leader.now, ready=lambda: True)
         ops = (kv_op("set", key=b"new"), kv_op("check-index", modify_index=1), kv_op("lock", OTHER))
         before = leader.index
-        reply = await endpoint.apply(TxnRequest(ops=ops), who=UNRESTRICTED)
+        reply = await endpoint.apply(TxnRequest(ops=ops), caller=UNRESTRICTED)
         assert [error.op_index for error in reply.errors] == [1, 2]
         assert leader.store.tables.kvs.get(b"new") is None
         assert leader.index == before

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from pyconsul_agent.server.acl.parts import AccessControl
-from pyconsul_agent.server.methods import offered
+from pyconsul_agent.server.methods import build_endpoints
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.state.store import Store
@@ -16,7 +16,7 @@ def endpoints(connect_enabled=True):
     """What is offered by a server whose parts do nothing."""
     core = MagicMock(store=Store())
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
-    found = offered(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
+    found = build_endpoints(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
     found += (
         ProblemMonitor(
             "", core, core, core, core, member=bool, servers=list, is_leading=bool, introduce=bool

@@ -48,7 +48,7 @@ class Leader(Follower):
         return self.apply_bytes(kind, body)
 
     async def write(self, entry):
-        return await self.entries.apply(ConfigEntryRequest(entry=entry), who=UNRESTRICTED)
+        return await self.entries.apply(ConfigEntryRequest(entry=entry), caller=UNRESTRICTED)
 
 
 def findings(state, servers=(CONSUL,)):
@@ -125,13 +125,13 @@ async def test_a_later_version_refuses_a_check_that_spells_its_instance_otherwis
     leader.register("Web")
     request = RegisterRequest(node="n", skip_node_update=True, check=HealthCheck(name="c", service_id="web"))
     with pytest.raises(RPCError, match="Unknown service ID 'web' for check ID 'c'"):
-        await leader.catalog.register(request, who=UNRESTRICTED)
+        await leader.catalog.register(request, caller=UNRESTRICTED)
 
 
 @pytest.mark.parametrize(("servers", "logged"), [((CONSUL,), [b"c", b""]), ((), [b""])], ids=["mixed", "ours"])
 async def test_beside_consul_a_misspelled_check_is_deleted_before_its_instance(servers, logged):
     leader = with_misspelled_check(Leader(servers=servers))
-    await leader.catalog.deregister(DeregisterRequest(node="n", service_id="web"), who=UNRESTRICTED)
+    await leader.catalog.deregister(DeregisterRequest(node="n", service_id="web"), caller=UNRESTRICTED)
     assert [unpack(body)[b"CheckID"] for body in leader.log] == logged
     assert (len(leader.store.tables.services), findings(leader, servers)) == (0, ())
 
@@ -139,7 +139,7 @@ async def test_beside_consul_a_misspelled_check_is_deleted_before_its_instance(s
 async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_misspelled_check():
     leader = with_misspelled_check(Leader())
     op = TxnOp(service=TxnServiceOp(verb="delete", node="n", service=NodeService(service="web")))
-    reply = await leader.txn.apply(TxnRequest(ops=(op,)), who=UNRESTRICTED)
+    reply = await leader.txn.apply(TxnRequest(ops=(op,)), caller=UNRESTRICTED)
     assert reply.errors[0].what.endswith(
         "spells the service ID differently is not supported by server c, which is Consul"
     )

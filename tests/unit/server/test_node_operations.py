@@ -9,8 +9,8 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.endpoints import orders
-from pyconsul_agent.server.endpoints.orders import AgentOrders
+from pyconsul_agent.server.endpoints import node_operations
+from pyconsul_agent.server.endpoints.node_operations import NodeOperations
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
@@ -44,25 +44,25 @@ class Leader:
         self.writes, self.failure = [], None
         member = None if tags is None else Member(name="n1", address="10.0.0.1", port=8301, tags=tags, status=status)
         lan = SimpleNamespace(member=lambda _: member, reports=SimpleNamespace(announce_operations=lambda _: None))
-        self.orders = AgentOrders(store, self, lan, lambda: f"order-{next(self._indexes)}")
+        self.orders = NodeOperations(store, self, lan, lambda: f"order-{next(self._indexes)}")
 
     def _apply(self, kind, request):
         data = bytes([kind]) + encode(request)
         self._machine.apply(LogEntry(index=next(self._indexes), type=EntryType.COMMAND, data=data))
 
-    async def register(self, request, *, who):
+    async def register(self, request, *, caller):
         await asyncio.sleep(0.5)
         if self.failure:
             raise self.failure
         self.writes.append("register")
         self._apply(CommandType.REGISTER, request)
 
-    async def deregister(self, request, *, who):
+    async def deregister(self, request, *, caller):
         self.writes.append("deregister")
         self._apply(CommandType.DEREGISTER, request)
 
     def give(self, order):
-        return self.orders.give(OrderRequest(node="n1", order=order), who=UNRESTRICTED)
+        return self.orders.submit(OrderRequest(node="n1", order=order), caller=UNRESTRICTED)
 
     async def start(self, order):
         caller = asyncio.create_task(self.give(order))
@@ -70,7 +70,7 @@ class Leader:
         return caller
 
     async def take(self, node):
-        return (await self.orders.take(OrderRequest(node=node))).orders
+        return (await self.orders.fetch(OrderRequest(node=node))).orders
 
 
 @pytest.mark.parametrize("order", [None, Order(action="reboot"), Order(action=DEREGISTER)])
@@ -139,7 +139,7 @@ def test_agent_receives_nothing_if_the_catalog_write_fails():
 
 
 def test_number_of_pending_operations_is_limited(monkeypatch):
-    monkeypatch.setattr(orders, "PENDING_MAX", 1)
+    monkeypatch.setattr(node_operations, "PENDING_MAX", 1)
 
     async def scenario():
         leader = Leader()

@@ -10,7 +10,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.messages import ZERO_WIDTH_SPACE, render, render_waiting
 from pyconsul_agent.server.notifications.outbox import Outbox
-from pyconsul_agent.server.notifications.problems import unproven, with_findings
+from pyconsul_agent.server.notifications.problems import unconfirmed_resolutions, with_findings
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.diagnosis import Finding
@@ -26,7 +26,7 @@ def messages_in(is_bad, duration_s, after_s=30):
     episodes, is_open, sent = Episodes(after_s), False, []
     for now in range(duration_s):
         episodes.update([Detection(WEB)] if is_bad(now) else [], [WEB] if is_open else [], now)
-        if is_open and episodes.has_calmed(WEB.key, now):
+        if is_open and episodes.is_resolved(WEB.key, now):
             is_open = False
             sent.append((now, "resolved"))
         elif list(episodes.due()):
@@ -141,8 +141,8 @@ def test_findings_of_one_network_fault_are_one_problem():
 def test_finding_of_a_silent_agent_is_not_resolved():
     disk = Problem(kind="finding", name="disk-space", node="c1")
     receiver = Receiver(label="", url="")
-    assert unproven(receiver, [disk], [], [warning("agent-silent", "c1")], Store()) == {disk.key}
-    assert unproven(receiver, [disk], [], [warning("agent-silent", "c2")], Store()) == set()
+    assert unconfirmed_resolutions(receiver, [disk], [], [warning("agent-silent", "c1")], Store()) == {disk.key}
+    assert unconfirmed_resolutions(receiver, [disk], [], [warning("agent-silent", "c2")], Store()) == set()
 
 
 def waiting_incidents():
@@ -166,7 +166,7 @@ def test_json_receiver_gets_one_incident_in_each_request():
 @pytest.mark.parametrize(("status", "next_id"), [(429, "200"), (400, "0")])
 def test_refused_message_gives_way_to_others_unless_the_rate_was_limited(status, next_id):
     outbox, waiting = Outbox(), waiting_incidents()
-    outbox.failed(outbox.ordered(waiting)[0], DeliveryError("", status=status))
+    outbox.record_failure(outbox.ordered(waiting)[0], DeliveryError("", status=status))
     assert outbox.ordered(waiting)[0].id == next_id
 
 

@@ -9,9 +9,9 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED, UnrestrictedResolver
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.query.near import distance_s, nearest_datacenters, sort_near
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
-from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries, candidates, check_query, is_wanted
+from pyconsul_agent.server.endpoints.prepared_query import PreparedQueries, check_query, failover_targets, is_wanted
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.state import prepared_query, registration
 from pyconsul_agent.state.store import Store
@@ -113,7 +113,7 @@ class Bench:
     def __init__(self, **elsewhere):
         self.store, self.log, self.elsewhere, self.sent = Store(), Log(), elsewhere, []
         self.proposer = DirectProposer(StateMachine(self.store, lambda: 0.0))
-        blocking = Blocking(
+        blocking = BlockingQueries(
             self.store, Consistency(Leading(), lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
         self.endpoint = PreparedQueries(
@@ -138,7 +138,7 @@ class Bench:
             )
 
     def store_query(self, query):
-        return asyncio.run(self.endpoint.apply(PreparedQueryRequest(op="create", query=query), who=UNRESTRICTED))
+        return asyncio.run(self.endpoint.apply(PreparedQueryRequest(op="create", query=query), caller=UNRESTRICTED))
 
     def execute(self, name, **options):
         return asyncio.run(self.endpoint.execute(PreparedQueryExecuteRequest(query_id_or_name=name, **options)))
@@ -154,7 +154,7 @@ def test_a_template_runs_for_names_with_its_prefix_but_not_by_id():
     identity = bench.store_query(template("${name.suffix}"))
     assert (nodes(bench.execute("t-web")), nodes(bench.execute("t-other"))) == (["a"], [])
     explained = asyncio.run(
-        bench.endpoint.explain(PreparedQueryExecuteRequest(query_id_or_name="t-web"), who=UNRESTRICTED)
+        bench.endpoint.explain(PreparedQueryExecuteRequest(query_id_or_name="t-web"), caller=UNRESTRICTED)
     )
     assert (explained.query.id, explained.query.service.service) == (identity, "web")
     with pytest.raises(RPCError, match="resolved up by name, not by ID"):
@@ -173,10 +173,10 @@ def test_what_is_no_uuid_is_not_looked_for():
     words = "failed prepared query lookup: index error: UUID must be 36 characters"
     bench = Bench()
     with pytest.raises(RPCError, match=f"^{words}$"):
-        bench.endpoint.get(PreparedQuerySpecificRequest(query_id="x"), bench.store, WatchSet(), who=UNRESTRICTED)
+        bench.endpoint.get(PreparedQuerySpecificRequest(query_id="x"), bench.store, WatchSet(), caller=UNRESTRICTED)
     with pytest.raises(RPCError, match=f"^Prepared Query lookup failed: {words}$"):
         asyncio.run(
-            bench.endpoint.apply(PreparedQueryRequest(op="delete", query=PreparedQuery(id="x")), who=UNRESTRICTED)
+            bench.endpoint.apply(PreparedQueryRequest(op="delete", query=PreparedQuery(id="x")), caller=UNRESTRICTED)
         )
 
 
@@ -237,8 +237,8 @@ def test_a_query_from_another_datacenter_is_answered_here_or_not_at_all():
 
 def test_nearest_datacenters_come_before_named_ones_and_none_twice():
     failover = QueryDatacenterOptions(nearest_n=2, datacenters=("d", "a", "d", "x"))
-    assert [target.datacenter for target in candidates(failover, ["a", "b", "c", "d"])] == ["a", "b", "d"]
-    assert candidates(QueryDatacenterOptions(), ["a"]) == []
+    assert [target.datacenter for target in failover_targets(failover, ["a", "b", "c", "d"])] == ["a", "b", "d"]
+    assert failover_targets(QueryDatacenterOptions(), ["a"]) == []
 
 
 def test_datacenters_are_sorted_by_the_median_of_their_servers():

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.endpoints.catalog import Catalog, checked_registration
+from pyconsul_agent.server.endpoints.catalog import Catalog, validate_registration
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import registration
 from pyconsul_agent.state.store import Store
@@ -25,7 +25,7 @@ REFUSAL = "Must provide check ID or name"
 @pytest.mark.parametrize("checks", [{"check": NAMELESS}, {"checks": (NAMELESS,)}])
 def test_a_registration_with_a_nameless_check_is_refused(checks):
     with pytest.raises(RPCError, match=REFUSAL):
-        checked_registration(RegisterRequest(node="n", address="10.0.0.1", **checks))
+        validate_registration(RegisterRequest(node="n", address="10.0.0.1", **checks))
 
 
 RESERVED = NodeService(service="s", meta={"consul-x": "1"})
@@ -37,7 +37,7 @@ META_REFUSAL = (
 
 def test_a_check_that_spells_its_node_differently_is_refused():
     with pytest.raises(RPCError, match='check node "N" does not match node "n"'):
-        checked_registration(RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c")))
+        validate_registration(RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c")))
 
 
 async def registered(service, *stored):
@@ -53,7 +53,7 @@ async def registered(service, *stored):
 
     endpoint = Catalog(store, SimpleNamespace(apply=apply), None, near=None, datacenters=list)
     try:
-        await endpoint.register(RegisterRequest(node="n", address="10.0.0.1", service=service), who=UNRESTRICTED)
+        await endpoint.register(RegisterRequest(node="n", address="10.0.0.1", service=service), caller=UNRESTRICTED)
     except RPCError as error:
         return str(error), len(entries)
     return "", len(entries)
@@ -96,7 +96,7 @@ async def applied(op, *checks, at_barrier=lambda store: None):
         return StateMachine(store, float).apply(LogEntry(index=2, data=bytes([kind]) + body))
 
     endpoint = Txn(store, SimpleNamespace(apply=apply, barrier=barrier), None, float, ready=lambda: True)
-    return (await endpoint.apply(TxnRequest(ops=(op,)), who=UNRESTRICTED)).errors, len(entries)
+    return (await endpoint.apply(TxnRequest(ops=(op,)), caller=UNRESTRICTED)).errors, len(entries)
 
 
 def check_op(verb, node, check_id):

@@ -16,7 +16,7 @@ from pyconsul_agent.env.pacing import WAKES_PER_ITERATION, WakeQueue
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.acl.guard import _hidden
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import kv, node_index
@@ -59,13 +59,13 @@ def listing(store, index=0):
     async def proven(options):
         pass
 
-    consistency = SimpleNamespace(leadership=SimpleNamespace(is_leader=True), before=proven)
+    consistency = SimpleNamespace(leadership=SimpleNamespace(is_leader=True), verify_before_read=proven)
     endpoints = KeyValues(
-        store, None, Blocking(store, consistency, random.Random(1), caches_replies=False), float, ready=bool
+        store, None, BlockingQueries(store, consistency, random.Random(1), caches_replies=False), float, ready=bool
     )
     (run,) = (endpoint.run for endpoint in endpoints.endpoints() if endpoint.method.name == "KVS.List")
     request = KeyRequest(key=b"k/", min_query_index=index)
-    return asyncio.ensure_future(run(request, who=SimpleNamespace(authorizer=MANAGE)))
+    return asyncio.ensure_future(run(request, caller=SimpleNamespace(authorizer=MANAGE)))
 
 
 async def test_a_large_read_lets_the_loop_turn_and_shows_nothing_written_meanwhile():
@@ -103,7 +103,7 @@ async def test_a_large_tree_in_a_transaction_lets_the_loop_turn_and_shows_nothin
     run, request = (
         (endpoints.apply, TxnRequest(ops=(tree, write))) if writes else (endpoints.read, TxnReadRequest(ops=(tree,)))
     )
-    call = asyncio.ensure_future(run(request, who=UNRESTRICTED))
+    call = asyncio.ensure_future(run(request, caller=UNRESTRICTED))
     await asyncio.sleep(0)
     assert not call.done()
     kv.set_value(store, 3, KEYS[-1], b"new")

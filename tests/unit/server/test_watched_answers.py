@@ -15,7 +15,7 @@ from pyconsul_agent.fsm.apply import Defect
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
 from pyconsul_agent.server import methods
-from pyconsul_agent.server.acl.enabled import enabled
+from pyconsul_agent.server.acl.enabled import build_access_control
 from pyconsul_agent.server.acl.view import View, on_frozen_view
 from pyconsul_agent.server.feeds import Feed, Reader
 from pyconsul_agent.server.query_cache import QueryCache
@@ -207,12 +207,12 @@ class Server:
         core = MagicMock(store=self.store)
         core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")
         core.env.clock.wall_ns = lambda: 0
-        monkeypatch.setattr(methods, "Blocking", lambda *parts, **options: self.probe)
+        monkeypatch.setattr(methods, "BlockingQueries", lambda *parts, **options: self.probe)
         duty = AsyncMock()
         monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda: duty))
-        access = enabled(core, MagicMock(), MagicMock(), ACLSettings())
+        access = build_access_control(core, MagicMock(), MagicMock(), ACLSettings())
         access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE))
-        offered = methods.offered(core, *[MagicMock() for _ in range(6)], access)
+        offered = methods.build_endpoints(core, *[MagicMock() for _ in range(6)], access)
         self.endpoints = {each.method.name: each for each in offered.endpoints}
         self.apply(CommandType.CONNECT_CA, {"Op": "set-config", "Config": {"ClusterID": IDS[0]}})
         self.apply(CommandType.INTENTION, {"Op": "create", "Intention": {"ID": IDS[0]}})
@@ -240,7 +240,7 @@ class Watcher:
         self.name, self._fields, self._server = name, fields, server
         endpoint = server.endpoints[name]
         self._request, self._run = decode(endpoint.method.request, pack(fields)), endpoint.run
-        self._who = {"who": ResolvedToken(rights)} if endpoint.judges else {}
+        self._who = {"caller": ResolvedToken(rights)} if endpoint.needs_token else {}
         self._answer = self._watch = None
         self.index = self.highest = self.outdated = 0
         """The index of its answer, the highest so far, and the highest of another answer."""

@@ -54,11 +54,11 @@ class ACLGate:
             rights, secret = request.rights, self._secret(request)
             try:
                 response = await self._tokens.run_while_authorized(
-                    secret, lambda who: who.authorizer is rights, handler(request)
+                    secret, lambda caller: caller.authorizer is rights, handler(request)
                 )
             # The rights changed. Authorize again, and respond without blocking.
             except PermissionRevoked:
-                request = replace(request, query=request.query.without_wait(), who=await self.identify(request))
+                request = replace(request, query=request.query.without_wait(), caller=await self.identify(request))
                 enforce(route.access, request.rights, request)
                 response = await handler(request)
         else:
@@ -73,7 +73,7 @@ class ACLGate:
         async def piece(wait: Awaitable[bytes]) -> bytes:
             try:
                 return await self._tokens.run_while_authorized(
-                    secret, lambda who: is_allowed(route.access, who.authorizer, request), wait
+                    secret, lambda caller: is_allowed(route.access, caller.authorizer, request), wait
                 )
             except PermissionRevoked:
                 self.report_denial(route, request)
@@ -91,11 +91,11 @@ class ACLGate:
         datacenter = request.query.get("dc") or request.query.get("datacenter") or self._datacenter
         refusal: RPCError
         try:
-            who = request.who or await self.identify(request)
+            caller = request.caller or await self.identify(request)
         except TokenNotFound as error:
             refusal = error
         else:
-            if may_send_json(access, who.authorizer, request.body):
+            if may_send_json(access, caller.authorizer, request.body):
                 return
             refusal = PermissionDenied()
             if datacenter == self._datacenter or access.uses_token:
@@ -123,15 +123,15 @@ class ACLGate:
     def rights_nowait(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
         """Return the caller's rights without waiting, or None if the token must be fetched or is invalid."""
         try:
-            who = self._tokens.resolve_nowait(request_secret(query, headers) or self._own.default)
+            caller = self._tokens.resolve_nowait(request_secret(query, headers) or self._own.default)
         except RPCError:
             return None
-        return None if who is None else who.authorizer
+        return None if caller is None else caller.authorizer
 
     def report_denial(self, route: Route, request: Request) -> None:
         """Report a request that this agent denied. Servers count their own denials."""
         if route.access.uses_token:
-            self._refused(route.pattern, "" if request.who is None else request.who.accessor_id)
+            self._refused(route.pattern, "" if request.caller is None else request.caller.accessor_id)
 
 
 class _Stream:

@@ -144,7 +144,7 @@ class Request(Record, eq=False):
     """The declared Content-Length, None when chunked or absent."""
     body_stream: AsyncIterator[bytes] | None = None
     """The body as it arrives, for routes that stream it. `body` is then empty."""
-    who: ResolvedToken | None = None
+    caller: ResolvedToken | None = None
     """The caller's resolved token. Set only for routes that this agent authorizes itself."""
     shared: SharedJSON | None = None
     """The JSON cache, set for a blocking query because others may be woken by the same change."""
@@ -164,9 +164,9 @@ class Request(Record, eq=False):
     @property
     def rights(self) -> Authorizer:
         """The caller's ACL permissions."""
-        if self.who is None:
+        if self.caller is None:
             raise LookupError("this route does not resolve the caller's token")
-        return self.who.authorizer
+        return self.caller.authorizer
 
 
 class Response(MutableRecord):

@@ -273,9 +273,9 @@ class Pipeline:
         try:
             if target.route.access.uses_token:
                 if self._gate is None:
-                    fill(request, who=UNRESTRICTED)
+                    fill(request, caller=UNRESTRICTED)
                 else:
-                    fill(request, who=await self._gate.identify(request))
+                    fill(request, caller=await self._gate.identify(request))
                     enforce(target.route.access, request.rights, request)
             if self._gate is not None and request.body and _needs_admission(target.route, request):
                 await self._gate.admit_large(target.route.access, request)
@@ -286,7 +286,7 @@ class Pipeline:
         except (PermissionDenied, TokenNotFound) as error:
             if self._gate is not None:
                 self._gate.report_denial(target.route, request)
-            shown = explain_denial(error, request.who) if self._rules.presented.names_permissions else error
+            shown = explain_denial(error, request.caller) if self._rules.presented.names_permissions else error
             response = self.error_response(request, shown)
         except Exception as error:
             response = self.error_response(request, error)

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 from pyconsul_agent.structs.acl_requests import ACLTokenResponse
 
 
-def expanded(
+def expand_token(
     store: Store, settings: ACLSettings, node_name: str, watch: WatchSet, reply: ACLTokenResponse
 ) -> ACLTokenResponse:
     """Add the token's roles, the policies of the token and those roles, and this server's defaults to the reply."""

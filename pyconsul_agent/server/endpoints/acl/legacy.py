@@ -16,9 +16,9 @@ from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.acl.resolver import texts_of
-from pyconsul_agent.server.endpoints.acl.shared import ACLFamily
-from pyconsul_agent.server.endpoints.family import queries, serves
+from pyconsul_agent.server.acl.resolver import policy_texts
+from pyconsul_agent.server.endpoints.acl.shared import ACLService
+from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.keys import raw
@@ -42,10 +42,10 @@ CLIENT = "client"
 SET, DELETE = "set", "delete"
 
 
-class LegacyACLs(ACLFamily):
+class LegacyACLs(ACLService):
     """The legacy ACL endpoints."""
 
-    @serves(methods.APPLY)
+    @rpc_handler(methods.APPLY)
     async def apply(self, request: ACLRequest) -> str:
         """Set or delete a token, and return its secret."""
         row = request.acl
@@ -80,25 +80,25 @@ class LegacyACLs(ACLFamily):
             self._log.warn("A legacy token's rules may not work as intended", token_name=row.name, problem=warning)
         return row if row.id else replace(row, id=self._uuid())
 
-    @queries(methods.GET, row="acls")
+    @query_handler(methods.GET, row="acls")
     def get(self, request: ACLSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
         """Read a token by its secret, if it is a legacy token."""
         index, token = acl_reads.token_by_secret(store, watch, request.acl)
         return IndexedACLs(index=index, acls=None if token is None or not token.type else (acl.legacy_of(token),))
 
-    @queries(methods.LIST)
+    @query_handler(methods.LIST)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
         """List all legacy tokens."""
         index, rows = acl_reads.tokens(store, watch, lambda token: bool(token.type))
         return IndexedACLs(index=index, acls=tuple(map(acl.legacy_of, sorted(rows, key=_secret))))
 
-    @serves(methods.GET_POLICY)
+    @rpc_handler(methods.GET_POLICY)
     async def get_policy(self, request: ACLPolicyResolveLegacyRequest) -> ACLPolicyResolveLegacyResponse:
         """Return a secret's merged and parsed rules, for agents that use legacy token resolution."""
         token = acl_reads.token_by_secret(self._store, WatchSet(), request.acl)[1]
         if token is None or expires_ns(token) <= self._wall_ns():
             raise TokenNotFound
-        texts = texts_of(self._store, token, self._place.datacenter)
+        texts = policy_texts(self._store, token, self._place.datacenter)
         if not texts:
             raise TokenNotFound
         mark = hashlib.blake2b(repr(texts).encode("utf-8", "surrogateescape"), digest_size=16).hexdigest()
@@ -110,7 +110,7 @@ class LegacyACLs(ACLFamily):
         )
         return self._blocking.finish(reply)
 
-    @serves(methods.BOOTSTRAP)
+    @rpc_handler(methods.BOOTSTRAP)
     async def bootstrap(self, request: DCSpecificRequest) -> ACL:
         """Create the first management token, and return it in the legacy format."""
         asked = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)

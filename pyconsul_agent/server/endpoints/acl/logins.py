@@ -13,10 +13,10 @@ from pyconsul_agent.acl.logins.identity import apply_binding_rules, check_rule
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import NetError, PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.acl.validators import Validators, checked_type
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily, ACLParts
+from pyconsul_agent.server.acl.validators import Validators, check_method_type
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLDependencies, ACLService
 from pyconsul_agent.server.endpoints.acl.tokens import LIFETIME_MIN, Tokens
-from pyconsul_agent.server.endpoints.family import queries, serves
+from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
@@ -57,28 +57,28 @@ from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
-NAME = patterns.pattern(r"[A-Za-z0-9\-_]{1,128}")
+NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9\-_]{1,128}")
 NO_TOKENS = "Token replication is required for auth methods to function"
 GLOBAL = "global"
 
 
-class AuthMethods(ACLFamily):
+class AuthMethods(ACLService):
     """The endpoints for auth methods, which verify identities, and binding rules, which grant them permissions."""
 
-    def __init__(self, parts: ACLParts, validators: Validators) -> None:
+    def __init__(self, parts: ACLDependencies, validators: Validators) -> None:
         super().__init__(parts)
         self._validators = validators
 
     # --- auth methods ---------------------------------------------------------------------------------------------
 
-    @queries(methods.AUTH_METHOD_READ, row="auth_method")
+    @query_handler(methods.AUTH_METHOD_READ, row="auth_method")
     def read(self, request: ACLAuthMethodGetRequest, store: Store, watch: WatchSet) -> ACLAuthMethodResponse:
         """Read one auth method, if it exists."""
         self._place.require_tokens(NO_TOKENS)
         index, method = acl_reads.auth_method(store, watch, request.auth_method_name)
         return ACLAuthMethodResponse(index=index, auth_method=method)
 
-    @queries(methods.AUTH_METHOD_LIST)
+    @query_handler(methods.AUTH_METHOD_LIST)
     def list(self, request: ACLAuthMethodListRequest, store: Store, watch: WatchSet) -> ACLAuthMethodListResponse:
         """List all auth methods, without their configuration."""
         self._place.require_tokens(NO_TOKENS)
@@ -87,13 +87,13 @@ class AuthMethods(ACLFamily):
             index=index, auth_methods=tuple(converted(row, ACLAuthMethodListStub) for row in rows)
         )
 
-    @serves(methods.AUTH_METHOD_SET)
+    @rpc_handler(methods.AUTH_METHOD_SET)
     async def set(self, request: ACLAuthMethodSetRequest) -> ACLAuthMethod:
         """Create an auth method, or replace the one with the same name. Its configuration is tested first."""
         self._place.require_tokens(NO_TOKENS)
         method = self._checked(request.auth_method)
         try:
-            await self._validators.make(method).prove()
+            await self._validators.make(method).check_provider()
         except (ValueError, NetError) as error:
             raise RPCError(f"Invalid Auth Method: {error}") from None
         body = ACLAuthMethodBatchSetRequest(auth_methods=(method,))
@@ -104,14 +104,14 @@ class AuthMethods(ACLFamily):
         """Validate the fields that all auth method types share, and return the method. Raises RPCError."""
         if not method.name:
             raise RPCError("Invalid Auth Method: no Name is set")
-        if not NAME.fullmatch(method.name):
+        if not NAME_PATTERN.fullmatch(method.name):
             raise RPCError(f"Invalid Auth Method: invalid Name. {NAME_CHARACTERS}")
         known = acl_reads.auth_method(self._store, WatchSet(), method.name)[1]
         if known is not None:
             method = replace(method, type=method.type or known.type)
             if method.type != known.type:
                 raise RPCError("the Type field of an Auth Method is immutable")
-        checked_type(method)
+        check_method_type(method)
         ttl, most = method.max_token_ttl, self._place.lifetime_max
         if ttl and not LIFETIME_MIN <= ttl <= most:
             limit, word = (most, "more") if ttl > most else (LIFETIME_MIN, "less")
@@ -122,7 +122,7 @@ class AuthMethods(ACLFamily):
             raise RPCError("Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter")
         return method
 
-    @serves(methods.AUTH_METHOD_DELETE)
+    @rpc_handler(methods.AUTH_METHOD_DELETE)
     async def delete(self, request: ACLAuthMethodDeleteRequest) -> bool:
         """Delete an auth method, its binding rules and the tokens that it issued."""
         self._place.require_tokens(NO_TOKENS)
@@ -135,14 +135,14 @@ class AuthMethods(ACLFamily):
 
     # --- binding rules --------------------------------------------------------------------------------------------
 
-    @queries(methods.BINDING_RULE_READ, row="binding_rule")
+    @query_handler(methods.BINDING_RULE_READ, row="binding_rule")
     def read_rule(self, request: ACLBindingRuleGetRequest, store: Store, watch: WatchSet) -> ACLBindingRuleResponse:
         """Read one binding rule, if it exists."""
         self._place.require_tokens(NO_TOKENS)
         index, rule = acl_reads.binding_rule(store, watch, request.binding_rule_id)
         return ACLBindingRuleResponse(index=index, binding_rule=rule)
 
-    @queries(methods.BINDING_RULE_LIST)
+    @query_handler(methods.BINDING_RULE_LIST)
     def list_rules(
         self, request: ACLBindingRuleListRequest, store: Store, watch: WatchSet
     ) -> ACLBindingRuleListResponse:
@@ -151,7 +151,7 @@ class AuthMethods(ACLFamily):
         index, rows = acl_reads.binding_rules(store, watch, request.auth_method)
         return ACLBindingRuleListResponse(index=index, binding_rules=tuple(rows))
 
-    @serves(methods.BINDING_RULE_SET)
+    @rpc_handler(methods.BINDING_RULE_SET)
     async def set_rule(self, request: ACLBindingRuleSetRequest) -> ACLBindingRule:
         """Create a binding rule, or replace the one with its ID."""
         self._place.require_tokens(NO_TOKENS)
@@ -163,7 +163,7 @@ class AuthMethods(ACLFamily):
         method = acl_reads.auth_method(self._store, WatchSet(), rule.auth_method)[1]
         if method is None:
             raise RPCError(f"cannot find auth method with name {quote(rule.auth_method)}")
-        check_rule(rule, self._validators.of(method).blank)
+        check_rule(rule, self._validators.for_method(method).blank)
         rule = replace(rule, id=rule.id or self._uuid())
         body = ACLBindingRuleBatchSetRequest(binding_rules=(rule,))
         await propose(self._proposer, CommandType.ACL_BINDING_RULE_SET, body)
@@ -180,7 +180,7 @@ class AuthMethods(ACLFamily):
             raise RPCError("the AuthMethod field of an Binding Rule is immutable")
         return replace(rule, auth_method=known.auth_method)
 
-    @serves(methods.BINDING_RULE_DELETE)
+    @rpc_handler(methods.BINDING_RULE_DELETE)
     async def delete_rule(self, request: ACLBindingRuleDeleteRequest) -> bool:
         """Delete a binding rule."""
         self._place.require_tokens(NO_TOKENS)
@@ -192,15 +192,15 @@ class AuthMethods(ACLFamily):
         return True
 
 
-class Logins(ACLFamily):
+class Logins(ACLService):
     """Exchanges credentials for tokens, and revokes those tokens on logout."""
 
-    def __init__(self, parts: ACLParts, tokens: Tokens, validators: Validators) -> None:
+    def __init__(self, parts: ACLDependencies, tokens: Tokens, validators: Validators) -> None:
         super().__init__(parts)
         self._tokens = tokens
         self._validators = validators
 
-    @serves(methods.LOGIN)
+    @rpc_handler(methods.LOGIN)
     async def login(self, request: ACLLoginRequest) -> ACLToken:
         """Issue a token with the permissions that the binding rules grant to the credential's identity."""
         self._place.require_tokens(NO_TOKENS)
@@ -212,16 +212,16 @@ class Logins(ACLFamily):
         if method is None or given is None:
             raise TokenNotFound(f"ACL not found: auth method {quote(name)} not found")
         try:
-            who = await self._validators.of(method).login(given.bearer_token)
+            caller = await self._validators.for_method(method).login(given.bearer_token)
         except (ValueError, NetError) as error:
             raise RPCError(str(error)) from None
         rights = apply_binding_rules(
-            acl_reads.binding_rules(self._store, WatchSet(), method.name)[1], who, self._place.datacenter
+            acl_reads.binding_rules(self._store, WatchSet(), method.name)[1], caller, self._place.datacenter
         )
         roles = [self._store.tables.acl_roles.first("name", fold(role)) for role in rights.roles]
         policies = [self._store.tables.acl_policies.first("name", fold(policy)) for policy in rights.policies]
         token = ACLToken(
-            description=described(given.meta),
+            description=login_description(given.meta),
             policies=tuple(ACLTokenPolicyLink(id=policy.id) for policy in policies if policy is not None) or None,
             roles=tuple(ACLTokenRoleLink(id=role.id, name=role.name) for role in roles if role is not None) or None,
             service_identities=rights.services or None,
@@ -233,13 +233,13 @@ class Logins(ACLFamily):
         )
         if not (token.policies or token.roles or rights.services or rights.nodes or rights.templated):
             raise PermissionDenied
-        return await self._tokens.store(self._tokens.created(token), privileged=True)
+        return await self._tokens.store(self._tokens.prepare_new_token(token), privileged=True)
 
-    @serves(methods.LOGOUT)
-    async def logout(self, request: ACLLogoutRequest, *, who: ResolvedToken) -> bool:
+    @rpc_handler(methods.LOGOUT)
+    async def logout(self, request: ACLLogoutRequest, *, caller: ResolvedToken) -> bool:
         """Delete the caller's token."""
         self._place.require_tokens(NO_TOKENS)
-        token = who.token
+        token = caller.token
         if not request.token or token is None:
             raise TokenNotFound
         if not token.auth_method and self._place.presented.reworded_acl_errors:
@@ -252,7 +252,7 @@ class Logins(ACLFamily):
         return True
 
 
-def described(meta: Mapping[str, str] | None) -> str:
+def login_description(meta: Mapping[str, str] | None) -> str:
     """Return the description of a token that was created by a login."""
     text = "token created via login"
     if not meta:

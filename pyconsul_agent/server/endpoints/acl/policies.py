@@ -6,8 +6,8 @@ from pyconsul_agent.acl.identities import POLICY_NAME
 from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily
-from pyconsul_agent.server.endpoints.family import queries, serves
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLService
+from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store
@@ -34,10 +34,10 @@ from pyconsul_agent.wire.go.gotypes import quote
 NAME_LENGTH_MAX = 128
 
 
-class Policies(ACLFamily):
+class Policies(ACLService):
     """The `ACL.Policy*` endpoints."""
 
-    @queries(methods.POLICY_READ, row="policy")
+    @query_handler(methods.POLICY_READ, row="policy")
     def read(self, request: ACLPolicyGetRequest, store: Store, watch: WatchSet) -> ACLPolicyResponse:
         """Read one policy by ID or name, if it exists."""
         if request.policy_id:
@@ -46,19 +46,19 @@ class Policies(ACLFamily):
             index, policy = acl_reads.policy_by_name(store, watch, request.policy_name)
         return ACLPolicyResponse(index=index, policy=policy)
 
-    @queries(methods.POLICY_LIST)
+    @query_handler(methods.POLICY_LIST)
     def list(self, request: ACLPolicyListRequest, store: Store, watch: WatchSet) -> ACLPolicyListResponse:
         """List all policies, without their rules."""
         index, rows = acl_reads.policies(store, watch)
         return ACLPolicyListResponse(index=index, policies=tuple(converted(row, ACLPolicyListStub) for row in rows))
 
-    @queries(methods.POLICY_BATCH_READ)
+    @query_handler(methods.POLICY_BATCH_READ)
     def batch_read(self, request: ACLPolicyBatchGetRequest, store: Store, watch: WatchSet) -> ACLPolicyBatchResponse:
         """Return the requested policies, omitting any that do not exist."""
         index, rows = acl_reads.policies(store, watch, request.policy_ids or ())
         return ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None)
 
-    @serves(methods.POLICY_SET)
+    @rpc_handler(methods.POLICY_SET)
     async def set(self, request: ACLPolicySetRequest) -> ACLPolicy:
         """Create a policy, or replace the one with its ID."""
         policy = self._checked(request.policy)
@@ -103,7 +103,7 @@ class Policies(ACLFamily):
             return "Only alphanumeric characters, a single '/', '-' and '_' are allowed"
         return None
 
-    @serves(methods.POLICY_DELETE)
+    @rpc_handler(methods.POLICY_DELETE)
     async def delete(self, request: ACLPolicyDeleteRequest) -> str:
         """Delete a policy. Return its name, or an empty string if it does not exist."""
         policy = acl_reads.policy(self._store, WatchSet(), request.policy_id)[1]

@@ -8,8 +8,8 @@ from typing import TypeVar
 from pyconsul_agent.acl.access import evaluate_permission
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily, serves
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -29,42 +29,44 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 RowT = TypeVar("RowT", bound=ACLPolicy | ACLRole)
 
 
-class TokenResolution(StoreFamily):
+class TokenResolution(StoreService):
     """Serves other agents' ACL reads. `replication` returns the status of replication from the primary datacenter."""
 
-    def __init__(self, store: Store, blocking: Blocking, replication: Callable[[], ACLReplicationStatus]) -> None:
+    def __init__(
+        self, store: Store, blocking: BlockingQueries, replication: Callable[[], ACLReplicationStatus]
+    ) -> None:
         super().__init__(store, blocking)
         self._replication = replication
 
-    @serves(methods.POLICY_RESOLVE)
-    async def policies(self, request: ACLPolicyBatchGetRequest, *, who: ResolvedToken) -> ACLPolicyBatchResponse:
+    @rpc_handler(methods.POLICY_RESOLVE)
+    async def policies(self, request: ACLPolicyBatchGetRequest, *, caller: ResolvedToken) -> ACLPolicyBatchResponse:
         """Return the requested policies. Those not linked to the caller's token or its roles require `acl:read`."""
-        token = who.token
+        token = caller.token
         links = {link.id for link in (token.policies or () if token is not None else ())}
-        for role in self._roles_of(who):
+        for role in self._roles_of(caller):
             links |= {link.id for link in role.policies or ()}
-        _allow_linked(who, request.policy_ids, links)
+        _allow_linked(caller, request.policy_ids, links)
         index, rows = acl_reads.policies(self._store, WatchSet(), request.policy_ids or ())
-        rows = _with_fetched(rows, request.policy_ids, who.fetched.policies if who.fetched else {})
+        rows = _with_fetched(rows, request.policy_ids, caller.fetched.policies if caller.fetched else {})
         return self._blocking.finish(ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None))
 
-    @serves(methods.ROLE_RESOLVE)
-    async def roles(self, request: ACLRoleBatchGetRequest, *, who: ResolvedToken) -> ACLRoleBatchResponse:
+    @rpc_handler(methods.ROLE_RESOLVE)
+    async def roles(self, request: ACLRoleBatchGetRequest, *, caller: ResolvedToken) -> ACLRoleBatchResponse:
         """Return the requested roles. Those not linked to the caller's token require `acl:read`."""
-        _allow_linked(who, request.role_ids, {role.id for role in self._roles_of(who)})
+        _allow_linked(caller, request.role_ids, {role.id for role in self._roles_of(caller)})
         index, rows = acl_reads.roles(self._store, WatchSet(), request.role_ids or ())
-        rows = _with_fetched(rows, request.role_ids, who.fetched.roles if who.fetched else {})
+        rows = _with_fetched(rows, request.role_ids, caller.fetched.roles if caller.fetched else {})
         return self._blocking.finish(ACLRoleBatchResponse(index=index, roles=tuple(rows) or None))
 
-    def _roles_of(self, who: ResolvedToken) -> list[ACLRole]:
-        links = (who.token.roles if who.token is not None else None) or ()
+    def _roles_of(self, caller: ResolvedToken) -> list[ACLRole]:
+        links = (caller.token.roles if caller.token is not None else None) or ()
         ids = [link.id for link in links]
         stored = acl_reads.roles(self._store, WatchSet(), ids)[1]
-        return _with_fetched(stored, ids, who.fetched.roles if who.fetched else {})
+        return _with_fetched(stored, ids, caller.fetched.roles if caller.fetched else {})
 
-    @serves(methods.AUTHORIZE)
+    @rpc_handler(methods.AUTHORIZE)
     async def authorize(
-        self, request: RemoteACLAuthorizationRequest, *, who: ResolvedToken
+        self, request: RemoteACLAuthorizationRequest, *, caller: ResolvedToken
     ) -> list[ACLAuthorizationResponse]:
         """Check a list of permissions, and return whether the caller has each one."""
         return [
@@ -72,12 +74,12 @@ class TokenResolution(StoreFamily):
                 resource=asked.resource,
                 segment=asked.segment,
                 access=asked.access,
-                allow=evaluate_permission(who.authorizer, asked.resource, asked.access, asked.segment),
+                allow=evaluate_permission(caller.authorizer, asked.resource, asked.access, asked.segment),
             )
             for asked in request.requests or ()
         ]
 
-    @serves(methods.REPLICATION_STATUS)
+    @rpc_handler(methods.REPLICATION_STATUS)
     async def replication_status(self, request: DCSpecificRequest) -> ACLReplicationStatus:
         """Return the status of ACL replication from the primary datacenter."""
         return self._replication()
@@ -89,9 +91,9 @@ def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: 
     return [*stored, *(row for each, row in fetched.items() if each in lacking)]
 
 
-def _allow_linked(who: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
+def _allow_linked(caller: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
     """Raise PermissionDenied if a caller without `acl:read` requests a row that is not linked to its token."""
-    if who.down_policy:  # report an outage to the calling agent too, not a denial
+    if caller.down_policy:  # report an outage to the calling agent too, not a denial
         raise RPCError("the token cannot be resolved: the primary datacenter is not responding")
-    if not set(asked or ()) <= linked and not who.authorizer.acl_read():
+    if not set(asked or ()) <= linked and not caller.authorizer.acl_read():
         raise PermissionDenied

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pyconsul_agent.acl.identities import ROLE_NAME, node_identities, service_identities, templated_policies
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLFamily, linked
-from pyconsul_agent.server.endpoints.family import queries, serves
+from pyconsul_agent.server.endpoints.acl.shared import NAME_CHARACTERS, ACLService, resolve_links
+from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store
@@ -29,10 +29,10 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import quote
 
 
-class Roles(ACLFamily):
+class Roles(ACLService):
     """The `ACL.Role*` endpoints."""
 
-    @queries(methods.ROLE_READ, row="role")
+    @query_handler(methods.ROLE_READ, row="role")
     def read(self, request: ACLRoleGetRequest, store: Store, watch: WatchSet) -> ACLRoleResponse:
         """Read one role by ID or name, if it exists."""
         if request.role_id:
@@ -41,20 +41,20 @@ class Roles(ACLFamily):
             index, role = acl_reads.role_by_name(store, watch, request.role_name)
         return ACLRoleResponse(index=index, role=role)
 
-    @queries(methods.ROLE_LIST)
+    @query_handler(methods.ROLE_LIST)
     def list(self, request: ACLRoleListRequest, store: Store, watch: WatchSet) -> ACLRoleListResponse:
         """List all roles, or those linked to one policy."""
         index, rows = acl_reads.roles(store, watch)
         wanted = [row for row in rows if not request.policy or _has_policy(row, request.policy)]
         return ACLRoleListResponse(index=index, roles=tuple(wanted))
 
-    @queries(methods.ROLE_BATCH_READ)
+    @query_handler(methods.ROLE_BATCH_READ)
     def batch_read(self, request: ACLRoleBatchGetRequest, store: Store, watch: WatchSet) -> ACLRoleBatchResponse:
         """Return the requested roles, omitting any that do not exist."""
         index, rows = acl_reads.roles(store, watch, request.role_ids or ())
         return ACLRoleBatchResponse(index=index, roles=tuple(rows) or None)
 
-    @serves(methods.ROLE_SET)
+    @rpc_handler(methods.ROLE_SET)
     async def set(self, request: ACLRoleSetRequest) -> ACLRole:
         """Create a role, or replace the one with its ID."""
         role = self._checked(request.role)
@@ -82,7 +82,7 @@ class Roles(ACLFamily):
         return replace(
             role,
             id=role.id or self._uuid(),
-            policies=linked(self._store.tables.acl_policies, role.policies, "policy"),
+            policies=resolve_links(self._store.tables.acl_policies, role.policies, "policy"),
             service_identities=service_identities(
                 role.service_identities, "role", narrowed=narrowed, reworded=reworded
             ),
@@ -90,7 +90,7 @@ class Roles(ACLFamily):
             templated_policies=templated_policies(role.templated_policies),
         )
 
-    @serves(methods.ROLE_DELETE)
+    @rpc_handler(methods.ROLE_DELETE)
     async def delete(self, request: ACLRoleDeleteRequest) -> str:
         """Delete a role. Return its name, or an empty string if it does not exist."""
         role = acl_reads.role(self._store, WatchSet(), request.role_id)[1]

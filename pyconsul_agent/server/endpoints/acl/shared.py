@@ -9,9 +9,9 @@ from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.server.blocking import Blocking
-from pyconsul_agent.server.endpoints.family import StoreFamily
-from pyconsul_agent.server.protocols import Proposer, Remote
+from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.endpoints.rpc_service import StoreService
+from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state.keys import row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table, fold
@@ -27,7 +27,7 @@ LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink
 NAME_CHARACTERS = "Only alphanumeric characters, '-' and '_' are allowed"
 
 
-class Place(Record):
+class DatacenterRole(Record):
     """The role of this server's datacenter in a federation, as far as ACLs are concerned."""
 
     datacenter: str
@@ -53,24 +53,24 @@ class Place(Record):
             raise RPCError(text)
 
 
-class ACLParts(Record):
+class ACLDependencies(Record):
     """The dependencies that all ACL endpoint families share."""
 
     store: Store
     proposer: Proposer
-    blocking: Blocking
-    remote: Remote
-    place: Place
+    blocking: BlockingQueries
+    remote: RemoteCaller
+    place: DatacenterRole
     settings: ACLSettings
     log: Log
     uuid: Callable[[], str]
     wall_ns: Callable[[], int]
 
 
-class ACLFamily(StoreFamily):
+class ACLService(StoreService):
     """The base class of ACL endpoint families, which read from the local store and write through the log."""
 
-    def __init__(self, parts: ACLParts) -> None:
+    def __init__(self, parts: ACLDependencies) -> None:
         super().__init__(parts.store, parts.blocking)
         self._proposer = parts.proposer
         self._remote = parts.remote
@@ -89,7 +89,7 @@ class ACLFamily(StoreFamily):
             raise RPCError(f"{what} does not exist: {TokenNotFound()}")
 
 
-def linked(
+def resolve_links(
     table: Table[ACLPolicy] | Table[ACLRole], links: Iterable[LinkT] | None, what: str
 ) -> tuple[LinkT, ...] | None:
     """Resolve links to their targets' IDs and names, and remove duplicates. Raises RPCError for a missing target."""

@@ -17,9 +17,9 @@ from pyconsul_agent.acl.resolved import ACLS_OFF, ANONYMOUS, ResolvedToken, Toke
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.reset_file import ResetFile
-from pyconsul_agent.server.endpoints.acl.expanded import expanded
-from pyconsul_agent.server.endpoints.acl.shared import ACLFamily, ACLParts, linked
-from pyconsul_agent.server.endpoints.family import queries, serves
+from pyconsul_agent.server.endpoints.acl.expanded import expand_token
+from pyconsul_agent.server.endpoints.acl.shared import ACLDependencies, ACLService, resolve_links
+from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS
 from pyconsul_agent.state import acl, acl_reads
@@ -61,19 +61,19 @@ def secret_digest(secret: str) -> str:
     return hashlib.sha256(raw(secret)).hexdigest()
 
 
-class Tokens(ACLFamily):
+class Tokens(ACLService):
     """The `ACL.Token*` endpoints. Writes go through the log of the datacenter that owns the token."""
 
-    def __init__(self, parts: ACLParts, resolver: TokenResolver, reset_file: ResetFile, node_name: str) -> None:
+    def __init__(self, parts: ACLDependencies, resolver: TokenResolver, reset_file: ResetFile, node_name: str) -> None:
         super().__init__(parts)
         self._resolver = resolver
         self._reset_file = reset_file
         self._initial_management = parts.settings.initial_management
-        self._expand = partial(expanded, parts.store, parts.settings, node_name)
+        self._expand = partial(expand_token, parts.store, parts.settings, node_name)
 
     # --- reads ----------------------------------------------------------------------------------------------------
 
-    @serves(methods.TOKEN_READ)
+    @rpc_handler(methods.TOKEN_READ)
     async def read(self, request: ACLTokenGetRequest) -> ACLTokenResponse:
         """Read one token: by secret, which needs no permission, or by accessor, which requires `acl:read`.
 
@@ -108,16 +108,16 @@ class Tokens(ACLFamily):
 
     async def _reader(self, secret: str) -> Authorizer:
         """Return the caller's permissions. Raises RPCError unless they include `acl:read`."""
-        who = await self._resolver.resolve(secret)
-        if not who.authorizer.acl_read():
+        caller = await self._resolver.resolve(secret)
+        if not caller.authorizer.acl_read():
             refusal = PermissionDenied(lacks="acl:read")
-            raise explain_denial(refusal, who) if self._place.presented.names_permissions else refusal
-        return who.authorizer
+            raise explain_denial(refusal, caller) if self._place.presented.names_permissions else refusal
+        return caller.authorizer
 
     def _is_over(self, token: ACLToken) -> bool:
         return expires_ns(token) <= self._wall_ns()
 
-    @serves(methods.TOKEN_LIST)
+    @rpc_handler(methods.TOKEN_LIST)
     async def list(self, request: ACLTokenListRequest) -> ACLTokenListResponse:
         """List the tokens. If neither local nor global tokens are requested, both are included."""
         if not self._place.has_tokens:
@@ -139,7 +139,7 @@ class Tokens(ACLFamily):
 
         return await self._blocking.run(request, query)
 
-    @queries(methods.TOKEN_BATCH_READ)
+    @query_handler(methods.TOKEN_BATCH_READ)
     def batch_read(self, request: ACLTokenBatchGetRequest, store: Store, watch: WatchSet) -> ACLTokenBatchResponse:
         """Return the requested tokens, omitting any that do not exist."""
         asked = frozenset(request.accessor_ids or ())
@@ -148,7 +148,7 @@ class Tokens(ACLFamily):
 
     # --- writes ---------------------------------------------------------------------------------------------------
 
-    @serves(methods.TOKEN_SET)
+    @rpc_handler(methods.TOKEN_SET)
     async def set(self, request: ACLTokenSetRequest) -> ACLToken:
         """Create a token, or update the mutable fields of the token with the same accessor."""
         token = request.acl_token
@@ -163,7 +163,7 @@ class Tokens(ACLFamily):
             raise RPCError("Rules cannot be specified for this token")
         if token.type:
             raise RPCError("Type cannot be specified for this token")
-        return await self.store(self.created(token))
+        return await self.store(self.prepare_new_token(token))
 
     def _is_here(self, token: ACLToken) -> bool:
         """Return whether this datacenter owns a token. Raises RPCError for a local token if none are stored here."""
@@ -180,7 +180,7 @@ class Tokens(ACLFamily):
         stored = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
         return token if stored is None else stored
 
-    def created(self, token: ACLToken) -> ACLToken:
+    def prepare_new_token(self, token: ACLToken) -> ACLToken:
         """Validate a new token, and return it completed for the log. Raises RPCError."""
         if token.accessor_id:
             if not self._place.presented.reworded_acl_errors:
@@ -226,8 +226,8 @@ class Tokens(ACLFamily):
         narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
             token,
-            policies=linked(tables.acl_policies, token.policies, "policy"),
-            roles=linked(tables.acl_roles, token.roles, "role"),
+            policies=resolve_links(tables.acl_policies, token.policies, "policy"),
+            roles=resolve_links(tables.acl_roles, token.roles, "role"),
             service_identities=service_identities(
                 token.service_identities, "token", local=token.local, narrowed=narrowed, reworded=reworded
             ),
@@ -266,7 +266,7 @@ class Tokens(ACLFamily):
             )
         )
 
-    @serves(methods.TOKEN_CLONE)
+    @rpc_handler(methods.TOKEN_CLONE)
     async def clone(self, request: ACLTokenSetRequest) -> ACLToken:
         """Create a token with the same permissions and expiration time as another."""
         known = None
@@ -294,17 +294,17 @@ class Tokens(ACLFamily):
             local=known.local,
             expiration_time=known.expiration_time,
         )
-        return await self.store(self.created(fresh))
+        return await self.store(self.prepare_new_token(fresh))
 
-    @serves(methods.TOKEN_DELETE)
-    async def delete(self, request: ACLTokenDeleteRequest, *, who: ResolvedToken) -> str:
+    @rpc_handler(methods.TOKEN_DELETE)
+    async def delete(self, request: ACLTokenDeleteRequest, *, caller: ResolvedToken) -> str:
         """Delete a token. Return its accessor, or an empty string if it does not exist."""
         if request.token_id == ANONYMOUS_ID:
             raise RPCError("Delete operation not permitted on the anonymous token")
         known = None
         if self._place.has_tokens:
             known = acl_reads.token_by_accessor(self._store, WatchSet(), request.token_id)[1]
-        if known is not None and who.token is not None and who.token.secret_id == known.secret_id:
+        if known is not None and caller.token is not None and caller.token.secret_id == known.secret_id:
             raise RPCError("Deletion of the request's authorization token is not permitted")
         if not self._place.is_primary and (known is None or not known.local):
             return await self._in_primary(methods.TOKEN_DELETE, request)
@@ -323,7 +323,7 @@ class Tokens(ACLFamily):
 
     # --- the first one ----------------------------------------------------------------------------------------------
 
-    @serves(methods.BOOTSTRAP_TOKENS)
+    @rpc_handler(methods.BOOTSTRAP_TOKENS)
     async def bootstrap(self, request: ACLInitialTokenBootstrapRequest) -> ACLToken:
         """Issue the first management token. Repeating this requires the last bootstrap's index in the reset file."""
         if not self._place.is_primary:
@@ -336,7 +336,7 @@ class Tokens(ACLFamily):
         secret = request.bootstrap_secret
         if secret and (problem := node_id_problem(secret)):
             raise RPCError(f"invalid BootstrapSecret: {problem}")
-        token = self.created(management_token("Bootstrap Token (Global Management)", secret))
+        token = self.prepare_new_token(management_token("Bootstrap Token (Global Management)", secret))
         if told:
             await self._reset_file.remove()
         token = replace(token, hash=acl.token_hash(token))

@@ -8,7 +8,7 @@ from inspect import isgeneratorfunction
 from typing import Any, ClassVar, TypeVar
 
 from pyconsul_agent.server.acl.view import View, on_frozen_view, on_view
-from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import Method
@@ -16,7 +16,7 @@ from pyconsul_agent.structs.methods import Method
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 
-class Family:
+class RPCService:
     """A group of related endpoints, declared by decorating its methods."""
 
     _declared: ClassVar[list[tuple[str, Callable[[Any, Any], Endpoint]]]]
@@ -32,27 +32,28 @@ class Family:
         return [make(self, getattr(self, name)) for name, make in self._declared]
 
 
-class StoreFamily(Family):
+class StoreService(RPCService):
     """The base class for endpoints that read the local state store."""
 
-    def __init__(self, store: Store, blocking: Blocking) -> None:
+    def __init__(self, store: Store, blocking: BlockingQueries) -> None:
         self._store = store
         self._blocking = blocking
 
 
-def serves(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
-    """Declare `function(self, request)` as the handler. A keyword `who` receives the caller's `ResolvedToken`."""
+def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
+    """Declare `function(self, request)` as the handler. A keyword `caller` receives the caller's `ResolvedToken`."""
 
     def declare(function: FunctionT) -> FunctionT:
-        return _with(function, lambda family, bound: Endpoint(method, bound, judges=_takes_who(function)))
+        return _with(function, lambda family, bound: Endpoint(method, bound, needs_token=_takes_who(function)))
 
     return declare
 
 
-def queries(
+def query_handler(
     method: Method[Any, Any], view: type[View] | None = None, *, row: str = "", cached: bool = False
 ) -> Callable[[FunctionT], FunctionT]:
-    """Declare `function(self, request, store, watch)` as a query that `Blocking.run` repeats. See `serves` for `who`.
+    """Declare `function(self, request, store, watch)` as a query that `BlockingQueries.run` repeats. See `rpc_handler`
+    for `caller`.
 
     With `view`, the store omits rows that the caller may not read, and the function may be a generator that works in
     slices. `row` names the reply field that is None when the requested item does not exist. With `cached`,
@@ -66,23 +67,23 @@ def queries(
         def found(reply: object) -> bool:
             return not row or getattr(reply, row) is not None
 
-        def make(family: StoreFamily, bound: Callable[..., Any]) -> Endpoint:
+        def make(family: StoreService, bound: Callable[..., Any]) -> Endpoint:
             store, blocking = family._store, family._blocking
 
-            def run(request: Any, *, who: Any = None) -> Awaitable[Any]:
+            def run(request: Any, *, caller: Any = None) -> Awaitable[Any]:
                 """Start the query. This is not a coroutine, to save a frame in every blocked read."""
-                query = partial(bound, request, who=who) if takes_who else partial(bound, request)
+                query = partial(bound, request, caller=caller) if takes_who else partial(bound, request)
                 if view is None:
                     read: Any = partial(query, store)
                 elif cached:
-                    read = blocking.cache.wrap(method, request, who.authorizer, query, view)
+                    read = blocking.cache.wrap(method, request, caller.authorizer, query, view)
                 elif method.reads_peers and request.peer_name:
-                    read = on_frozen_view(store, who.authorizer, query, peer=request.peer_name)
+                    read = on_frozen_view(store, caller.authorizer, query, peer=request.peer_name)
                 else:
-                    read = viewed(store, who.authorizer, query, view)
+                    read = viewed(store, caller.authorizer, query, view)
                 return blocking.run(request, read, found=found)
 
-            return Endpoint(method, run, judges=takes_who or view is not None)
+            return Endpoint(method, run, needs_token=takes_who or view is not None)
 
         return _with(function, make)
 
@@ -96,4 +97,4 @@ def _with(function: FunctionT, make: Callable[[Any, Any], Endpoint]) -> Function
 
 def _takes_who(function: Callable[..., Any]) -> bool:
     code = function.__code__
-    return "who" in code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
+    return "caller" in code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]

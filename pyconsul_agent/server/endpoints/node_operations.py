@@ -24,9 +24,9 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
-from pyconsul_agent.server.acl.catalog import allow_stored
+from pyconsul_agent.server.acl.catalog import authorize_stored_service
 from pyconsul_agent.server.endpoints.catalog import Catalog
-from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -56,7 +56,7 @@ PENDING_MAX = 1024
 SERVERS_SERVICE = "consul"
 
 
-class Pending(MutableRecord, eq=False):
+class PendingOperation(MutableRecord, eq=False):
     """A maintenance or deregistration request being relayed to an agent. Its events are set in declaration order."""
 
     node: str
@@ -68,7 +68,7 @@ class Pending(MutableRecord, eq=False):
     outcome: OrderOutcome = field(default_factory=OrderOutcome)
 
 
-class AgentOrders(Family):
+class NodeOperations(RPCService):
     """Relays maintenance and deregistration requests to agents. Each stays in memory only while its caller waits."""
 
     def __init__(self, store: Store, catalog: Catalog, lan: GossipPool, uuid: Callable[[], str]) -> None:
@@ -76,10 +76,10 @@ class AgentOrders(Family):
         self._catalog = catalog
         self._lan = lan
         self._uuid = uuid
-        self._pending: dict[str, Pending] = {}
+        self._pending: dict[str, PendingOperation] = {}
 
-    @serves(methods.ORDER_GIVE)
-    async def give(self, request: OrderRequest, *, who: ResolvedToken) -> OrderOutcome:
+    @rpc_handler(methods.ORDER_GIVE)
+    async def submit(self, request: OrderRequest, *, caller: ResolvedToken) -> OrderOutcome:
         """Apply a change to a node, through the node's agent if one is running."""
         order = request.order
         if order is None or order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
@@ -89,7 +89,7 @@ class AgentOrders(Family):
         known = self._store.tables.nodes.get(fold(request.node))
         node = known.node if known is not None else request.node
         row = self._store.tables.services.get(service_key(node, order.service_id)) if order.service_id else None
-        _authorize(who.authorizer, node, order, row.service.service if row is not None else "")
+        _authorize(caller.authorizer, node, order, row.service.service if row is not None else "")
         if known is None:
             return OrderOutcome(problem=f"There is no node {quote(node)} in the catalog.")
         if order.service_id and row is None:
@@ -101,22 +101,22 @@ class AgentOrders(Family):
         if member is not None and order.service_id == SERVERS_SERVICE:
             return OrderOutcome(problem=f"The leader maintains the service {SERVERS_SERVICE}, which lists the servers.")
         if member is None or member.status is not MemberStatus.ALIVE:
-            return await self._without_agent(node, order, who, has_agent=member is not None)
+            return await self._without_agent(node, order, caller, has_agent=member is not None)
         if not self._takes_orders(member):
             problem = f"{node} runs Consul or an earlier pyconsul. Run this on that machine: {_command(member, order)}"
             return OrderOutcome(problem=problem)
         if len(self._pending) >= PENDING_MAX:
             return OrderOutcome(problem=f"More than {PENDING_MAX} node operations are in progress. Try again.")
-        pending = Pending(node, replace(order, id=self._uuid()))
+        pending = PendingOperation(node, replace(order, id=self._uuid()))
         self._pending[pending.order.id] = pending
         try:
-            return await self._through_agent(member, pending, who)
+            return await self._through_agent(member, pending, caller)
         finally:
             del self._pending[pending.order.id]
             pending.decided.set()
 
-    @serves(methods.ORDER_TAKE)
-    async def take(self, request: OrderRequest) -> Orders:
+    @rpc_handler(methods.ORDER_TAKE)
+    async def fetch(self, request: OrderRequest) -> Orders:
         """Return a node's pending maintenance and deregistration requests, once they are applied to the catalog."""
         new = [each for each in self._pending.values() if each.node == request.node and not each.fetched.is_set()]
         for pending in new:
@@ -127,7 +127,7 @@ class AgentOrders(Family):
             await pending.decided.wait()
         return Orders(orders=tuple(pending.order for pending in new if pending.is_in_catalog))
 
-    @serves(methods.ORDER_FINISH)
+    @rpc_handler(methods.ORDER_FINISH)
     async def finish(self, request: OrderReport) -> Empty:
         """Pass the agent's result to the original caller, if the caller is still waiting."""
         pending = self._pending.get(request.order_id)
@@ -140,17 +140,17 @@ class AgentOrders(Family):
     def _takes_orders(self, member: Member) -> bool:
         return supports(member, Capability.REMOTE_MAINTENANCE)
 
-    async def _without_agent(self, node: str, order: Order, who: ResolvedToken, *, has_agent: bool) -> OrderOutcome:
+    async def _without_agent(self, node: str, order: Order, caller: ResolvedToken, *, has_agent: bool) -> OrderOutcome:
         if has_agent and order.action != DEREGISTER:
             problem = f"The agent on {node} is not running, and would undo the change when it returns."
             return OrderOutcome(problem=problem)
-        await self._write_catalog(node, order, who)
+        await self._write_catalog(node, order, caller)
         if has_agent:
             note = f"The agent on {node} is not running, so only the catalog was changed. If the agent returns, it "
             return OrderOutcome(changed_by=BY_CATALOG, note=f"{note}will register the service again.")
         return OrderOutcome(changed_by=BY_CATALOG, note=f"{node} has no agent, so only the catalog was changed.")
 
-    async def _through_agent(self, member: Member, pending: Pending, who: ResolvedToken) -> OrderOutcome:
+    async def _through_agent(self, member: Member, pending: PendingOperation, caller: ResolvedToken) -> OrderOutcome:
         node, order = pending.node, pending.order
         for _ in range(round(FETCH_TIMEOUT_S / WAKE_INTERVAL_S)):
             self._lan.reports.announce_operations(member)
@@ -161,7 +161,7 @@ class AgentOrders(Family):
                 problem=f"The agent on {node} did not respond within {FETCH_TIMEOUT_S:.0f} s, and nothing was changed. "
                 f"See `troubleshoot`, or run this on that machine: {_command(member, order)}"
             )
-        await self._write_catalog(node, order, who)
+        await self._write_catalog(node, order, caller)
         pending.is_in_catalog = True
         pending.decided.set()
         if await _is_set_within(pending.finished, FINISH_TIMEOUT_S):
@@ -171,15 +171,15 @@ class AgentOrders(Family):
             "If it has not, it will revert the change within two minutes."
         )
 
-    async def _write_catalog(self, node: str, order: Order, who: ResolvedToken) -> None:
+    async def _write_catalog(self, node: str, order: Order, caller: ResolvedToken) -> None:
         check = maintenance_check(node, order.service_id, order.reason)
         is_in_maintenance = self._store.tables.checks.get(check_key(node, check.check_id)) is not None
         if order.action == DEREGISTER:
-            await self._catalog.deregister(DeregisterRequest(node=node, service_id=order.service_id), who=who)
+            await self._catalog.deregister(DeregisterRequest(node=node, service_id=order.service_id), caller=caller)
         elif order.action == DISABLE_MAINTENANCE and is_in_maintenance:
-            await self._catalog.deregister(DeregisterRequest(node=node, check_id=check.check_id), who=who)
+            await self._catalog.deregister(DeregisterRequest(node=node, check_id=check.check_id), caller=caller)
         elif order.action == ENABLE_MAINTENANCE and not is_in_maintenance:
-            await self._catalog.register(RegisterRequest(node=node, skip_node_update=True, check=check), who=who)
+            await self._catalog.register(RegisterRequest(node=node, skip_node_update=True, check=check), caller=caller)
 
 
 def _authorize(rights: Authorizer, node: str, order: Order, service_name: str) -> None:
@@ -192,7 +192,7 @@ def _authorize(rights: Authorizer, node: str, order: Order, service_name: str) -
     elif not service_name:
         require_allowed(rights.node_read(node), "service:write", order.service_id)
     else:
-        allow_stored(rights, service_name, order.service_id)
+        authorize_stored_service(rights, service_name, order.service_id)
 
 
 async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
