@@ -17,7 +17,7 @@ from string import Template
 from typing import Any
 
 from conformance.dns.replies import packet
-from pyconsul_agent.sim.http_client import Answer
+from pyconsul_agent.sim.http_client import HTTPResponse
 from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import API, ROOT, ACLCluster
 
@@ -45,7 +45,7 @@ def values_at(value: Any, path: list[str]) -> Iterator[str]:
         yield from values_at(value[path[0]], path[1:])
 
 
-def summary(see: str, answer: Answer, address: str) -> str:
+def summary(see: str, answer: HTTPResponse, address: str) -> str:
     """Summarize a response, omitting values that vary between runs. If `see` is `-`, only errors are recorded."""
     if (answer.status, see) == (200, "-"):
         return ""
@@ -64,12 +64,12 @@ class Replay:
         self._api = api
         self.names = {"answer": NOBODY, "serf_lan": "8301"}
 
-    async def _ask(self, line: str, body: Any, secret: str) -> Answer:
+    async def _ask(self, line: str, body: Any, secret: str) -> HTTPResponse:
         text = body if isinstance(body, str) else "" if body is None else json.dumps(body)
         line, text = (
             Template(each).substitute(self.names).replace("127.0.0.1", self._api.node.ip) for each in (line, text)
         )
-        answer: Answer = await self._api.ask(line, text, token=secret)
+        answer: HTTPResponse = await self._api.ask(line, text, token=secret)
         if "json" in answer.headers.get("content-type", "") and isinstance(value := json.loads(answer.body), dict):
             self.names["answer"] = value.get("ID") or value.get("AccessorID") or self.names["answer"]
         return answer

@@ -15,7 +15,7 @@ def stop_the_leader(walk: Probe, signal: str) -> None:
     others = [name for name in SERVERS if name != old]
     marks = {name: len(at.console(name)) for name in (*SERVERS, CLIENT)}
     stopped = at.stop(old, signal)
-    report.step(f"{step}ends in {stopped.seconds:.1f} s", lambda: walk.ended_well(stopped))
+    report.step(f"{step}ends in {stopped.seconds:.1f} s", lambda: walk.exited_cleanly(stopped))
     leaving = p.leaving_leader(old, ip, at.ports, [at.ip(name) for name in others])
     walk.console(f"{step}its console, in order", old, *leaving, skip=marks[old])
 

@@ -123,7 +123,7 @@ class Probe:
 
         self.soon(step, check)
 
-    def ended_well(self, stopped: Stopped) -> None:
+    def exited_cleanly(self, stopped: Stopped) -> None:
         """Assert that the agent left in time and exited with code 0."""
         assert stopped.exit_code == 0, f"exit code {stopped.exit_code} after {stopped.seconds:.1f} s"
         assert stopped.seconds < self.at.stop_s, f"it took {stopped.seconds:.1f} s"

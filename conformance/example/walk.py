@@ -76,7 +76,7 @@ class Walk(Probe):
 
         self.soon("1 consul members", members)
         stopped = at.stop(name, "INT")
-        self.report.step(f"1 Ctrl-C ends it in order ({stopped.seconds:.1f} s)", lambda: self.ended_well(stopped))
+        self.report.step(f"1 Ctrl-C ends it in order ({stopped.seconds:.1f} s)", lambda: self.exited_cleanly(stopped))
         at.remove(name)
 
     def three_servers(self) -> None:
@@ -219,4 +219,4 @@ class Walk(Probe):
         running = [CLIENT, *(name for name in SERVERS if name in self.at.running())]
         for name in running:
             stopped = self.at.stop(name, "TERM")
-            self.report.step(f"4 at last {name} leaves ({stopped.seconds:.1f} s)", lambda: self.ended_well(stopped))  # noqa: B023
+            self.report.step(f"4 at last {name} leaves ({stopped.seconds:.1f} s)", lambda: self.exited_cleanly(stopped))  # noqa: B023

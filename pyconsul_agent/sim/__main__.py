@@ -10,8 +10,8 @@ import sys
 from collections.abc import Sequence
 
 from pyconsul_agent.sim.raft import harness as raft_harness
-from pyconsul_agent.sim.run import PROFILES, Outcome, Profile, processor_s, run_seed
-from pyconsul_agent.sim.shrink import smallest
+from pyconsul_agent.sim.run import PROFILES, Outcome, Profile, cpu_time_s, run_seed
+from pyconsul_agent.sim.shrink import minimal_failing_subset
 
 RAFT = "raft"
 
@@ -35,7 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parser.error(f"--profile {RAFT} does not support --shrink, --faults, --history or --tls")
         return _raft_alone(given.seed, given.seeds, given.hours)
     profile = PROFILES[given.profile]
-    began = processor_s()
+    began = cpu_time_s()
     failed = count = 0
     simulated_s = 0.0
     while count < given.seeds or simulated_s < given.hours * 3600:
@@ -62,14 +62,14 @@ def _close(count: int, failed: int, simulated_s: float, began: float) -> int:
 
     The speed is based on CPU time, so other load does not skew it.
     """
-    speed = simulated_s / max(processor_s() - began, 1e-9)
+    speed = simulated_s / max(cpu_time_s() - began, 1e-9)
     print(f"{count - failed} passed, {failed} failed: {simulated_s / 3600:.1f} simulated hours, {speed:.0f}x real time")
     return 1 if failed else 0
 
 
 def _raft_alone(first: int, seeds: int, hours: float) -> int:
     """Simulate Raft cores without agents, printing only failures and the summary."""
-    began, simulated_s, failed, count = processor_s(), 0.0, 0, 0
+    began, simulated_s, failed, count = cpu_time_s(), 0.0, 0, 0
     while count < seeds or simulated_s < hours * 3600:
         try:
             simulated_s += raft_harness.run_seed(first + count).elapsed_s
@@ -97,7 +97,7 @@ def _shrunk(outcome: Outcome, profile: Profile) -> Outcome:
         )
         return failing
 
-    kept = tuple(chosen[position] for position in smallest(len(chosen), fails))
+    kept = tuple(chosen[position] for position in minimal_failing_subset(len(chosen), fails))
     shrunk = run_seed(outcome.seed, profile, only=kept, tls=outcome.drawn.tls)
     print(shrunk.drawn.text())
     return shrunk

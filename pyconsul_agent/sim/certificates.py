@@ -21,7 +21,7 @@ def _pairs() -> tuple[bytes, dict[str, Pair]]:
     return ca, {kind: sign(kind, ca, ca_key, days=3650, datacenter="dc1", domain="consul") for kind in kinds}
 
 
-def secure(cluster: Cluster) -> None:
+def enable_tls(cluster: Cluster) -> None:
     """Give all machines certificates, and configure their agents to verify everything."""
     ca, pairs = _pairs()
     for node in cluster.nodes.values():

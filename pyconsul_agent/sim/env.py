@@ -13,7 +13,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.host import LOOPBACK, SimHost, is_loopback
-from pyconsul_agent.sim.loop import SimLoop, settle
+from pyconsul_agent.sim.loop import SimLoop, deliver_outcome
 from pyconsul_agent.sim.net import SimNetwork
 from pyconsul_agent.sim.owner import OWNER, Owner, is_dead
 
@@ -106,7 +106,7 @@ class SimWorker:
     def _finish(self, future: asyncio.Future[T], result: T | None, error: Exception | None) -> None:
         self._jobs.popleft()
         self._slots.release()
-        settle(future, result, error)
+        deliver_outcome(future, result, error)
         if self._jobs:
             self._begin()
         else:

@@ -67,7 +67,7 @@ class History(MutableRecord):
         return sum(operation.outcome == outcome for operation in self.operations)
 
 
-class Applied(Record):
+class AppliedEntry(Record):
     """A log entry and its result on the first server that applied it. `at` is the virtual time in seconds."""
 
     index: int
@@ -80,7 +80,7 @@ class Applied(Record):
 class AppliedLog(MutableRecord):
     """The applied log entries, which the checkers use as the authoritative order of writes."""
 
-    entries: dict[int, Applied] = field(default_factory=dict)
+    entries: dict[int, AppliedEntry] = field(default_factory=dict)
     highest: int = 0
 
     def add(self, entry: LogEntry, result: object, at: float) -> None:
@@ -97,15 +97,15 @@ class AppliedLog(MutableRecord):
                 request = decode(SessionRequest, data[1:])
         except DecodeError:
             request = None
-        self.entries[entry.index] = Applied(entry.index, at, kind, request, result)
+        self.entries[entry.index] = AppliedEntry(entry.index, at, kind, request, result)
         self.highest = max(self.highest, entry.index)
 
-    def key_writes(self) -> list[tuple[int, Applied, KVSRequest]]:
+    def key_writes(self) -> list[tuple[int, AppliedEntry, KVSRequest]]:
         """Return the KV writes in log order."""
         ordered = (self.entries[index] for index in sorted(self.entries))
         return [(each.index, each, each.request) for each in ordered if isinstance(each.request, KVSRequest)]
 
-    def session_writes(self) -> list[tuple[int, Applied, SessionRequest]]:
+    def session_writes(self) -> list[tuple[int, AppliedEntry, SessionRequest]]:
         """Return the session writes in log order."""
         ordered = (self.entries[index] for index in sorted(self.entries))
         return [(each.index, each, each.request) for each in ordered if isinstance(each.request, SessionRequest)]

@@ -35,7 +35,7 @@ class SimNet:
         self._host = host
 
     async def listen(self, factory: Factory, host: str, port: int, *, tls: ssl.SSLContext | None = None) -> Listener:
-        refuse_the_dead()
+        check_process_alive()
         local = self._host.take_port(list(self._host.listeners), "tcp", host, port)
         listener = SimListener(self._network, self._host, local, factory, tls)
         self._host.listeners[local] = listener
@@ -52,7 +52,7 @@ class SimNet:
         tls: ssl.SSLContext | None = None,
         server_name: str | None = None,
     ) -> tuple[asyncio.Transport, ProtocolT]:
-        refuse_the_dead()
+        check_process_alive()
         where = endpoint(host, port)
         if local_host:
             where = f"{endpoint(local_host, 0)}->{where}"
@@ -66,7 +66,7 @@ class SimNet:
                 self._network.dial(client, outcome)
                 await outcome
                 if tls is None:
-                    return client, introduce(client, factory())
+                    return client, attach_protocol(client, factory())
                 return await start_tls(self._network, client, factory(), tls, server_name or host)
         except ssl.SSLError as error:
             raise DialError(f"dial tcp {where}: {tls_reason(error)}") from error
@@ -85,7 +85,7 @@ class SimNet:
         *,
         connected: tuple[Address, Callable[[NetError], None]] | None = None,
     ) -> Datagrams:
-        refuse_the_dead()
+        check_process_alive()
         local = self._host.take_port(list(self._host.datagrams), "udp", host, port)
         if connected is not None:  # datagrams are never refused here; a missing peer is just silent
             receive = only_from(connected[0], receive)
@@ -94,7 +94,7 @@ class SimNet:
         return socket
 
     async def group(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
-        refuse_the_dead()
+        check_process_alive()
         socket = SimDatagrams(self._network, self._host, group, receive)
         self._network.groups.setdefault(group, []).append(socket)
         return socket
@@ -119,7 +119,7 @@ class SimNet:
     async def listen_unix(
         self, factory: Factory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
     ) -> Listener:
-        refuse_the_dead()
+        check_process_alive()
         if path in self._host.unix:
             raise listen_failure("unix", path, OSError(errno.EADDRINUSE, ""))
         listener = SimListener(self._network, self._host, (path, UNIX_PORT), factory, None)
@@ -127,13 +127,13 @@ class SimNet:
         return listener
 
     async def connect_unix(self, factory: Callable[[], ProtocolT], path: str) -> tuple[asyncio.Transport, ProtocolT]:
-        refuse_the_dead()
+        check_process_alive()
         listener = self._host.unix.get(path)
         if listener is None:
             raise dial_failure("unix", path, OSError(errno.ENOENT, ""))
         client = SimTransport(self._network, self._host, ("", UNIX_PORT), (path, UNIX_PORT), kind="unix")
         self._network.establish(client, listener)
-        return client, introduce(client, factory())
+        return client, attach_protocol(client, factory())
 
 
 def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Callable[[bytes, Address], None]:
@@ -146,13 +146,13 @@ def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Calla
     return receive_peer
 
 
-def refuse_the_dead() -> None:
+def check_process_alive() -> None:
     """Raise NetError if the current process is dead, so that its cleanup code cannot open sockets."""
     if is_dead(OWNER.get()):
         raise NetError("the simulated process is no longer running")
 
 
-def introduce(client: SimTransport, protocol: ProtocolT) -> ProtocolT:
+def attach_protocol(client: SimTransport, protocol: ProtocolT) -> ProtocolT:
     """Attach the protocol to a freshly dialled connection."""
     client.attach(protocol)
     return protocol

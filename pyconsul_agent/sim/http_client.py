@@ -21,7 +21,7 @@ class NoAnswer(Exception):
         self.sent = sent
 
 
-class Answer(Record):
+class HTTPResponse(Record):
     """An HTTP response, with header names in lowercase."""
 
     status: int
@@ -39,7 +39,7 @@ async def request(
     timeout_s: float = 10.0,
     token: str = "",
     keep_alive: bool = False,
-) -> Answer:
+) -> HTTPResponse:
     """Send a request and return the response. Raises NoAnswer."""
     message = encode(address[0], method, path, body, token=token, keep_alive=keep_alive)
     sent = False
@@ -66,7 +66,7 @@ def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str =
     return head.encode() + body
 
 
-async def read_answer(reader: asyncio.StreamReader) -> Answer:
+async def read_answer(reader: asyncio.StreamReader) -> HTTPResponse:
     """Read one response, continuing to EOF if it has `Connection: close`. Raises ValueError if it is truncated."""
     data = b""
     while part := await reader.read(RESPONSE_BYTES_MAX):
@@ -78,7 +78,7 @@ async def read_answer(reader: asyncio.StreamReader) -> Answer:
     return parse(data)
 
 
-def parse(data: bytes) -> Answer:
+def parse(data: bytes) -> HTTPResponse:
     """Parse a complete response that uses Content-Length or chunked encoding. Raises ValueError if it is truncated."""
     head, separator, body = data.partition(b"\r\n\r\n")
     if not separator:
@@ -93,7 +93,7 @@ def parse(data: bytes) -> Answer:
         body = _unchunked(body)
     elif len(body) != int(headers.get("content-length", "0")):
         raise ValueError("the response body was cut off")
-    return Answer(status, headers, body)
+    return HTTPResponse(status, headers, body)
 
 
 def _unchunked(data: bytes) -> bytes:

@@ -301,9 +301,9 @@ class SimLoop(asyncio.BaseEventLoop):
             try:
                 result = func(*args)
             except Exception as error:  # like a real thread pool, pass any exception to the caller
-                self.call_later(self.job_delay(), settle, future, None, error)
+                self.call_later(self.job_delay(), deliver_outcome, future, None, error)
             else:
-                self.call_later(self.job_delay(), settle, future, result, None)
+                self.call_later(self.job_delay(), deliver_outcome, future, result, None)
 
         self.call_later(self.job_delay(), begin)
         return future
@@ -330,7 +330,7 @@ class SimLoop(asyncio.BaseEventLoop):
         raise SimError("simulated code must open sockets through env.net")
 
 
-def settle(future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:
+def deliver_outcome(future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:
     """Hand a job's outcome to its caller, unless the caller stopped waiting."""
     if future.done():
         return

@@ -45,7 +45,7 @@ class SimProcess:
         self._calls: dict[asyncio.Future[Any], None] = {}
         self._well: list[Owner] = []
 
-    def ended_well(self, life: Owner) -> bool:
+    def exited_cleanly(self, life: Owner) -> bool:
         """Return whether the given run exited without being killed, and so had a chance to clean up."""
         return life in self._well
 

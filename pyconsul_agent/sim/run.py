@@ -15,7 +15,7 @@ from typing import Any
 
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.record import MutableRecord, Record, field
-from pyconsul_agent.sim.certificates import secure
+from pyconsul_agent.sim.certificates import enable_tls
 from pyconsul_agent.sim.checkers import (
     agreement,
     blocking,
@@ -26,9 +26,9 @@ from pyconsul_agent.sim.checkers import (
     no_lost_write,
     same_state,
 )
-from pyconsul_agent.sim.checkers.leader_soon import LeaderSoon
-from pyconsul_agent.sim.checkers.one_leader import OneLeader
-from pyconsul_agent.sim.checkers.same_sequence import SameSequence
+from pyconsul_agent.sim.checkers.election_deadline import ElectionDeadlineChecker
+from pyconsul_agent.sim.checkers.one_leader import SingleLeaderChecker
+from pyconsul_agent.sim.checkers.same_sequence import ApplyOrderChecker
 from pyconsul_agent.sim.cluster import Cluster, Node, Unmet
 from pyconsul_agent.sim.containers import IMAGE, ContainerNetwork
 from pyconsul_agent.sim.faults import CONTAINER_KINDS, KINDS, Fault, FaultDriver, FaultOptions, schedule
@@ -129,12 +129,12 @@ class Outcome(MutableRecord):
         )
 
 
-def processor_s() -> float:
+def cpu_time_s() -> float:
     """Return this process's CPU time. Speeds are based on it so that other load on the machine does not skew them."""
     return time.process_time()
 
 
-def draw(seed: int, profile: Profile) -> RunPlan:
+def choose_plan(seed: int, profile: Profile) -> RunPlan:
     """Choose the options for a seed. The fault schedule is generated later, once the cluster exists."""
     rng = random.Random(f"{seed}/options")  # noqa: S311 - a simulation
     return RunPlan(
@@ -167,7 +167,7 @@ def run_seed(
     `only` selects a subset of the faults by position. With `tls`, all agents verify each other using real certificates,
     so the digest differs between runs.
     """
-    drawn = draw(seed, profile)
+    drawn = choose_plan(seed, profile)
     drawn.only, drawn.tls = only, tls
     began = time.perf_counter()
     with World(seed, link=drawn.link, steps_max=STEPS_MAX, time_max_s=TIME_MAX_S) as world:
@@ -175,7 +175,7 @@ def run_seed(
         failure = ""
         try:
             world.run(run.scenario())
-            run.judge()
+            run.check_history()
         except (Violation, Unmet, SimError) as error:
             failure = f"{type(error).__name__}: {error}\n{run.cluster.describe()}"
         except ExceptionGroup as error:
@@ -209,12 +209,12 @@ class SeedRun:
             raft_snapshot_interval="5s",
             raft_trailing_logs=drawn.trailing_logs,
         )
-        self._leader_soon = LeaderSoon(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
+        self._leader_soon = ElectionDeadlineChecker(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
         if drawn.tls:
-            secure(self.cluster)
+            enable_tls(self.cluster)
         self.truth = AppliedLog()
-        self.leaders = OneLeader()
-        self.sequence = SameSequence()
+        self.leaders = SingleLeaderChecker()
+        self.sequence = ApplyOrderChecker()
         self.cluster.probes.elected.append(self._elected)
         self.cluster.probes.applied.append(self._applied)
         self.violations: list[Violation] = []
@@ -257,7 +257,7 @@ class SeedRun:
             await asyncio.sleep(0.5)
             self._raise_found()
             if self._leader_soon is not None:
-                self._leader_soon.look(self.world.loop.time())
+                self._leader_soon.check(self.world.loop.time())
 
     def _raise_found(self) -> None:
         if self.violations:
@@ -370,7 +370,7 @@ class SeedRun:
             return ["at least one agent is down"]
         return agreement.disagreements({name: node.statuses() for name, node in self.cluster.nodes.items()})
 
-    def judge(self) -> None:
+    def check_history(self) -> None:
         """Run the checkers that examine the complete history. Raises Violation."""
         leftovers.check(self.world)
         no_lost_write.check(self.history, self.truth)

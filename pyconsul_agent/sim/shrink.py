@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 TRIES_MAX = 200
 
 
-def smallest(count: int, fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
+def minimal_failing_subset(count: int, fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
     """Return a failing subset of `range(count)` from which no single position can be removed.
 
     `fails` runs the seed with only the given faults, and must be true for the full set. After TRIES_MAX runs, the

@@ -18,7 +18,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
 from pyconsul_agent.sim.history import AppliedLog, History, Operation
-from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
+from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request
 
 MODES = ("default", "consistent", "stale")
 SESSION_TTL_S = 10
@@ -122,7 +122,9 @@ class Workload:
                 return
             await mine.do(rng.choices(names, weights)[0])
 
-    async def ask(self, operation: Operation, node: Node, method: str, path: str, body: bytes = b"") -> Answer | None:
+    async def ask(
+        self, operation: Operation, node: Node, method: str, path: str, body: bytes = b""
+    ) -> HTTPResponse | None:
         """Send a request and record its outcome.
 
         Returns the response if its status is 200 or 404, and otherwise None.
@@ -272,7 +274,7 @@ class _Worker:
         operation = self._operation(node, "delete", self._key())
         await self._load.ask(operation, node, "DELETE", f"/v1/kv/{operation.key}")
 
-    def _conditional(self, operation: Operation, answer: Answer | None) -> None:
+    def _conditional(self, operation: Operation, answer: HTTPResponse | None) -> None:
         if answer is not None and answer.body != b"true":
             operation.outcome, operation.detail = "fail", "refused"
 

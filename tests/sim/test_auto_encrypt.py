@@ -12,7 +12,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.anonymous import AgentCertificates
-from pyconsul_agent.sim.certificates import NAMES, SETTINGS, secure
+from pyconsul_agent.sim.certificates import NAMES, SETTINGS, enable_tls
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, active, builtin
@@ -27,7 +27,7 @@ async def started(site, node_name="client", name="client", cloud=None):
     if cloud:
         client.flags["retry_join"], client.host.commands[sys.executable] = ["provider=aws tag_key=role"], cloud
     await server.node.stop()
-    secure(site.cluster)
+    enable_tls(site.cluster)
     client.flags = {key: value for key, value in client.flags.items() if key not in SETTINGS}
     client.flags["ca_file"] = NAMES["ca_file"]
     server.node.flags["auto_encrypt"] = {"allow_tls": True}
@@ -146,7 +146,7 @@ def test_a_node_name_that_a_uri_must_escape_gets_its_certificate():
 def test_a_client_that_is_told_of_no_server_does_not_start():
     async def scenario(site):
         client = site.cluster.add("client", "10.0.0.12", auto_encrypt={"tls": True})
-        secure(site.cluster)
+        enable_tls(site.cluster)
         client.start()
         await asyncio.sleep(1)
         assert client.exit_codes == [1]

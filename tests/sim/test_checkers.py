@@ -12,8 +12,8 @@ from pyconsul_agent.sim.checkers import (
     no_lost_write,
     same_state,
 )
-from pyconsul_agent.sim.checkers.one_leader import OneLeader
-from pyconsul_agent.sim.checkers.same_sequence import SameSequence
+from pyconsul_agent.sim.checkers.one_leader import SingleLeaderChecker
+from pyconsul_agent.sim.checkers.same_sequence import ApplyOrderChecker
 from pyconsul_agent.sim.history import AppliedLog, History, Operation, Violation
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.kv import DirEntry
@@ -56,7 +56,7 @@ def history(*operations):
 
 
 def test_a_second_leader_of_a_term_is_seen():
-    checker = OneLeader()
+    checker = SingleLeaderChecker()
     checker.elected("server1", 1)
     checker.elected("server2", 2)
     checker.elected("server2", 2)
@@ -75,7 +75,7 @@ def test_a_second_leader_of_a_term_is_seen():
     ids=["value", "key", "term", "result"],
 )
 def test_a_different_entry_at_the_same_index_is_seen(other):
-    checker = SameSequence()
+    checker = ApplyOrderChecker()
     checker.applied("server1", 1, *kv(5, "set", "a", "1"))
     checker.applied("server2", 1, *kv(5, "set", "a", "1"))
     with pytest.raises(Violation, match="differ at index 5"):
@@ -83,7 +83,7 @@ def test_a_different_entry_at_the_same_index_is_seen(other):
 
 
 def test_an_applied_index_that_goes_back_within_a_life_is_seen():
-    checker = SameSequence()
+    checker = ApplyOrderChecker()
     checker.applied("server1", 1, *kv(5, "set", "a", "1"))
     checker.applied("server1", 2, *kv(4, "set", "a", "0"))
     with pytest.raises(Violation, match="goes back"):

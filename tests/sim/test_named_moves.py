@@ -9,7 +9,7 @@ import itertools
 import pytest
 
 from pyconsul_agent.raft import election
-from pyconsul_agent.sim.checkers.leader_soon import LeaderSoon
+from pyconsul_agent.sim.checkers.election_deadline import ElectionDeadlineChecker
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.run import PROFILES, run_seed
 from pyconsul_agent.structs.raft import Suffrage
@@ -324,11 +324,11 @@ def test_containers_come_back_as_one_cluster(seed):
 def test_a_quorum_that_runs_without_a_leader_is_noticed_and_less_than_a_quorum_is_not(monkeypatch):
     async def watch(run, soon):
         for _ in range(30):
-            soon.look(run.world.loop.time())
+            soon.check(run.world.loop.time())
             await asyncio.sleep(0.5)
 
     async def scenario(run):
-        soon = LeaderSoon(run.cluster, within_s=10)
+        soon = ElectionDeadlineChecker(run.cluster, within_s=10)
         await watch(run, soon)
         with monkeypatch.context() as patch:
             patch.setattr(election, "can_campaign", lambda s: False)

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.sim.certificates import NAMES, secure
-from pyconsul_agent.sim.run import PROFILES, SeedRun, draw, run_seed
+from pyconsul_agent.sim.certificates import NAMES, enable_tls
+from pyconsul_agent.sim.run import PROFILES, SeedRun, choose_plan, run_seed
 from pyconsul_agent.sim.workload import WorkloadOptions
 from pyconsul_agent.sim.world import World
 
@@ -60,15 +60,15 @@ class Migration(SeedRun):
 @pytest.mark.parametrize("seed", [11, pytest.param(12, marks=pytest.mark.long)])
 def test_switching_tls_on_step_by_step_loses_no_write(seed):
     with World(seed, steps_max=3_000_000, time_max_s=SECONDS_MAX) as world:
-        drawn = draw(seed, PROFILES["quick"])
+        drawn = choose_plan(seed, PROFILES["quick"])
         drawn.load = WorkloadOptions(workers=6, keys=6, pause_s=0.1, weights=(("put", 6), ("get", 2), ("cas", 2)))
         run = Migration(world, drawn, None)
         before = {name: dict(node.flags) for name, node in run.cluster.nodes.items()}
-        secure(run.cluster)  # for the files; the settings come one after the other
+        enable_tls(run.cluster)  # for the files; the settings come one after the other
         for name, node in run.cluster.nodes.items():
             node.flags = before[name]
         world.run(run.scenario())
-        run.judge()
+        run.check_history()
     assert run.history.count("ok") > 500
     for contexts in run.spoken["names are verified"].values():
         assert contexts.rpc_settings.verify_incoming

@@ -4,7 +4,7 @@ import asyncio
 
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.shortcuts import ENV_VAR
-from pyconsul_agent.sim.certificates import secure
+from pyconsul_agent.sim.certificates import enable_tls
 from pyconsul_agent.sim.http_client import parse
 from tests.support.acl_cluster import API, DNS_PORT, simulate
 
@@ -41,7 +41,7 @@ class Example:
         self.site, cluster = site, site.cluster
         cluster.add_example(ports={"dns": DNS_PORT}, performance={"raft_multiplier": 1}, **flags)
         if tls:
-            secure(cluster)
+            enable_tls(cluster)
         await self._run()
         await self.api.ok("PUT /v1/kv/a?flags=18446744073709551615", "1")
         for number in (1, 2):

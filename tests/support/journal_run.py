@@ -24,7 +24,7 @@ from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.faults import FaultDriver, FaultOptions, schedule
 from pyconsul_agent.sim.history import Violation
-from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
+from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request
 from pyconsul_agent.sim.world import World
 from tests.support.checkers.changes import Replica, Row, States, check_forgotten, check_refused
 
@@ -99,14 +99,14 @@ class JournalRun:
             raise Violation(f"an agent logged a defect: {self._cluster.complaints[0]}")
         await self._cluster.stop()
 
-    async def _ask(self, method: str, path: str, body: Any = b"", node: Node | None = None) -> Answer:
+    async def _ask(self, method: str, path: str, body: Any = b"", node: Node | None = None) -> HTTPResponse:
         """Send a request to `node` or a random agent. The status is 0 if there is no response."""
         node = node or self._rng.choice(list(self._cluster.nodes.values()))
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         try:
             return await request(self._net, (node.ip, HTTP_PORT), method, path, data, timeout_s=4.0)
         except NoAnswer:
-            return Answer(0, {}, b"")
+            return HTTPResponse(0, {}, b"")
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -176,7 +176,7 @@ class JournalRun:
 
     # --- endings ------------------------------------------------------------------------------------------------------
 
-    async def _surely(self, method: str, path: str, body: bytes = b"", node: Node | None = None) -> Answer:
+    async def _surely(self, method: str, path: str, body: bytes = b"", node: Node | None = None) -> HTTPResponse:
         for _ in range(int(CATCH_UP_S)):
             if (answer := await self._ask(method, path, body, node or self._cluster.leader)).status in (200, 410):
                 return answer

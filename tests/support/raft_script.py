@@ -328,14 +328,14 @@ class Script:
             for entry in ready.committed:
                 node.machine.apply(entry)
                 if self.judge is not None:
-                    self.judge.applied(node, entry)
+                    self.judge.check_applied(node, entry)
                 self.say(node, f"= {entry_text(entry)}")
             for answer in ready.answers:
                 self.say(node, answer_text(answer))
             if ready.must_sync:
                 node.storing = ready
         if self.judge is not None:
-            self.judge.looked(node, self.now)
+            self.judge.check_node(node, self.now)
 
     def _store(self, node: Node) -> None:
         ready, raft = node.storing, node.raft
@@ -344,7 +344,7 @@ class Script:
         received = node.streams.pop(ready.install.token) if ready.install else None
         node.disk.store(ready, received)
         if self.judge is not None:
-            self.judge.stored(ready.entries)
+            self.judge.check_stored(ready.entries)
         self.say(node, f"# {storage_text(ready)}")
         done = CompletedWork(stable_index=node.disk.last)
         if received is not None:
@@ -361,7 +361,7 @@ class Script:
 
     def _leave(self, node: Node, effect: Outgoing) -> None:
         if self.judge is not None:
-            self.judge.left(node, effect)
+            self.judge.check_sent(node, effect)
         if isinstance(effect, Reply):
             asker, life, sequence, _ = node.tokens.pop(effect.token)
             node.streams.pop(effect.token, None)

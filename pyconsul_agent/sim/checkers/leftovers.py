@@ -12,7 +12,7 @@ def check(world: World) -> None:
     left = world.leftovers()
     for timer in world.loop.pending_timers():
         owner: Owner | None = timer._context.get(OWNER)  # type: ignore[attr-defined]
-        if owner is not None and any(process.ended_well(owner) for process in world.processes):
+        if owner is not None and any(process.exited_cleanly(owner) for process in world.processes):
             left.append(f"{owner.name}: timer {timer!r}")
     if left:
         raise Violation("I16 leftovers:\n" + "\n".join(left))

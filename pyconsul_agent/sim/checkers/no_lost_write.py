@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.sim.history import Applied, AppliedLog, History, Operation, Violation
+from pyconsul_agent.sim.history import AppliedEntry, AppliedLog, History, Operation, Violation
 
 VERBS = {"put": "set", "cas": "cas", "acquire": "lock", "release": "unlock"}
 
 
 def check(history: History, truth: AppliedLog) -> None:
     """Raise Violation if a write was lost, applied twice, or applied despite being rejected."""
-    written: dict[str, list[Applied]] = {}
+    written: dict[str, list[AppliedEntry]] = {}
     for _, applied, request in truth.key_writes():
         if request.op in VERBS.values():
             written.setdefault((request.dir_ent.value or b"").decode("utf-8", "replace"), []).append(applied)
@@ -19,7 +19,7 @@ def check(history: History, truth: AppliedLog) -> None:
     _check_deletes(history, truth)
 
 
-def _check_write(operation: Operation, found: list[Applied]) -> None:
+def _check_write(operation: Operation, found: list[AppliedEntry]) -> None:
     if len(found) > 1:
         raise Violation(f"I10 applied twice: {operation} at {[each.index for each in found]}")
     done = [each for each in found if each.result not in (False, None) or operation.f == "put"]

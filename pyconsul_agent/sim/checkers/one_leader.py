@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.sim.history import Violation
 
 
-class OneLeader:
+class SingleLeaderChecker:
     """Records which server was elected in each term."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.structs.raft import LogEntry
 
 
-class SameSequence:
+class ApplyOrderChecker:
     """Compares each applied entry and its result with those of the first server to apply that index."""
 
     def __init__(self) -> None:

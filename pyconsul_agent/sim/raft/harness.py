@@ -55,7 +55,7 @@ class FaultRates(Record, kw_only=True):
     writes: float = 20.0
 
 
-FAIR = FaultRates()
+DEFAULT_FAULT_RATES = FaultRates()
 
 
 START_S = 100.0
@@ -74,7 +74,7 @@ class Simulation:
         *,
         size: int = 4,
         voters: int = 3,
-        weather: FaultRates = FAIR,
+        weather: FaultRates = DEFAULT_FAULT_RATES,
         config: RaftConfig | None = None,
     ) -> None:
         self.rng = random.Random(seed)  # noqa: S311
@@ -171,13 +171,13 @@ class Simulation:
                     entry.index,
                 )
                 node.machine.apply(entry)
-                self.judge.applied(node, entry)
+                self.judge.check_applied(node, entry)
             for answer in ready.answers:
                 self.answered(node, answer)
             if ready.must_sync:
                 node.storing = ready
                 self.at(self.rng.random() * self.weather.sync_s, self._syncer(node, node.life))
-        self.judge.looked(node, self.now)
+        self.judge.check_node(node, self.now)
         self.wake(node)
 
     def _syncer(self, node: Node, life: int) -> Callable[[], None]:
@@ -197,11 +197,11 @@ class Simulation:
         restored = node.disk.snapshot, node.disk.state
         node.disk.store(ready, received)
         if ready.settle and restored[0] is not None:
-            self.judge.settled(node, restored[0], restored[1])
+            self.judge.check_restore(node, restored[0], restored[1])
         if ready.revert:
             node.machine, node.seen = node.disk.state.copy(), (0, 0)
             done = CompletedWork(reverted=node.disk.initial())
-        self.judge.stored(ready.entries)
+        self.judge.check_stored(ready.entries)
         if received is not None:
             require(received.index > node.machine.index, "state machine goes backwards", node.id, received.index)
             node.machine = received.copy()
@@ -226,14 +226,14 @@ class Simulation:
             )
             self.judge.acknowledged = max(self.judge.acknowledged, answer.index)
             for other in self.nodes:
-                self.judge.leased(other, self.now)
+                self.judge.check_lease(other, self.now)
         elif what == "read":
             require(answer.index >= floor, "P2 stale verified read", node.id, answer.index, floor)
 
     # -- network ------------------------------------------------------------------------------------------------
     def leave(self, node: Node, effect: Outgoing) -> None:
         """Put a message on the wire."""
-        self.judge.left(node, effect)
+        self.judge.check_sent(node, effect)
         if isinstance(effect, Reply):
             asker, life, sequence, request = node.tokens.pop(effect.token)
             node.streams.pop(effect.token, None)
@@ -303,7 +303,7 @@ class Simulation:
             ready = node.storing
             received = node.streams.get(ready.install.token) if ready.install else None
             node.disk.store(ready, received)
-            self.judge.stored(ready.entries)
+            self.judge.check_stored(ready.entries)
         node.raft, node.storing = None, None
         node.life += 1
         for other in self.nodes:
@@ -491,7 +491,7 @@ class Simulation:
                 )
 
 
-def weather_of(seed: int) -> FaultRates:
+def fault_rates_for(seed: int) -> FaultRates:
     """Choose the fault rates for a seed."""
     rng = random.Random(f"weather {seed}")  # noqa: S311
     return FaultRates(
@@ -512,7 +512,7 @@ def run_seed(
     seed: int, seconds: float = 2.0, *, weather: FaultRates | None = None, config: RaftConfig | None = None
 ) -> Simulation:
     """Run one seed by injecting faults for `seconds` and then healing. Raises InvariantBroken."""
-    simulation = Simulation(seed, weather=weather or weather_of(seed), config=config)
+    simulation = Simulation(seed, weather=weather or fault_rates_for(seed), config=config)
     simulation.chaos(seconds)
     simulation.settle(2.5)
     return simulation

@@ -200,21 +200,21 @@ class InvariantChecker:
         self.committed = 0
         self.acknowledged = 0
 
-    def stored(self, entries: tuple[LogEntry, ...]) -> None:
+    def check_stored(self, entries: tuple[LogEntry, ...]) -> None:
         """Check that entries with the same index and term are identical (I2)."""
         for entry in entries:
             content = (entry.type, entry.data)
             known = self.entries.setdefault((entry.index, entry.term), content)
             require(known == content, "I2 log matching", entry.index, entry.term)
 
-    def applied(self, node: Node, entry: LogEntry) -> None:
+    def check_applied(self, node: Node, entry: LogEntry) -> None:
         """Check that state machines at the same index have the same state (I4)."""
         digest = self.digests.setdefault(node.machine.index, node.machine.digest)
         require(digest == node.machine.digest, "I4 state machines differ", node.id, node.machine.index)
         require(self.terms.setdefault(entry.index, entry.term) == entry.term, "I4 term differs", node.id, entry.index)
         self.committed = max(self.committed, entry.index)
 
-    def settled(self, node: Node, meta: SnapshotMeta, state: Machine) -> None:
+    def check_restore(self, node: Node, meta: SnapshotMeta, state: Machine) -> None:
         """Check that a committed snapshot restore agrees with what other servers have committed (I3 and I4)."""
         require(self.digests.setdefault(meta.index, state.digest) == state.digest, "I4 restored states differ", node.id)
         require(
@@ -225,7 +225,7 @@ class InvariantChecker:
         )
         self.committed = max(self.committed, meta.index)
 
-    def looked(self, node: Node, now: float) -> None:
+    def check_node(self, node: Node, now: float) -> None:
         """Check a server's current indexes, leadership, membership changes and lease (I1, I3, I5 and I8)."""
         raft = node.raft
         if raft is None:
@@ -243,9 +243,9 @@ class InvariantChecker:
         require(self.leaders[raft.term] == node.id, "I1 two leaders", raft.term, first, node.id)
         settled = raft.term_at(commit) == raft.term  # before that its commit index may just be behind
         require(raft.uncommitted_configurations <= 1 or not settled, "I8 two concurrent membership changes", node.id)
-        self.leased(node, now)
+        self.check_lease(node, now)
 
-    def leased(self, node: Node, now: float) -> None:
+    def check_lease(self, node: Node, now: float) -> None:
         """Check that a server with a valid read lease has every acknowledged write (P3)."""
         if node.raft is not None and node.raft.lease_valid(now):
             commit = node.raft.commit_index
@@ -258,7 +258,7 @@ class InvariantChecker:
             require(term == self.terms.get(index, term) or compacted, "I3 completeness", node.id, index, term)
             require(term is not None or compacted, "I3 entry missing", node.id, index)
 
-    def left(self, node: Node, effect: Outgoing) -> None:
+    def check_sent(self, node: Node, effect: Outgoing) -> None:
         """Check that any term, vote or data confirmed by an outgoing message is already on the sender's disk (I7)."""
         message, hard = effect.message, node.disk.hard
         term = getattr(message, "term", 0)

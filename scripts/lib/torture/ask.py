@@ -6,7 +6,7 @@ import asyncio
 import json
 from typing import Any
 
-from pyconsul_agent.sim.http_client import Answer as Parsed
+from pyconsul_agent.sim.http_client import HTTPResponse as Parsed
 from pyconsul_agent.sim.http_client import NoAnswer, encode, read_answer
 
 __all__ = ["Answer", "NoAnswer", "ask"]

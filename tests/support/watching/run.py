@@ -18,7 +18,7 @@ from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node, Unmet
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.history import Violation
-from pyconsul_agent.sim.http_client import Answer, NoAnswer, request
+from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request
 from pyconsul_agent.sim.loop import SimError
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.world import World
@@ -148,7 +148,7 @@ class WatchRun:
 
     # --- asking ---------------------------------------------------------------------------------------------------
 
-    async def _ask(self, agent: Node, line: str, body: Any = None, *, token: str | None = None) -> Answer:
+    async def _ask(self, agent: Node, line: str, body: Any = None, *, token: str | None = None) -> HTTPResponse:
         """Send a request. The status is 0 if there is no response."""
         method, path = line.split(" ")
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
@@ -158,7 +158,7 @@ class WatchRun:
                 self._net, (agent.ip, HTTP_PORT), method, path, data, timeout_s=2 * WAIT_S, token=secret
             )
         except NoAnswer as error:
-            return Answer(0, {}, str(error).encode())
+            return HTTPResponse(0, {}, str(error).encode())
 
     async def _made(self, line: str, body: Any) -> Any:
         answer = await self._ask(self._client, line, body)
@@ -171,7 +171,7 @@ class WatchRun:
         answer = await self._ask(agent or self._draw.choice(list(self._cluster.nodes.values())), *write)
         self._recent.append(f"{write[0]} {json.dumps(write[1])[:300]}: {answer.status}")
 
-    async def _read(self, watcher: Watcher, *parameters: str) -> Answer:
+    async def _read(self, watcher: Watcher, *parameters: str) -> HTTPResponse:
         query = "&".join(filter(None, parameters))
         separator = "" if not query else "&" if "?" in watcher.target else "?"
         return await self._ask(watcher.agent, f"GET {watcher.target}{separator}{query}", token=watcher.token)
@@ -252,7 +252,7 @@ class WatchRun:
         )
 
 
-def _version(answer: Answer) -> str:
+def _version(answer: HTTPResponse) -> str:
     """Return the blocking parameters for the next request, or an empty string if the response has none."""
     named = {}
     if (index := answer.headers.get("x-consul-index", "0")) != "0" and answer.status in (200, 404):
@@ -264,7 +264,7 @@ def _version(answer: Answer) -> str:
     return urlencode(named)
 
 
-def _shown(watcher: Watcher, answer: Answer, earlier: list[Any]) -> tuple[int, Any]:
+def _shown(watcher: Watcher, answer: HTTPResponse, earlier: list[Any]) -> tuple[int, Any]:
     """Return a watcher's data after a response. `earlier` contains the journal changes that it already had."""
     if answer.status != 200:
         return answer.status, []

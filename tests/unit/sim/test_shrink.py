@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyconsul_agent import simulate
 from pyconsul_agent.sim import run
 from pyconsul_agent.sim.raft import harness as raft_harness
-from pyconsul_agent.sim.shrink import TRIES_MAX, smallest
+from pyconsul_agent.sim.shrink import TRIES_MAX, minimal_failing_subset
 
 
 @given(st.integers(1, 40), st.sets(st.integers(0, 39), max_size=4))
@@ -19,11 +19,11 @@ def test_what_remains_is_just_what_the_failure_needs(count, needed):
         tried.append(kept)
         return needed <= set(kept)
 
-    assert set(smallest(count, fails)) == needed or len(tried) >= TRIES_MAX
+    assert set(minimal_failing_subset(count, fails)) == needed or len(tried) >= TRIES_MAX
 
 
 def test_failure_that_needs_no_fault_needs_one_run():
-    assert smallest(30, lambda kept: True) == ()
+    assert minimal_failing_subset(30, lambda kept: True) == ()
 
 
 def test_the_search_is_bounded():
@@ -33,7 +33,7 @@ def test_the_search_is_bounded():
         tried.append(kept)
         return len(kept) >= 299
 
-    smallest(300, fails)
+    minimal_failing_subset(300, fails)
     assert len(tried) <= TRIES_MAX + 300
 
 

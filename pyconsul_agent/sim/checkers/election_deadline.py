@@ -10,8 +10,8 @@ from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.structs.raft import Configuration
 
 
-class LeaderSoon:
-    """Detects a cluster that has a quorum but no leader. Call `look` periodically."""
+class ElectionDeadlineChecker:
+    """Detects a cluster that has a quorum but no leader. Call `check` periodically."""
 
     def __init__(self, cluster: Cluster, *, within_s: float) -> None:
         self._cluster = cluster
@@ -25,7 +25,7 @@ class LeaderSoon:
         self._there: list[str] = []
         self._since = 0.0
 
-    def look(self, now: float) -> None:
+    def check(self, now: float) -> None:
         """Raise Violation if the same quorum has been without a leader for too long."""
         self._learn()
         there = self._quorum()
