@@ -80,7 +80,7 @@ Handler = Callable[[Txn, bytes], Any]
 
 def _register(txn: Txn, body: bytes) -> None:
     request = read(txn, RegisterRequest, body)
-    if imports.peers_named(request):
+    if imports.referenced_peers(request):
         imports.register(txn, request)
     else:
         registration.register(txn, request)
@@ -219,10 +219,10 @@ def _intention(txn: Txn, body: bytes) -> None:
     row = request.intention or Intention()
     match request.op:
         case "create" | "update":
-            intention.refuse_if_moved(txn)
+            intention.check_not_migrated(txn)
             intention.put_row(txn, row)
         case "delete":
-            intention.refuse_if_moved(txn)
+            intention.check_not_migrated(txn)
             intention.delete_row(txn, row.id)
         case "delete-all":
             intention.delete_all_rows(txn)
@@ -346,10 +346,10 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     """Apply one command in `txn`, then commit or abort it. Return the result, or the error as a value."""
     try:
         result = handler(txn, body)
-        indexes.raise_outdated(txn)
+        indexes.bump_outdated_indexes(txn)
     except NotApplied as error:
         txn.undo()
-        dropped_data.note(txn, str(error))
+        dropped_data.record_loss(txn, str(error))
         result = error
     except (RPCError, DecodeError) as error:
         txn.abort()
@@ -365,9 +365,9 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
     if isinstance(result, transactions.Outcome) and result.errors:
         txn.abort()
         if result.commits_at_consul:
-            mixed_servers.keep(txn, mixed_servers.OVERLOOKED_CAS)
+            mixed_servers.store_differences(txn, mixed_servers.OVERLOOKED_CAS)
     else:
         txn.commit()
         if txn.splits:
-            mixed_servers.keep(txn, *txn.splits)
+            mixed_servers.store_differences(txn, *txn.splits)
     return result

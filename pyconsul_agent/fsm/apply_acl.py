@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.unknown import read
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.acl import TokenRules
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.structs.acl_commands import (
@@ -36,16 +36,16 @@ def _legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
     request = read(txn, ACLRequest, body)
     match request.op:
         case "set" | "force-set":
-            acl.put_token(txn, acl.token_of(request.acl), LEGACY)
+            acl.put_token(txn, acl.from_legacy_token(request.acl), LEGACY)
             return request.acl.id
         case "delete":
             acl.delete_token_by_secret(txn, request.acl.id)
             return None
         case "bootstrap-init":
-            return txn.tables.index.get(raw(acl.BOOTSTRAP)) is None
+            return txn.tables.index.get(exact_key(acl.BOOTSTRAP)) is None
         case "bootstrap-now":
-            acl.bootstrap(txn, acl.token_of(request.acl), 0, LEGACY)
-            return acl.legacy_of(txn.tables.acl_tokens.rows[raw(request.acl.id)])
+            acl.bootstrap(txn, acl.from_legacy_token(request.acl), 0, LEGACY)
+            return acl.to_legacy_token(txn.tables.acl_tokens.rows[exact_key(request.acl.id)])
     raise RPCError(f"Invalid ACL operation '{request.op}'")
 
 

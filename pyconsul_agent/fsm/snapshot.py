@@ -19,9 +19,9 @@ from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index
 from pyconsul_agent.state.imports import checks_of
 from pyconsul_agent.state.key_expiry import Expiry
 from pyconsul_agent.state.keys import SINGLETON, check_key, peer_index, peer_key, row_id, service_index, service_key
-from pyconsul_agent.state.registration import node_of
+from pyconsul_agent.state.registration import node_from_request
 from pyconsul_agent.state.schema import INDEX_TABLE, OpaqueRecord, ServiceRow, Tombstone
-from pyconsul_agent.state.store import Image, Store
+from pyconsul_agent.state.store import Store, StoreSnapshot
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import IMPORTED
 from pyconsul_agent.structs.base import converted, wire
@@ -81,14 +81,14 @@ class IndexEntry(Record, kw_only=True):
 # --- writing --------------------------------------------------------------------------------------------------
 
 
-def write(image: Image, chunks: dict[str, Any]) -> Iterator[bytes]:
+def write(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[bytes]:
     """Yield the stream for `image` one record at a time, in the same order as Consul 1.10."""
     yield pack({"LastIndex": image.last_index})
     for kind, body in _records(image, chunks):
         yield bytes([kind]) + body
 
 
-def _records(image: Image, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
+def _records(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
     for row in _sorted(image, "service-virtual-ips"):
         yield CommandType.SERVICE_VIRTUAL_IP, encode(row)
     for row in _sorted(image, "free-virtual-ips"):
@@ -149,20 +149,20 @@ def _with_expiry(row: DirEntry, expiry: Expiry | None) -> DirEntry:
     return converted(row, ExpiringEntry, expire_after=expiry.after, expire_left=expiry.left, expire_index=expiry.index)
 
 
-def _sorted(image: Image, table: str) -> Iterator[Any]:
+def _sorted(image: StoreSnapshot, table: str) -> Iterator[Any]:
     rows = image.rows[table]
     for key in image.order[table]:
         yield rows[key]
 
 
-def _opaque(image: Image, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]:
+def _opaque(image: StoreSnapshot, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]:
     for kind in kinds:
         for row in _sorted(image, "opaque"):
             if row.kind == kind:
                 yield kind, row.body
 
 
-def _registrations(image: Image, prefix: str = "") -> Iterator[RegisterRequest]:
+def _registrations(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterRequest]:
     """Yield the rows of the local catalog, or with the prefix `IMPORTED` those of cluster peers."""
     services: dict[bytes, list[ServiceRow]] = {}
     checks: dict[bytes, list[Any]] = {}
@@ -315,7 +315,7 @@ class _Loader:
             return
         name = request.node
         if (request.service is None and request.check is None) or self.tables.nodes.get(fold(name)) is None:
-            self.tables.nodes.put(fold(name), self._dated(node_of(request)))
+            self.tables.nodes.put(fold(name), self._dated(node_from_request(request)))
         if request.service is not None:
             row = ServiceRow(name, self._dated(request.service))
             self.tables.services.put(service_key(name, request.service.id), row)
@@ -326,7 +326,7 @@ class _Loader:
         tables, peer, name = self.tables, request.peer_name, request.node
         is_only_node = request.service is None and request.check is None
         if is_only_node or tables.imported_nodes.get(peer_key(peer, name)) is None:
-            tables.imported_nodes.put(peer_key(peer, name), self._dated(node_of(request)))
+            tables.imported_nodes.put(peer_key(peer, name), self._dated(node_from_request(request)))
         if request.service is not None:
             row = ServiceRow(name, self._dated(replace(request.service, peer_name=peer)))
             tables.imported_services.put(peer_key(peer, name, request.service.id), row)
@@ -348,7 +348,7 @@ class _Loader:
         self._derive()
         with self.store.begin(self.last_index) as txn:
             for name in sorted(self._lost):
-                dropped_data.note(txn, f"field {name}")
+                dropped_data.record_loss(txn, f"field {name}")
 
     def _spell_indexes(self) -> None:
         """Create an index entry for each capitalization of a service name. Consul stores only the latest spelling."""

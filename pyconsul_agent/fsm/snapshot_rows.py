@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import acl
-from pyconsul_agent.state.keys import SINGLETON, raw, row_id
+from pyconsul_agent.state.keys import SINGLETON, exact_key, row_id
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.acl import ACL, ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
@@ -22,7 +22,7 @@ def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any
     """
     match kind:
         case CommandType.ACL:
-            _token(tables, acl.token_of(build(ACL, value)))
+            _token(tables, acl.from_legacy_token(build(ACL, value)))
         case CommandType.ACL_TOKEN_SET:
             _token(tables, build(ACLToken, value))
         case CommandType.ACL_POLICY_SET:
@@ -39,10 +39,10 @@ def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any
             tables.acl_auth_methods.put(fold(method.name), method)
         case CommandType.CONNECT_CA:
             root = build(CARoot, value)
-            tables.ca_roots.put(raw(root.id), root)
+            tables.ca_roots.put(exact_key(root.id), root)
         case CommandType.CONNECT_CA_PROVIDER:
             state = build(CAConsulProviderState, value)
-            tables.ca_provider.put(raw(state.id), state)
+            tables.ca_provider.put(exact_key(state.id), state)
         case CommandType.CONNECT_CA_CONFIG:
             tables.ca_config.put(SINGLETON, build(CAConfiguration, value))
 
@@ -50,4 +50,4 @@ def load_record(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any
 def _token(tables: Tables, token: ACLToken) -> None:
     if token.hash is None:
         token = replace(token, hash=acl.token_hash(token))
-    tables.acl_tokens.put(raw(token.secret_id), token)
+    tables.acl_tokens.put(exact_key(token.secret_id), token)

@@ -28,7 +28,7 @@ def read(txn: Txn, form: type[T], body: bytes) -> T:
     for name in lost:
         if name.endswith(".PeerName"):  # without it, the command would change a local row of the same name
             raise NotApplied(f"commands with {name}")
-        dropped_data.note(txn, f"field {name}")
+        dropped_data.record_loss(txn, f"field {name}")
     return request
 
 

@@ -15,7 +15,7 @@ from pyconsul_agent.env.pacing import WakeQueue, run_paced
 from pyconsul_agent.record import MutableRecord, Record, fill
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.query_cache import QueryCache
-from pyconsul_agent.state.rights import RightsBasis, no_basis
+from pyconsul_agent.state.rights import RightsBasis, empty_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, seconds
@@ -105,7 +105,7 @@ class BlockingQueries:
         draw: random.Random,
         *,
         waits: QueryTimeLimits = USUAL_WAITS,
-        basis: Callable[[str], RightsBasis] = no_basis,
+        basis: Callable[[str], RightsBasis] = empty_basis,
         applied: Callable[[], int] = lambda: 0,
         caches_replies: bool = True,
     ) -> None:
@@ -233,7 +233,7 @@ class BlockingQueries:
         """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
         with self._store.watchers.journal() as commits:
             reply = await run_paced(steps)
-        return reply, any(changes.meets(watch) for changes in commits)
+        return reply, any(changes.touches(watch) for changes in commits)
 
     def finish(self, reply: ReplyT) -> ReplyT:
         """Fill in the metadata of a reply that is not shared yet: an index of at least 1, and the leader's status."""

@@ -190,7 +190,7 @@ class ServerDelegate(LanMember):
     def watch_catalog(self, changed: Callable[[], None]) -> None:
         """Call `changed` whenever nodes, services, checks or token permissions change, or the state is replaced."""
         watch = WatchSet()
-        for table in (NODES, SERVICES, CHECKS, *acl.DECIDING):
+        for table in (NODES, SERVICES, CHECKS, *acl.AUTHORIZATION_TABLES):
             watch.table(table)
         self._store.watchers.register(watch, changed)
 

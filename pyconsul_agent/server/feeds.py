@@ -312,7 +312,7 @@ class Feeds:
         """Provide an up-to-date feed and a reader positioned at its end. Raises TooManyFeeds."""
         if self._watcher is None and rights is not MANAGE:
             watch = WatchSet()
-            for table in acl.DECIDING:
+            for table in acl.AUTHORIZATION_TABLES:
                 watch.table(table)
             self._watcher = self._store.watchers.register(watch, self._wake)
         key = (topic, name, rights, peer)

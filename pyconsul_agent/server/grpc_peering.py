@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Metadata, UnaryMethod
 from pyconsul_agent.server.peering.acceptor import exchange_secret
 from pyconsul_agent.server.protocols import RemoteCaller
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.peering import IndexedMessages, PeeringRequest
@@ -63,7 +63,7 @@ async def _write(
     method: Method[PeeringRequest, Any], form: Message[PeeringRequest], call: RemoteCaller, body: bytes, asked: Metadata
 ) -> Reply:
     result = await _call(call, method, replace(form.decode(body), token=asked.get("x-consul-token", "")))
-    return bytes_field(1, raw(result)) if isinstance(result, str) else b"", {}
+    return bytes_field(1, exact_key(result)) if isinstance(result, str) else b"", {}
 
 
 async def _read(call: RemoteCaller, method: Method[Any, ReplyT], asked: Metadata, **more: Any) -> ReplyT:

@@ -17,7 +17,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds
-from pyconsul_agent.state.rights import basis_of
+from pyconsul_agent.state.rights import rights_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
@@ -86,7 +86,7 @@ class Subscriptions:
 
     async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
         # A position from before the token's last change was read with other permissions, and cannot be resumed.
-        changed_at = basis_of(self._store, effective_secret(request.token)).changed_at
+        changed_at = rights_basis(self._store, effective_secret(request.token)).changed_at
         if request.index < max(1, changed_at) or not reader.resume(request.index):
             index, messages = await run_paced(feed.snapshot())
             if request.index:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import Table, fold
@@ -33,7 +33,7 @@ from pyconsul_agent.structs.base import converted
 from pyconsul_agent.wire.go.gotypes import quote
 
 TOKENS, POLICIES, ROLES = "acl-tokens", "acl-policies", "acl-roles"
-DECIDING = (TOKENS, POLICIES, ROLES)
+AUTHORIZATION_TABLES = (TOKENS, POLICIES, ROLES)
 """The tables that determine a token's permissions."""
 BINDING_RULES, AUTH_METHODS = "acl-binding-rules", "acl-auth-methods"
 BOOTSTRAP = "acl-token-bootstrap"
@@ -58,7 +58,7 @@ USUAL_RULES = TokenRules()
 
 def bootstrap(txn: Txn, token: ACLToken, reset_index: int, rules: TokenRules = USUAL_RULES) -> None:
     """Store the initial management token. A repeated bootstrap must give the index of the previous one."""
-    known = txn.tables.index.get(raw(BOOTSTRAP))
+    known = txn.tables.index.get(exact_key(BOOTSTRAP))
     if known is not None and reset_index == 0:
         raise RPCError(BOOTSTRAP_OVER)
     if known is not None and reset_index != known:
@@ -78,7 +78,7 @@ def put_token(txn: Txn, token: ACLToken, rules: TokenRules) -> None:
         raise RPCError("Missing ACL Token AccessorID")
     if rules.from_replication and token.local:
         raise RPCError("Cannot replicate local tokens")
-    existing = txn.tables.acl_tokens.get(raw(token.secret_id))
+    existing = txn.tables.acl_tokens.get(exact_key(token.secret_id))
     if rules.compare and (existing.modify_index if existing is not None else 0) != token.modify_index:
         return
     if rules.legacy and existing is not None:
@@ -89,7 +89,7 @@ def put_token(txn: Txn, token: ACLToken, rules: TokenRules) -> None:
     if existing is not None and existing.accessor_id and token.accessor_id != existing.accessor_id:
         raise RPCError("The ACL Token AccessorID field is immutable")
     digest = token_hash(token) if token.hash is None else token.hash
-    put_indexed(txn, txn.tables.acl_tokens, raw(token.secret_id), token, hash=digest)
+    put_indexed(txn, txn.tables.acl_tokens, exact_key(token.secret_id), token, hash=digest)
     txn.raise_index(TOKENS)
 
 
@@ -162,7 +162,7 @@ def delete_token(txn: Txn, accessor_id: str) -> None:
 
 def delete_token_by_secret(txn: Txn, secret_id: str) -> None:
     """Delete a token by its secret, as the pre-1.4 API does."""
-    token = txn.tables.acl_tokens.get(raw(secret_id))
+    token = txn.tables.acl_tokens.get(exact_key(secret_id))
     if token is not None:
         _remove_token(txn, token)
 
@@ -170,17 +170,17 @@ def delete_token_by_secret(txn: Txn, secret_id: str) -> None:
 def _remove_token(txn: Txn, token: ACLToken) -> None:
     if token.accessor_id == ANONYMOUS_ID:
         raise RPCError("Deletion of the builtin anonymous token is not permitted")
-    txn.delete(txn.tables.acl_tokens, raw(token.secret_id))
+    txn.delete(txn.tables.acl_tokens, exact_key(token.secret_id))
     txn.set_index(TOKENS)
 
 
-def token_of(old: ACL) -> ACLToken:
+def from_legacy_token(old: ACL) -> ACLToken:
     """Convert a pre-1.4 token to the current form."""
     token = converted(old, ACLToken, secret_id=old.id, description=old.name)
     return replace(token, hash=token_hash(token))
 
 
-def legacy_of(token: ACLToken) -> ACL:
+def to_legacy_token(token: ACLToken) -> ACL:
     """Convert a token to the pre-1.4 form."""
     return converted(token, ACL, id=token.secret_id, name=token.description)
 
@@ -216,7 +216,7 @@ def _identity_parts(owner: ACLToken | ACLRole) -> list[str]:
 
 
 def _hash(parts: list[str]) -> bytes:
-    return hashlib.blake2b(b"".join(map(raw, parts)), digest_size=32).digest()
+    return hashlib.blake2b(b"".join(map(exact_key, parts)), digest_size=32).digest()
 
 
 # --- policies and roles -----------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import TypeVar
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.acl import AUTH_METHODS, BINDING_RULES, BOOTSTRAP, POLICIES, ROLES, TOKENS
-from pyconsul_agent.state.keys import raw, row_id, uuid_key
+from pyconsul_agent.state.keys import exact_key, row_id, uuid_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.state.watch import WatchSet
@@ -33,7 +33,7 @@ LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink
 
 def token_by_secret(store: Store, watch: WatchSet, secret_id: str) -> tuple[int, ACLToken | None]:
     """Look up a token by its secret."""
-    return _token(store, watch, store.tables.acl_tokens.get(raw(secret_id)))
+    return _token(store, watch, store.tables.acl_tokens.get(exact_key(secret_id)))
 
 
 def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[int, ACLToken | None]:

@@ -12,7 +12,7 @@ from typing import Any
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry
-from pyconsul_agent.state.discovery_chain import Evaluation, compile_chain
+from pyconsul_agent.state.discovery_chain import CompileRequest, compile_chain
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.api_gateway_rules import hosts_of, names_listener, services_of
 from pyconsul_agent.structs.base import GoTime
@@ -167,7 +167,7 @@ def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chain
     """
     for name in names:
         if name not in chains:
-            asked = Evaluation(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
+            asked = CompileRequest(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
             try:
                 chains[name] = compile_chain(asked, config_entry.chain_entries(tables, name)[0])
             except RPCError as error:

@@ -7,9 +7,9 @@ from functools import partial
 from typing import TypeVar
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, protocol_of
+from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, service_protocol
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
-from pyconsul_agent.state.keys import node_prefix, raw
+from pyconsul_agent.state.keys import exact_key, node_prefix
 from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
@@ -145,7 +145,7 @@ def instances(
     watch.lookup(SERVICES, by, fold(name))
     rows = yield from store.tables.services.lookup_in_steps(by, fold(name))
     if connect:
-        floor, gateways = behind_gateways(store, watch, name, TERMINATING_GATEWAY)
+        floor, gateways = gateway_instances(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
     hidden = [each for each in store.hidden_services if connect or fold(each) == fold(name)]
     indexes = _service_indexes(rows) + [f"service.{each}" for each in hidden]
@@ -153,7 +153,7 @@ def instances(
         own = _service_indexes(store.tables.services.lookup("name", fold(name)))
         return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []
     for entry in indexes:
-        watch.row(INDEX, raw(entry))
+        watch.row(INDEX, exact_key(entry))
     return max(floor, store.index(*indexes)), rows
 
 
@@ -171,7 +171,7 @@ def _service_indexes(rows: Iterable[ServiceRow]) -> list[str]:
     return [f"service.{name}" for name in sorted({row.service.service for row in rows})]
 
 
-def behind_gateways(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[int, list[ServiceRow]]:
+def gateway_instances(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[int, list[ServiceRow]]:
     """Return the instances of the gateways of one kind that route to a service.
 
     The index is the highest of the mappings and the gateways. It does not decrease when a gateway is removed.
@@ -191,7 +191,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     """List the services behind a gateway, or behind all gateways if none is named. Wildcards are expanded."""
     watch.table(GATEWAY_SERVICES)
     watch.table(CONFIG_ENTRIES)
-    watch.row(INDEX, raw(GATEWAY_SERVICES))
+    watch.row(INDEX, exact_key(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
     index, found = store.index(GATEWAY_SERVICES), []
     kinds_since = enabled_at(store.tables, VIRTUAL_IPS)
@@ -202,7 +202,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
         if row.gateway_kind == INGRESS_GATEWAY and row.from_wildcard:
             # A wildcard covers only the services whose protocol matches its listener's.
             index = max(index, store.index(CONFIG_ENTRIES))
-            if protocol_of(store.tables, row.service.name) != row.protocol:
+            if service_protocol(store.tables, row.service.name) != row.protocol:
                 continue
         # The link was written before links stored their kind.
         is_unmarked = not kinds_since or row.modify_index < kinds_since
@@ -214,10 +214,12 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
 
 def _is_destination(store: Store, name: str) -> bool:
     """Return whether a service has a `Destination` in its defaults and no instances."""
-    return has_destination(defaults_of(store.tables, name)) and not store.tables.services.lookup("name", fold(name))
+    return has_destination(service_defaults(store.tables, name)) and not store.tables.services.lookup(
+        "name", fold(name)
+    )
 
 
-def defaults_of(tables: Tables, name: str) -> ConfigEntry | None:
+def service_defaults(tables: Tables, name: str) -> ConfigEntry | None:
     """Return the service-defaults entry of a service, or None."""
     return tables.config_entries.get(entry_key(SERVICE_DEFAULTS, name))
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from itertools import islice
 
 from pyconsul_agent.state.table import SEPARATOR
-from pyconsul_agent.state.watch import Touch
+from pyconsul_agent.state.watch import ChangedKey
 
 CHANGES_MAX = 4096
 _KEYED_BY_NODE = frozenset({"nodes", "services", "checks"})
@@ -27,7 +27,7 @@ class ChangedNodes:
         self._latest: deque[bytes] = deque(maxlen=CHANGES_MAX)
         """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 
-    def note(self, touched: Iterable[Touch]) -> None:
+    def record_commit(self, touched: Iterable[ChangedKey]) -> None:
         """Record the nodes that a commit touched."""
         nodes = {node_of(key) for table, key in touched if table in _KEYED_BY_NODE}
         self._latest.extendleft(nodes)

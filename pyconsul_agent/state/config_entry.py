@@ -8,11 +8,11 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, virtual_ip
-from pyconsul_agent.state.config_errors import several
+from pyconsul_agent.state.config_errors import combine_problems
 from pyconsul_agent.state.connect_ca import TRUST_DOMAIN
 from pyconsul_agent.state.discovery_chain import (
     ChainEntries,
-    Evaluation,
+    CompileRequest,
     compile_chain,
     is_http_like,
     key,
@@ -119,17 +119,17 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
 
 def _note_spelling(txn: Txn, entry: ConfigEntry) -> None:
     if mixed_servers.other_spelling(txn.tables, entry):
-        mixed_servers.keep(txn, mixed_servers.MISSPELLED_ENTRY)
+        mixed_servers.store_differences(txn, mixed_servers.MISSPELLED_ENTRY)
 
 
-def for_log(entry: ConfigEntry) -> ConfigEntry:
+def to_log_form(entry: ConfigEntry) -> ConfigEntry:
     """Return the entry as a leader proposes it. Without `Protocol`, Consul 1.16 validates proxy-defaults as `tcp`."""
     if isinstance(entry, ProxyConfigEntry):
         return replace(entry, logged_protocol=proxy_protocol(entry) or None)
     return entry
 
 
-def as_stored(entry: EntryT) -> EntryT:
+def to_stored_form(entry: EntryT) -> EntryT:
     """Return the entry without the fields that exist only in the log."""
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         return replace(entry, logged_protocol=None)
@@ -154,9 +154,9 @@ def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
     return cast(EntryT, replace(cast(Any, entry), status=source.status))
 
 
-def content(entry: EntryT) -> EntryT:
+def without_local_fields(entry: EntryT) -> EntryT:
     """Return the entry without its datacenter-local fields: indexes, hash and status."""
-    return with_status_of(replace(as_stored(entry), create_index=0, modify_index=0, hash=0), None)
+    return with_status_of(replace(to_stored_form(entry), create_index=0, modify_index=0, hash=0), None)
 
 
 def insert(txn: Txn, entry: ConfigEntry) -> None:
@@ -170,12 +170,12 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
         not isinstance(existing, TerminatingGatewayConfigEntry) or existing.services != entry.services
     ):
         gateway.link_gateway(txn, entry.name, TERMINATING_GATEWAY, gateway.terminating_links(entry))
-    txn.put(txn.tables.config_entries, row_key, as_stored(entry))
+    txn.put(txn.tables.config_entries, row_key, to_stored_form(entry))
     txn.raise_index(CONFIG_ENTRIES)
     if has_destination(entry):
         gateway.destination_changed(txn, name_of(entry))
     elif has_destination(existing):  # compat: an explicitly listed link keeps its `ServiceKind`
-        gateway.cover(txn, name_of(entry))
+        gateway.update_wildcard_links(txn, name_of(entry))
 
 
 def has_destination(entry: ConfigEntry | None) -> bool:
@@ -266,7 +266,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     for service in sorted(concerned.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
         chain = compile_chain(
-            Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
+            CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
         )
         if service in exported:
             _check_exportable(service, entries)
@@ -284,7 +284,9 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
     table = tables.config_entries
     if isinstance(entry, ServiceIntentionsConfigEntry) and (named := jwt_providers(entry)):
         if missing := sorted(named - {name_of(each) for each in _of_kind(tables, JWT_PROVIDER)}):
-            raise several([f"Referenced JWT Provider does not exist. Provider Name: {each}" for each in missing])
+            raise combine_problems(
+                [f"Referenced JWT Provider does not exist. Provider Name: {each}" for each in missing]
+            )
     elif kind == JWT_PROVIDER and entry is None:
         provider = name_of(table.rows[entry_key(kind, name)])
         for each in _of_kind(tables, SERVICE_INTENTIONS):
@@ -312,7 +314,7 @@ def _exported(tables: Tables, exports: ConfigEntry | None, overrides: Overrides 
         return []
     from pyconsul_agent.state import config_exports
 
-    return config_exports.exported(tables, exports, overrides or {})
+    return config_exports.exported_services(tables, exports, overrides or {})
 
 
 def _check_exportable(service: str, entries: ChainEntries) -> None:
@@ -324,7 +326,7 @@ def _check_exportable(service: str, entries: ChainEntries) -> None:
 def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> None:
     from pyconsul_agent.state import config_exports
 
-    asked = Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
+    asked = CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
     config_exports.check_targets(compile_chain(asked, chain_entries(tables, service)[0]), compile_chain(asked, entries))
 
 
@@ -462,7 +464,7 @@ def _follow(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[st
             waiting += [(key(other), other) for other in sorted(related_services(entry))]
 
 
-def discovery_chain(store: Store, watch: WatchSet, asked: Evaluation) -> tuple[int, CompiledDiscoveryChain]:
+def discovery_chain(store: Store, watch: WatchSet, asked: CompileRequest) -> tuple[int, CompiledDiscoveryChain]:
     """Compile the discovery chain of a service. Raises RPCError."""
     entries, looked_at = chain_entries(store.tables, asked.service)
     for row_key in looked_at:
@@ -478,11 +480,11 @@ def discovery_chain(store: Store, watch: WatchSet, asked: Evaluation) -> tuple[i
     return max(index, assigned), chain
 
 
-def protocol_of(tables: Tables, service: str) -> str:
+def service_protocol(tables: Tables, service: str) -> str:
     """Return a service's protocol, based only on its service-defaults and the proxy-defaults."""
     reader = _Reader(tables, {})
     entries = ChainEntries(proxy=reader.get(PROXY_DEFAULTS, PROXY_GLOBAL, ProxyConfigEntry))
     defaults = reader.get(SERVICE_DEFAULTS, service, ServiceConfigEntry)
     if defaults is not None:
         entries.services[key(service)] = defaults
-    return compile_chain(Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN), entries).protocol
+    return compile_chain(CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN), entries).protocol

@@ -15,7 +15,7 @@ HOST_MAX = 255
 HTTP_METHODS = frozenset(["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONNECT", "OPTIONS", "TRACE"])
 
 
-def several(problems: list[str]) -> RPCError:
+def combine_problems(problems: list[str]) -> RPCError:
     """Combine several problems into one error, in Consul's format."""
     return RPCError(multi_error(problems))
 

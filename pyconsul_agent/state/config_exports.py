@@ -20,7 +20,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 CHAIN_KINDS = (kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOLVER)
 
 
-def exported(
+def exported_services(
     tables: Tables, exports: kinds.ConfigEntry, overrides: Mapping[bytes, kinds.ConfigEntry | None]
 ) -> list[str]:
     """Return the exported services.

@@ -23,13 +23,16 @@ from pyconsul_agent.structs.slices import Steps, mapped
 UPSERT, DELETE = "upsert", "delete"
 Write = tuple[str, ConfigEntry]
 Entries = dict[bytes, ConfigEntry]
-"""Entries by table key, in the form that `config_entry.content` returns."""
-DEPENDENT = (kinds.INGRESS_GATEWAY, kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOLVER)
+"""Entries by table key, in the form that `config_entry.without_local_fields` returns."""
+DEPENDENT_KINDS = (kinds.INGRESS_GATEWAY, kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOLVER)
 
 
 def by_key(entries: Iterable[ConfigEntry]) -> Entries:
     """Return the entries by key, in a form that can be compared across datacenters."""
-    return {config_entry.entry_key(kind_of(each), name_of(each)): config_entry.content(each) for each in entries}
+    return {
+        config_entry.entry_key(kind_of(each), name_of(each)): config_entry.without_local_fields(each)
+        for each in entries
+    }
 
 
 def differences(here: Entries, there: Entries) -> list[Write]:
@@ -38,7 +41,7 @@ def differences(here: Entries, there: Entries) -> list[Write]:
     return changed + [(DELETE, entry) for key, entry in here.items() if key not in there]
 
 
-def detour(here: Entries, there: Entries) -> Steps[list[Write]]:
+def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
     names = _connected(differences(here, there), [*here.values(), *there.values()])
     concerned = [each for each in here.values() if name_of(each) in names]
@@ -74,7 +77,7 @@ def _taken_out(entry: ConfigEntry) -> list[Write]:
     """Return the writes that temporarily remove an entry. Intentions stay, with their L7 sources set to deny."""
     if isinstance(entry, ServiceIntentionsConfigEntry):
         return [(UPSERT, replace(entry, sources=tuple(map(_without_permissions, entry.sources or ()))))]
-    return _bare(entry) + [(DELETE, entry)] * (kind_of(entry) in DEPENDENT)
+    return _bare(entry) + [(DELETE, entry)] * (kind_of(entry) in DEPENDENT_KINDS)
 
 
 def _without_permissions(source: SourceIntention) -> SourceIntention:

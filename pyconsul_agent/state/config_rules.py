@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.config_errors import is_domain_name, meta_problems, methods_problem, several
+from pyconsul_agent.state.config_errors import combine_problems, is_domain_name, meta_problems, methods_problem
 from pyconsul_agent.state.entry_rules import EntryRules, rules_of
 from pyconsul_agent.state.intention_rules import normalized_intentions, validate_intentions
 from pyconsul_agent.structs.base import Float32
@@ -44,29 +44,29 @@ EntryT = TypeVar("EntryT", bound=ConfigEntry)
 
 WEIGHT_SUM = 100 * 100
 LISTENER_PROTOCOLS = frozenset(["tcp", "http", "http2", "grpc"])
-BALANCING = frozenset(["", "random", "round_robin", "least_request", "ring_hash", "maglev"])
+LOAD_BALANCER_POLICIES = frozenset(["", "random", "round_robin", "least_request", "ring_hash", "maglev"])
 HASH_BASED = frozenset(["ring_hash", "maglev"])
 HASH_FIELDS = frozenset(["header", "cookie", "query_parameter"])
 SUBSET_LENGTH_MAX = 63
 _SUBSET = patterns.pattern(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 
 
-def checked(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
+def validate_entry(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
     """Normalize and validate an entry, and return it. Raises RPCError if it is invalid."""
-    from pyconsul_agent.state import config_rules_later
+    from pyconsul_agent.state import config_rules_fields
 
     if presented.strict_entry_validation:
-        config_rules_later.validate_strictly(entry)
+        config_rules_fields.validate_strictly(entry)
     kind = kind_of(entry)
     if kind not in KINDS or not KINDS[kind].written_by_users:
         raise RPCError(f"invalid config entry kind: {kind}")
-    entry = normalized(entry)
+    entry = normalize_entry(entry)
     for rules in rules_of(kind):
         rules.check(entry, presented)
     return entry
 
 
-def normalized(entry: EntryT) -> EntryT:
+def normalize_entry(entry: EntryT) -> EntryT:
     """Return the entry with its defaults filled in and its spelling normalized."""
     kind = kind_of(entry)
     result: Any = entry
@@ -109,7 +109,7 @@ def _validate_service(entry: ServiceConfigEntry) -> None:
     if upstreams is not None and upstreams.defaults is not None and upstreams.defaults.name:
         problems.append("error in upstream defaults: Name must be empty")
     if problems:
-        raise several(problems)
+        raise combine_problems(problems)
 
 
 def _normalized_proxy(entry: ProxyConfigEntry) -> ProxyConfigEntry:
@@ -118,7 +118,7 @@ def _normalized_proxy(entry: ProxyConfigEntry) -> ProxyConfigEntry:
 
 def _validate_meta(entry: Any) -> None:
     if problems := meta_problems(entry.meta):
-        raise several(problems)
+        raise combine_problems(problems)
 
 
 # --- the discovery chain ----------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def _validate_match(where: str, match: ServiceRouteHTTPMatch) -> None:
         raise RPCError(problem)
 
 
-def single(value: float) -> Float32:
+def to_float32(value: float) -> Float32:
     """Round a number to single precision."""
     try:
         return Float32(struct.unpack("<f", struct.pack("<f", value))[0])
@@ -187,7 +187,7 @@ def single(value: float) -> Float32:
 
 def scaled_weight(weight: float) -> int:
     """Convert a percentage to hundredths of a percent, rounding halves away from zero."""
-    scaled = single(single(weight) * 100.0)
+    scaled = to_float32(to_float32(weight) * 100.0)
     if not math.isfinite(scaled):
         return 0
     return int(math.copysign(math.floor(abs(scaled) + 0.5), scaled))
@@ -195,7 +195,7 @@ def scaled_weight(weight: float) -> int:
 
 def normalized_weight(weight: float) -> Float32:
     """Round a percentage to two decimal places."""
-    return single(single(scaled_weight(weight)) / 100.0)
+    return to_float32(to_float32(scaled_weight(weight)) / 100.0)
 
 
 def _normalized_splitter(entry: ServiceSplitterConfigEntry) -> ServiceSplitterConfigEntry:
@@ -220,7 +220,7 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) 
         found.add(key)
     total = sum(scaled_weight(split.weight) for split in entry.splits)
     if total != WEIGHT_SUM:
-        raise RPCError(f"the sum of all split weights must be 100, not {single(single(total) / 100):f}")
+        raise RPCError(f"the sum of all split weights must be 100, not {to_float32(to_float32(total) / 100):f}")
 
 
 def _validate_resolver(entry: ServiceResolverConfigEntry) -> None:
@@ -294,7 +294,7 @@ def _validate_failover(entry: ServiceResolverConfigEntry, subset: str, failover:
 
 def _validate_balancer(balancer: LoadBalancer) -> None:
     policy = balancer.policy
-    if policy not in BALANCING:
+    if policy not in LOAD_BALANCER_POLICIES:
         raise RPCError(f"Bad LoadBalancer policy: {quote(policy)} is not supported")
     for name, given, wanted in (
         ("RingHashConfig", balancer.ring_hash_config, "ring_hash"),

@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_errors import HTTP_METHODS, is_domain_name, meta_problems
-from pyconsul_agent.state.config_rules_later import PORT_MAX, Problems, tls_problems, together
+from pyconsul_agent.state.config_rules_fields import PORT_MAX, Problems, join_problems, tls_problems
 from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_api_gateway as api
 from pyconsul_agent.structs import config_jwt as jwt
@@ -75,7 +75,7 @@ def with_meta_and_name(problems: Callable[[Any], Problems]) -> Callable[[Any], P
     """Extend a kind's rules with the checks shared by all newer kinds, in the order that Consul applies them."""
 
     def all_problems(entry: Any) -> Problems:
-        yield from together(iter(meta_problems(entry.meta)))
+        yield from join_problems(iter(meta_problems(entry.meta)))
         yield from problems(entry)
         if not entry.name:
             yield "Name is required"
@@ -235,7 +235,7 @@ def _provider(entry: jwt.JWTProviderConfigEntry) -> Problems:
         yield "must specify exactly one of String or filename for local keyset"
     elif keys.local is not None and base64_problem(keys.local.jwks):
         yield "JWKS must be valid base64 encoded string"
-    yield from together(_locations(entry.locations or ()))
+    yield from join_problems(_locations(entry.locations or ()))
     if entry.forwarding is not None and not entry.forwarding.header_name:
         yield "Header name required for forwarding config"
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.keys import SINGLETON, raw
+from pyconsul_agent.state.keys import SINGLETON, exact_key
 from pyconsul_agent.state.rows import delete_known, put_indexed
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.watch import WatchSet
@@ -63,29 +63,29 @@ def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
     for row_key in known:
         txn.delete(txn.tables.ca_roots, row_key)
     for root in wanted:
-        existing = known.get(raw(root.id))
+        existing = known.get(exact_key(root.id))
         created = existing.create_index if existing is not None else txn.index
-        txn.put(txn.tables.ca_roots, raw(root.id), replace(root, create_index=created, modify_index=txn.index))
+        txn.put(txn.tables.ca_roots, exact_key(root.id), replace(root, create_index=created, modify_index=txn.index))
     txn.set_index(ROOTS)
     return True
 
 
 def set_provider_state(txn: Txn, state: CAConsulProviderState) -> bool:
     """Store the state of a built-in provider."""
-    put_indexed(txn, txn.tables.ca_provider, raw(state.id), state)
+    put_indexed(txn, txn.tables.ca_provider, exact_key(state.id), state)
     txn.set_index(BUILTIN)
     return True
 
 
 def delete_provider_state(txn: Txn, provider_id: str) -> bool:
     """Delete the state of a built-in provider, if it exists."""
-    delete_known(txn, txn.tables.ca_provider, raw(provider_id), BUILTIN)
+    delete_known(txn, txn.tables.ca_provider, exact_key(provider_id), BUILTIN)
     return True
 
 
 def next_serial(txn: Txn) -> int:
     """Allocate the next serial number. Serial numbers used to be Raft indexes, so the first continues from those."""
-    known = txn.tables.index.get(raw(SERIAL))
+    known = txn.tables.index.get(exact_key(SERIAL))
     value = (txn.store.index(BUILTIN) if known is None else known) + 1
     txn.set_index(SERIAL, value)
     return value

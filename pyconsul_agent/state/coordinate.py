@@ -27,7 +27,7 @@ def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Coordinate]]:
     return store.index(COORDINATES), store.tables.coordinates.scan()
 
 
-def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Coordinate]]:
+def node_coordinates(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Coordinate]]:
     """List the coordinates of a node, one per segment."""
     watch.prefix(COORDINATES, node_prefix(node))
     return store.index(COORDINATES), store.tables.coordinates.scan(node_prefix(node))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import MutableRecord, Record, field, replace
-from pyconsul_agent.state.config_rules import HASH_BASED, normalized_weight, single
+from pyconsul_agent.state.config_rules import HASH_BASED, normalized_weight, to_float32
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, TransparentProxyConfig
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
@@ -69,7 +69,7 @@ def key(service: str) -> str:
     return service.lower()
 
 
-class Evaluation(Record):
+class CompileRequest(Record):
     """The service and datacenter to compile a chain for, and the overrides to apply."""
 
     service: str
@@ -92,7 +92,7 @@ def is_http_like(protocol: str) -> bool:
     return protocol.lower() in HTTP_LIKE
 
 
-def compile_chain(asked: Evaluation, entries: ChainEntries) -> CompiledDiscoveryChain:
+def compile_chain(asked: CompileRequest, entries: ChainEntries) -> CompiledDiscoveryChain:
     """Compile a discovery chain. Raises RPCError if the entries conflict."""
     return _Compiler(asked, entries).compile()
 
@@ -115,7 +115,7 @@ class _Node(MutableRecord):
 class _Compiler:
     """The state of one compilation."""
 
-    def __init__(self, asked: Evaluation, entries: ChainEntries) -> None:
+    def __init__(self, asked: CompileRequest, entries: ChainEntries) -> None:
         self._asked = asked
         self._entries = entries
         self._plain = asked.protocol != "" and not is_http_like(asked.protocol)
@@ -228,7 +228,9 @@ class _Compiler:
                 next_node = self._resolver(self._target(to, split.service_subset))
                 if node.balancer is None and _is_hash_based(next_node.balancer):
                     node.balancer = next_node.balancer
-            node.splits.append(DiscoverySplit(definition=split, weight=single(split.weight), next_node=next_node.place))
+            node.splits.append(
+                DiscoverySplit(definition=split, weight=to_float32(split.weight), next_node=next_node.place)
+            )
         self._routed = True
         self._depth -= 1
         return node
@@ -425,7 +427,7 @@ def _folded(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
         request_headers=_both(first.request_headers, second.request_headers),
         response_headers=_both(second.response_headers, first.response_headers),
     )
-    weight = normalized_weight(single(single(outer.weight * inner.weight) / 100))
+    weight = normalized_weight(to_float32(to_float32(outer.weight * inner.weight) / 100))
     return replace(inner, definition=definition, weight=weight)
 
 
@@ -488,7 +490,7 @@ def _finished(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
 # --- the hash of what was overridden ------------------------------------------------------------------------------
 
 
-def _customization_hash(asked: Evaluation, customized: set[str]) -> str:
+def _customization_hash(asked: CompileRequest, customized: set[str]) -> str:
     """Return an eight-digit hash of the overrides that had an effect, or "" if none did.
 
     As in Consul, this hashes a struct: its name and each pair of field name and value, combined with XOR.

@@ -12,7 +12,7 @@ PREFIX = "pyconsul-lost."
 NOTES_MAX = 64
 
 
-def note(txn: Txn, what: str) -> None:
+def record_loss(txn: Txn, what: str) -> None:
     """Record the first index at which this kind of data was lost."""
     if not txn.store.index(PREFIX + what) and len(txn.tables.index.keys(PREFIX.encode())) < NOTES_MAX:
         txn.set_index(PREFIX + what)
@@ -22,10 +22,10 @@ def note(txn: Txn, what: str) -> None:
 def findings(store: Store) -> list[str]:
     """Return one line for each kind of data that was lost, or that is stored without effect."""
     stored = [what.decode(errors="replace") for what in store.tables.config_entries.index_keys("unserved")]
-    return of_records(store) + [f"stored, but has no effect here: {what}" for what in stored[:NOTES_MAX]]
+    return describe_records(store) + [f"stored, but has no effect here: {what}" for what in stored[:NOTES_MAX]]
 
 
-def of_records(store: Store) -> list[str]:
+def describe_records(store: Store) -> list[str]:
     """Return one line for each kind of lost or ignored data, excluding config entries."""
     index = store.tables.index
     lost = [

@@ -41,7 +41,7 @@ class Runners:
         self.gone = tuple(agent for agent in self._reports if agent not in self._sessions)
         """The agents that have left a report but no longer hold a session."""
 
-    def judged(self, node: Node, check: HealthCheck) -> ExternalCheck:
+    def with_runner(self, node: Node, check: HealthCheck) -> ExternalCheck:
         """Return the check together with the agent that runs it and the time of its last run."""
         name = external.digest(check.node, check.check_id)
         runs = ((each.last_runs.get(name, 0), agent) for agent, each in self._reports.items() if each)
@@ -101,7 +101,7 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
     found: list[ExternalCheck] = []
     work = 0
     for node in nodes:
-        rows = [runners.judged(node, check) for check in _to_run(store, node)]
+        rows = [runners.with_runner(node, check) for check in _to_run(store, node)]
         found += rows
         if (work := work + 1 + len(rows)) >= SLICE:
             work = 0

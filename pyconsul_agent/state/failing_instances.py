@@ -25,11 +25,11 @@ class FailingInstance(Record):
 
     @property
     def state(self) -> str:
-        """The combined state of the failing checks; see `state_of`."""
-        return state_of(self.checks)
+        """The combined state of the failing checks; see `combined_state`."""
+        return combined_state(self.checks)
 
 
-def state_of(checks: Sequence[HealthCheck]) -> str:
+def combined_state(checks: Sequence[HealthCheck]) -> str:
     """Return the combined state of these failing checks.
 
     Maintenance takes precedence, because a drained instance may have been stopped on purpose.
@@ -62,6 +62,6 @@ def instance_count(store: Store, service: str) -> int:
     return store.tables.services.count_under("name", fold(service))
 
 
-def output_of(check: HealthCheck) -> str:
+def output_summary(check: HealthCheck) -> str:
     """Return the start of a check's output as one line."""
     return " ".join(check.output[:OUTPUT_CHARACTERS_MAX].split()) or "(no output)"

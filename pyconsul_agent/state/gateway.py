@@ -155,7 +155,7 @@ def _kind_of(tables: Tables, name: str) -> str:
     return DESTINATION if _destination(tables, fold(name)) else ""
 
 
-def cover(txn: Txn, name: str, kind: str = "") -> None:
+def update_wildcard_links(txn: Txn, name: str, kind: str = "") -> None:
     """Update a service's wildcard links after its instances or defaults changed, setting `kind` if it is given."""
     links = txn.tables.gateway_services
     for wildcard in links.lookup("service", fold(WILDCARD)) if name != WILDCARD else ():
@@ -181,7 +181,7 @@ def _mark(txn: Txn, name: str, kind: str) -> None:
 def destination_changed(txn: Txn, name: str) -> None:
     """Update the links after a service-defaults entry with a `Destination` was written or deleted."""
     kind = _kind_of(txn.tables, name)
-    cover(txn, name, kind)
+    update_wildcard_links(txn, name, kind)
     _mark(txn, name, kind)
 
 
@@ -222,11 +222,11 @@ def service_registered(txn: Txn, node: str, service: NodeService, existing: Node
     """Update the wildcard links and a proxy's upstream links after an instance was written."""
     if len(txn.tables.gateway_services):
         for name in _names(service):
-            cover(txn, name, SERVICE)
+            update_wildcard_links(txn, name, SERVICE)
         if not service.kind and service.service != CONSUL:
             _mark(txn, service.service, SERVICE)
         for name in _names(existing) if existing is not None else ():
-            cover(txn, name)
+            update_wildcard_links(txn, name)
     if service.kind == CONNECT_PROXY:
         _link_proxy(txn, service_key(node, service.id), service, existing)
 
@@ -259,7 +259,7 @@ def service_removed(txn: Txn, row: ServiceRow) -> None:
             if instance in link.instances:
                 _drop_instance(txn, link, instance)
     for name in _names(row.service):
-        cover(txn, name)
+        update_wildcard_links(txn, name)
         if name != row.service.service and txn.tables.services.first("connect", fold(name)) is None:
             _mark_if_named(txn, name)
     _mark_if_named(txn, row.service.service)

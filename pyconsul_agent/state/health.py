@@ -7,8 +7,8 @@ from functools import partial
 from itertools import groupby
 from operator import attrgetter
 
-from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, UNLINKED, behind_gateways, instances, on_nodes
-from pyconsul_agent.state.keys import node_prefix, raw, service_key
+from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES, UNLINKED, gateway_instances, instances, on_nodes
+from pyconsul_agent.state.keys import exact_key, node_prefix, service_key
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import SEPARATOR, fold
@@ -23,13 +23,13 @@ ANY = "any"
 Filters = Mapping[str, str] | None
 
 
-def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[HealthCheck]]:
+def node_checks(store: Store, watch: WatchSet, node: str) -> tuple[int, list[HealthCheck]]:
     """List the checks of a node, including those of its services."""
     watch.prefix(CHECKS, node_prefix(node))
     return store.index(CHECKS), store.tables.checks.scan(node_prefix(node))
 
 
-def of_service(
+def service_checks(
     store: Store, watch: WatchSet, name: str, filters: Filters = None
 ) -> Steps[tuple[int, list[HealthCheck]]]:
     """List the checks of all instances of a service, excluding node checks."""
@@ -38,7 +38,7 @@ def of_service(
     return (yield from _on_nodes(store, watch, rows, filters))
 
 
-def in_state(
+def checks_in_state(
     store: Store, watch: WatchSet, state: str, filters: Filters = None
 ) -> Steps[tuple[int, list[HealthCheck]]]:
     """List the checks with a given status, or all checks for `any`."""
@@ -46,8 +46,8 @@ def in_state(
         watch.table(CHECKS)
         rows = yield from store.tables.checks.scan_in_steps()
     else:
-        watch.lookup(CHECKS, "status", raw(state))
-        rows = yield from store.tables.checks.lookup_in_steps("status", raw(state))
+        watch.lookup(CHECKS, "status", exact_key(state))
+        rows = yield from store.tables.checks.lookup_in_steps("status", exact_key(state))
     return (yield from _on_nodes(store, watch, rows, filters))
 
 
@@ -88,7 +88,7 @@ def ingress_nodes(store: Store, watch: WatchSet, name: str) -> tuple[int, list[C
 
 def gateway_nodes(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[int, list[CheckServiceNode]]:
     """List the instances of the gateways of one kind that route to a service, without duplicates."""
-    index, gateways = behind_gateways(store, watch, name, kind)
+    index, gateways = gateway_instances(store, watch, name, kind)
     found: list[CheckServiceNode] = []
     for gateway in sorted({row.service.service.lower() for row in gateways}):
         found += service_nodes(store, watch, gateway)[1]
@@ -157,5 +157,5 @@ def service_dump(store: Store, watch: WatchSet, kind: str | None = None) -> Step
         index, rows = store.index(NODES, SERVICES, CHECKS), (yield from store.tables.services.scan_in_steps())
     else:
         index = store.index(f"service_kind.{kind or 'typical'}")
-        rows = yield from store.tables.services.lookup_in_steps("kind", raw(kind))
+        rows = yield from store.tables.services.lookup_in_steps("kind", exact_key(kind))
     return index, (yield from in_slices(rows, partial(_all_with_checks, store)))

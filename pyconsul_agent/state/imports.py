@@ -29,7 +29,7 @@ def checks_of(request: RegisterRequest) -> tuple[HealthCheck, ...]:
     return (*((request.check,) if request.check else ()), *(request.checks or ()))
 
 
-def peers_named(request: RegisterRequest) -> set[str]:
+def referenced_peers(request: RegisterRequest) -> set[str]:
     """Return the peers that any part of a registration refers to. The result is empty for a local registration."""
     names = {request.peer_name, *(check.peer_name for check in checks_of(request))}
     if request.service is not None:
@@ -39,10 +39,10 @@ def peers_named(request: RegisterRequest) -> set[str]:
 
 def register(txn: Txn, request: RegisterRequest) -> None:
     """Apply a registration that names a peer. Raises RPCError."""
-    if peers_named(request) != {request.peer_name}:
+    if referenced_peers(request) != {request.peer_name}:
         raise RPCError("a registration cannot refer to more than one peer")
     node = ImportedNode(txn, request.peer_name, request.node)
-    node.put(registration.node_of(request), keep_existing=request.skip_node_update)
+    node.put(registration.node_from_request(request), keep_existing=request.skip_node_update)
     if request.service is not None:
         node.put_service(replace(request.service, peer_name=request.peer_name))
     for check in checks_of(request):

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.structs.connect_ca import CAConfiguration
 
 
-def raise_outdated(txn: Txn) -> None:
+def bump_outdated_indexes(txn: Txn) -> None:
     """Apply the index rules to every row that a transaction has written, just before it commits."""
     for table, key, old in txn.replaced():
         if (rule := _RULES.get(table.name)) is not None:
@@ -84,7 +84,7 @@ def _destination_left(txn: Txn, destination: bytes) -> None:
 
 def _registered_or_not(txn: Txn, name: str) -> None:
     """Raise the gateway index if needed: a service is shown as a destination only while it has no instance."""
-    if _is_terminated(txn, name) and has_destination(catalog.defaults_of(txn.tables, name)):
+    if _is_terminated(txn, name) and has_destination(catalog.service_defaults(txn.tables, name)):
         txn.raise_index(GATEWAY_SERVICES)
 
 

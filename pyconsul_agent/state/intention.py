@@ -13,9 +13,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state import config_entry, system
 from pyconsul_agent.state.intention_rules import (
     NAMESPACE,
-    by_precedence,
-    intention_of,
     normalized_intentions,
+    precedence_key,
+    source_to_intention,
     validate_intentions,
 )
 from pyconsul_agent.state.keys import row_id, uuid_key
@@ -57,7 +57,7 @@ def entries(tables: Tables) -> list[ServiceIntentionsConfigEntry]:
 # --- reads ------------------------------------------------------------------------------------------------------
 
 
-def exist(tables: Tables) -> bool:
+def any_exist(tables: Tables) -> bool:
     """Return whether any intention exists."""
     return bool(tables.intentions) or tables.config_entries.has_prefix(config_entry.entry_key(SERVICE_INTENTIONS, ""))
 
@@ -76,13 +76,15 @@ def _all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
     index = index_of_all(store, watch)
     if not in_config_entries(store.tables):
         return index, store.tables.intentions.scan()
-    return index, [intention_of(entry, source) for entry in entries(store.tables) for source in entry.sources or ()]
+    return index, [
+        source_to_intention(entry, source) for entry in entries(store.tables) for source in entry.sources or ()
+    ]
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
     """List all intentions, highest precedence first."""
     index, rows = _all(store, watch)
-    return index, sorted(rows, key=by_precedence)
+    return index, sorted(rows, key=precedence_key)
 
 
 def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intention | None]:
@@ -121,7 +123,7 @@ def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple
         return row.source_name if by_source else row.destination_name
 
     found = [row for row in rows if side(row) == WILDCARD or side(row).lower() == name.lower()]
-    return index, sorted(found, key=by_precedence)
+    return index, sorted(found, key=precedence_key)
 
 
 # --- writes -----------------------------------------------------------------------------------------------------
@@ -244,7 +246,7 @@ def _upsert(txn: Txn, mutation: IntentionMutation) -> None:
 # --- the old table ----------------------------------------------------------------------------------------------
 
 
-def refuse_if_moved(txn: Txn) -> None:
+def check_not_migrated(txn: Txn) -> None:
     """Raise RPCError if intentions have been migrated out of the legacy table."""
     if in_config_entries(txn.tables):
         raise RPCError(DISABLED)

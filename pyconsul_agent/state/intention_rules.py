@@ -19,9 +19,9 @@ from pyconsul_agent.state.config_errors import (
     META_KEY_MAX,
     META_PAIRS_MAX,
     META_VALUE_MAX,
+    combine_problems,
     meta_problems,
     methods_problem,
-    several,
 )
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, WILDCARD
@@ -86,7 +86,7 @@ def validate_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = F
     if legacy and entry.meta:
         raise RPCError("Meta must be omitted for legacy intention writes")
     if not legacy and (problems := meta_problems(entry.meta)):
-        raise several(problems)
+        raise combine_problems(problems)
     if not entry.sources:
         raise RPCError("At least one source is required")
     seen = set()
@@ -105,7 +105,7 @@ def validate_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = F
 def _validate_jwt(required: IntentionJWTRequirement | None) -> None:
     providers = required.providers if required is not None else None
     if problems := ["JWT provider name is required" for each in providers or () if not each.name]:
-        raise several(problems)
+        raise combine_problems(problems)
 
 
 def _wildcard_problem(name: str) -> str | None:
@@ -205,7 +205,7 @@ def _header_problem(http: IntentionHTTPPermission) -> str | None:
 # --- as rows of the old API ---------------------------------------------------------------------------------------
 
 
-def intention_of(entry: ServiceIntentionsConfigEntry, source: SourceIntention) -> Intention:
+def source_to_intention(entry: ServiceIntentionsConfigEntry, source: SourceIntention) -> Intention:
     """Convert a source to a single intention. It denies if there is an unknown field, which might be a condition."""
     if entry.unknown or source.unknown:
         source = replace(source, action="deny", permissions=None)
@@ -240,12 +240,12 @@ def as_enforced(entry: ServiceIntentionsConfigEntry) -> ServiceIntentionsConfigE
     sources = tuple(
         replace(source, action=row.action, permissions=row.permissions, unknown=None)
         for source in entry.sources or ()
-        for row in enforced([intention_of(entry, source)])
+        for row in enforced([source_to_intention(entry, source)])
     )
     return replace(entry, sources=sources, jwt=None, unknown=None)
 
 
-def moved_to_entries(rows: Iterable[Intention]) -> list[ServiceIntentionsConfigEntry]:
+def legacy_to_entries(rows: Iterable[Intention]) -> list[ServiceIntentionsConfigEntry]:
     """Convert rows of the legacy table to normalized config entries, one per destination, sorted by name."""
     sources: dict[str, list[SourceIntention]] = {}
     for row in rows:
@@ -281,6 +281,6 @@ def intention_hash(row: Intention) -> bytes:
     return total.digest()
 
 
-def by_precedence(row: Intention) -> tuple[int, str, str, str, str, str]:
+def precedence_key(row: Intention) -> tuple[int, str, str, str, str, str]:
     """Return a sort key: precedence first, then the names."""
     return -row.precedence, row.source_peer, row.source_ns, row.source_name, row.destination_ns, row.destination_name

@@ -77,6 +77,6 @@ def kind_index(kind: str) -> str:
     return f"service_kind.{kind or 'typical'}"
 
 
-def raw(text: str) -> bytes:
+def exact_key(text: str) -> bytes:
     """Encode text as a case-sensitive key."""
     return text.encode("utf-8", "surrogateescape")

@@ -19,7 +19,7 @@ def merged_index(store: Store, index: int) -> int:
     return max(index, store.index(CONFIG_ENTRIES))
 
 
-def merged(store: Store, watch: WatchSet, service: NodeService) -> NodeService:
+def merge_central_config(store: Store, watch: WatchSet, service: NodeService) -> NodeService:
     """Return a proxy or gateway with its central defaults merged in, and other services unchanged. Raises RPCError."""
     if not service.kind:
         return service

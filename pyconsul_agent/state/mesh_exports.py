@@ -6,7 +6,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.catalog import SERVICES
 from pyconsul_agent.state.config_exports import CHAIN_KINDS, consumers
-from pyconsul_agent.state.discovery_chain import Evaluation
+from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import NodeService
@@ -51,7 +51,7 @@ def chain_names(store: Store, watch: WatchSet) -> set[str]:
 def local_chain(store: Store, watch: WatchSet, service: str, datacenter: str) -> CompiledDiscoveryChain | None:
     """Return the discovery chain for traffic from a peer, or None if it does not compile or targets the servers."""
     try:
-        _, chain = config_entry.discovery_chain(store, watch, Evaluation(service, datacenter, trust_domain=""))
+        _, chain = config_entry.discovery_chain(store, watch, CompileRequest(service, datacenter, trust_domain=""))
     except RPCError:  # writes refuse such entries, so they can only come from an old snapshot
         return None
     return None if any(each.service == "consul" for each in (chain.targets or {}).values()) else chain

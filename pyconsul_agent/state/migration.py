@@ -8,7 +8,7 @@ from itertools import chain, product
 from typing import Any
 
 from pyconsul_agent.state import api_gateway, dropped_data, intention
-from pyconsul_agent.state.config_entry import protocol_of
+from pyconsul_agent.state.config_entry import service_protocol
 from pyconsul_agent.state.discovery_chain import is_http_like
 from pyconsul_agent.state.schema import Tables, is_template
 from pyconsul_agent.state.store import Store
@@ -47,7 +47,7 @@ RIGHTS = (
 def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
     """Return each feature that would stop working, with the names of the affected rows or service definitions."""
     tables = store.tables
-    found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.of_records(store)}
+    found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.describe_records(store)}
     for entry in tables.config_entries.scan():
         for line in unserved(entry):
             found.setdefault(line, {})[_name(entry)] = None
@@ -62,7 +62,7 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     return {what: list(names) for what, names in found.items()}
 
 
-def unknowns(store: Store) -> list[str]:
+def uncertain_features(store: Store) -> list[str]:
     """Return the features that might stop working, where the state does not show whether they will."""
     tables = store.tables
     is_possible = {
@@ -134,7 +134,7 @@ def _of_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
         proxies = (row.service.proxy for row in tables.services.scan() if row.service.kind == "connect-proxy")
         own = {each.destination_service_name: folded_keys(each.config).get("protocol") for each in proxies}
         names = own if entry.name == WILDCARD else [entry.name]
-        if not all(is_http_like(str(own.get(name) or protocol_of(tables, name))) for name in names):
+        if not all(is_http_like(str(own.get(name) or service_protocol(tables, name))) for name in names):
             yield Unsupported.JWT_WITHOUT_HTTP
 
 

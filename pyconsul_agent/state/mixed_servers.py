@@ -29,12 +29,12 @@ MISSPELLED_ENTRY = (
 )
 
 
-def note(txn: Txn, what: str) -> None:
+def note_difference(txn: Txn, what: str) -> None:
     """Record that Consul would apply this command differently, if it commits."""
     txn.splits += (what,)
 
 
-def keep(txn: Txn, *kinds: str) -> None:
+def store_differences(txn: Txn, *kinds: str) -> None:
     """Record the first index at which each of these differences occurred."""
     for what in kinds:
         txn.store.splits.setdefault(what, txn.index)

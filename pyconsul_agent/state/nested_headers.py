@@ -14,7 +14,7 @@ from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceSplit, ServiceSplitterConfigEntry
 
 
-def unmergeable(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
+def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
     """Return the names of two splitters that Consul could not merge after this write, or an empty string."""
     stored = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
     splitters = {fold(each.name): each for each in (*stored, entry) if isinstance(each, ServiceSplitterConfigEntry)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar, cast
 
-from pyconsul_agent.state.keys import peer_index, peer_key, raw
+from pyconsul_agent.state.keys import exact_key, peer_index, peer_key
 from pyconsul_agent.state.schema import INDEX_TABLE, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
@@ -86,7 +86,7 @@ def watch_at_peer(watch: WatchSet, peer: str, looked_at: WatchSet) -> None:
     for touches, note in ((looked_at.rows, watch.row), (looked_at.prefixes, watch.prefix)):
         for table, key in touches:
             if table == INDEX_TABLE:
-                note(table, raw(peer_index(peer, "")) + key)
+                note(table, exact_key(peer_index(peer, "")) + key)
             elif table.partition(".")[0] in CATALOG_TABLES:
                 note(IMPORTED + table, peer_key(peer, "") + key)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
@@ -148,7 +148,7 @@ class RecordingStore:
 
     def index(self, *names: str) -> int:
         """Return the highest of these entries in the index table, or 0 if none exists."""
-        return max([self.tables.index.get(raw(name)) or 0 for name in names], default=0)
+        return max([self.tables.index.get(exact_key(name)) or 0 for name in names], default=0)
 
     def frozen(self) -> RecordingStore:
         """Return a store that later commits do not affect, and that records in the same log."""

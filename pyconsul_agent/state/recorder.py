@@ -8,9 +8,9 @@ from typing import Any, Protocol
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.kv import DirEntry
 
-Replaced = tuple[Table[Any], bytes, Any]
+ReplacedRow = tuple[Table[Any], bytes, Any]
 """One write in a transaction: the table, the key, and the previous row or None."""
-Cleared = tuple[Table[Any], list[bytes], list[Any], int]
+ClearedRows = tuple[Table[Any], list[bytes], list[Any], int]
 """A large deletion: table, keys in order, their rows, and how many writes came before it."""
 
 
@@ -23,5 +23,5 @@ class Recorder(Protocol):
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
         """Record a commit that wrote a single key."""
 
-    def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
+    def committed(self, index: int, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows]) -> None:
         """Record a commit that did not go through `key_committed`."""

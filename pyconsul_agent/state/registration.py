@@ -30,7 +30,7 @@ CRITICAL = "critical"
 
 def register(txn: Txn, request: RegisterRequest) -> None:
     """Apply a registration. Raises RPCError; the caller then aborts the transaction."""
-    node = node_of(request)
+    node = node_from_request(request)
     existing = txn.tables.nodes.get(fold(node.node))
     if existing is None or (not request.skip_node_update and not equal_but_for_indexes(existing, node)):
         try:
@@ -46,7 +46,7 @@ def register(txn: Txn, request: RegisterRequest) -> None:
         _put_matching_check(txn, request.node, check)
 
 
-def node_of(request: RegisterRequest) -> Node:
+def node_from_request(request: RegisterRequest) -> Node:
     """Return the node that a registration describes."""
     return converted(request, Node, meta=request.node_meta)
 
@@ -54,7 +54,7 @@ def node_of(request: RegisterRequest) -> Node:
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
     if check.node != node:
         if fold(check.node) == fold(node):
-            mixed_servers.keep(txn, mixed_servers.MISSPELLED_NODE)
+            mixed_servers.store_differences(txn, mixed_servers.MISSPELLED_NODE)
         raise RPCError(f'check node "{check.node}" does not match node "{node}"')
     try:
         put_check(txn, check)
@@ -85,9 +85,9 @@ def put_node(txn: Txn, node: Node) -> None:
     if existing is not None and equal_but_for_indexes(existing, node):
         return
     if existing is not None and existing.node != node.node:
-        mixed_servers.note(txn, mixed_servers.RESPELLED_NODE)
+        mixed_servers.note_difference(txn, mixed_servers.RESPELLED_NODE)
     elif existing is not None and equal_but_for_indexes(existing, replace(node, locality=existing.locality)):
-        mixed_servers.note(txn, mixed_servers.UNSEEN_CHANGE)
+        mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
     _respell(txn, row.node)
     txn.put(txn.tables.nodes, fold(row.node), row)
@@ -156,7 +156,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
         if owner is None:
             raise RPCError("Missing node registration")
         if old is not None and _is_unseen_change(old, row):
-            mixed_servers.note(txn, mixed_servers.UNSEEN_CHANGE)
+            mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
         row = replace(row, create_index=old.create_index if old else txn.index, modify_index=txn.index)
         txn.put(txn.tables.services, key, ServiceRow(owner.node, row))
         txn.raise_index(SERVICES, service_index(row.service), kind_index(row.kind))
@@ -244,9 +244,11 @@ def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
     """Update the checks that refer to this session. Return the keys of those that became critical."""
     failed = []
     for check in txn.tables.checks.lookup("session", fold(session.node)):
-        if not sessions.sets_check(session, check):
+        if not sessions.controls_check(session, check):
             continue
-        lives = any(sessions.sets_check(each, check) for each in txn.tables.sessions.lookup("node", fold(check.node)))
+        lives = any(
+            sessions.controls_check(each, check) for each in txn.tables.sessions.lookup("node", fold(check.node))
+        )
         status = "passing" if lives else CRITICAL
         if check.status == status:
             continue
@@ -279,7 +281,7 @@ def deregister_service(txn: Txn, node: str, service_id: str) -> None:
     """Delete an instance, keeping its node."""
     row = txn.tables.services.get(service_key(node, service_id))
     if row is not None and mixed_servers.misspelled_checks(txn.tables, row):
-        mixed_servers.note(txn, mixed_servers.MISSPELLED_CHECK)
+        mixed_servers.note_difference(txn, mixed_servers.MISSPELLED_CHECK)
     delete_service(txn, node, service_id)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 
@@ -23,15 +23,15 @@ class RightsBasis(NamedTuple):
 NO_BASIS = RightsBasis()
 
 
-def no_basis(secret: str) -> RightsBasis:
+def empty_basis(secret: str) -> RightsBasis:
     """Return an empty `RightsBasis`, for use while ACLs are disabled."""
     return NO_BASIS
 
 
-def basis_of(store: Store, secret_id: str) -> RightsBasis:
+def rights_basis(store: Store, secret_id: str) -> RightsBasis:
     """Return the token, roles and policies that determine a secret's permissions."""
     tables, watch = store.tables, WatchSet()
-    token = tables.acl_tokens.get(raw(secret_id))
+    token = tables.acl_tokens.get(exact_key(secret_id))
     if token is None:
         return NO_BASIS
     from pyconsul_agent.state.acl_reads import linked_index
@@ -41,7 +41,7 @@ def basis_of(store: Store, secret_id: str) -> RightsBasis:
     policy_ids = [link.id for link in token.policies or ()] + [
         link.id for role in roles for link in role.policies or ()
     ]
-    watch.row(tables.acl_tokens.name, raw(secret_id))
+    watch.row(tables.acl_tokens.name, exact_key(secret_id))
     index = max(
         token.modify_index,
         linked_index(store, watch, tables.acl_roles, role_ids),

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from pyconsul_agent.record import Record
 from pyconsul_agent.state.keys import (
     check_key,
+    exact_key,
     peer_key,
-    raw,
     row_id,
     service_key,
 )
@@ -99,7 +99,7 @@ def unserved_parts(entry: ConfigEntry) -> list[bytes]:
     """Return the lines that a config entry contributes to `Divergence`."""
     from pyconsul_agent.structs.config_effect import unserved
 
-    return [raw(line) for line in unserved(entry)]
+    return [exact_key(line) for line in unserved(entry)]
 
 
 def legacy_intention_ids(entry: ConfigEntry) -> list[bytes]:
@@ -257,7 +257,7 @@ class Tables:
         self.free_virtual_ips: Table[FreeVirtualIP] = Table("free-virtual-ips")
         """The virtual IP allocator's state, in at most two rows: the counter and the most recently released address."""
         self.opaque: Table[OpaqueRecord] = Table(
-            "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (raw(row.what),) if row.what else ()}
+            "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (exact_key(row.what),) if row.what else ()}
         )
         """Snapshot records that are stored undecoded."""
 

@@ -34,13 +34,13 @@ def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Session]]:
     return store.index(SESSIONS), store.tables.sessions.scan()
 
 
-def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Session]]:
+def node_sessions(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Session]]:
     """List the sessions of a node."""
     watch.table(SESSIONS)
     return store.index(SESSIONS), store.tables.sessions.lookup("node", fold(node))
 
 
-def sets_check(session: Session, check: HealthCheck) -> bool:
+def controls_check(session: Session, check: HealthCheck) -> bool:
     """Return whether the check is of type `session` and refers to this session's name."""
     return check.type == "session" and check.definition.session_name == session.name != ""
 
@@ -57,7 +57,7 @@ def create(txn: Txn, session: Session) -> Session:
         check = txn.tables.checks.get(check_key(session.node, check_id))
         if check is None:
             raise RPCError(f"Missing check '{check_id}' registration")
-        if check.status == "critical" and not sets_check(session, check):
+        if check.status == "critical" and not controls_check(session, check):
             raise RPCError(f"Check '{check_id}' is in critical state")
     try:
         key = uuid_key(session.id)

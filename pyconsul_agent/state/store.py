@@ -15,16 +15,16 @@ from pyconsul_agent.record import Record, field
 from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.key_expiry import Expiry, KeyExpiries
 from pyconsul_agent.state.keys import (
-    raw,
+    exact_key,
 )
 from pyconsul_agent.state.lock_delays import LOCK_DELAY_MAX_S, LockDelays
-from pyconsul_agent.state.recorder import Cleared, Recorder, Replaced
+from pyconsul_agent.state.recorder import ClearedRows, Recorder, ReplacedRow
 from pyconsul_agent.state.schema import (
     INDEX_TABLE,
     Tables,
 )
 from pyconsul_agent.state.table import Table
-from pyconsul_agent.state.watch import WATCHED_INDEXES, Changes, Touch, WatchRegistry
+from pyconsul_agent.state.watch import WATCHED_INDEXES, ChangedKey, Changes, WatchRegistry
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.slices import LARGE
@@ -35,7 +35,7 @@ _BULK_PART = 64
 """A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_PART of the rows."""
 
 
-class Image(Record):
+class StoreSnapshot(Record):
     """A frozen copy of all rows, cheap to take; may be written out by another thread."""
 
     rows: dict[str, dict[bytes, Any]] = field(default_factory=dict)
@@ -76,7 +76,7 @@ class Store:
         self.lock_delays = LockDelays()
         self.recorder: Recorder | None = None
         """Notified of every commit that wrote a row, before the watchers. It is not notified of restores."""
-        self.on_commit: Callable[[int, Sequence[Replaced]], None] | None = None
+        self.on_commit: Callable[[int, Sequence[ReplacedRow]], None] | None = None
         """Called with the index and the writes of each transaction. It is not called for restores."""
         self.generation = 0
         """The number of restores so far.
@@ -113,11 +113,11 @@ class Store:
             (self.tables.index.rows.get(name.encode("utf-8", "surrogateescape"), 0) for name in names), default=0
         )
 
-    def snapshot(self) -> Image:
+    def snapshot(self) -> StoreSnapshot:
         """Return a shallow copy of all tables."""
         tables = self.tables.all()
         rows = {table.name: dict(table.rows) for table in tables}
-        return Image(rows, {table.name: table.keys() for table in tables}, dict(self.expiries.rows))
+        return StoreSnapshot(rows, {table.name: table.keys() for table in tables}, dict(self.expiries.rows))
 
     def frozen(self) -> Store:
         """Return a view of the current state that later commits do not affect, for reads that yield."""
@@ -175,17 +175,17 @@ class Txn:
         """Whether the command contained data that only a later version understands."""
         self.splits: tuple[str, ...] = ()
         """The ways in which Consul servers will diverge from pyconsul servers if this transaction commits."""
-        self._undo: list[Replaced] = []
+        self._undo: list[ReplacedRow] = []
         """The undo log: every individual write in order, with the row that it replaced.
 
         Replaying it in reverse, together with `_cleared`, restores the tables to their state at `begin`.
         """
-        self._touched: set[Touch] = set()
+        self._touched: set[ChangedKey] = set()
         """The (table, key) of every write.
 
         A bulk deletion records only its first key. The set is empty if and only if nothing was written.
         """
-        self._cleared: list[Cleared] = []
+        self._cleared: list[ClearedRows] = []
         """Bulk deletions, each with the length of `_undo` at that point."""
         self._delays: list[tuple[bytes, float]] = []
         """The lock delays to start on commit, as (key, seconds) pairs. Each is at most `LOCK_DELAY_MAX_S`."""
@@ -224,7 +224,7 @@ class Txn:
             for key in table.keys(prefix):
                 self.delete(table, key)
 
-    def replaced(self) -> list[Replaced]:
+    def replaced(self) -> list[ReplacedRow]:
         """Return the writes so far, excluding bulk deletions."""
         return self._undo.copy()
 
@@ -236,7 +236,7 @@ class Txn:
     def raise_index(self, *names: str) -> None:
         """Raise entries of the index table to this transaction's index, unless they are already higher."""
         for name in names:
-            if self.tables.index.rows.get(raw(name), 0) < self.index:
+            if self.tables.index.rows.get(exact_key(name), 0) < self.index:
                 self.set_index(name)
 
     def delete_index(self, name: str) -> None:
@@ -263,7 +263,7 @@ class Txn:
             self.store.lock_delays.note(key, self.now + delay_s, self.now)
         self.store._closed()
         if self._touched:
-            self.store.changed_nodes.note(self._touched)
+            self.store.changed_nodes.record_commit(self._touched)
             if self.store.on_commit is not None:
                 self.store.on_commit(self.index, self._undo)
             if self.store.recorder is not None:

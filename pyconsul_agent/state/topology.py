@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import config_entry, health, intention, virtual_ip
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
-from pyconsul_agent.state.discovery_chain import Evaluation
+from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.gateway import CONNECT_PROXY, CONSUL, GATEWAY_SERVICES, MESH_TOPOLOGY, gateway_prefix
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -31,7 +31,7 @@ TABLES = (NODES, SERVICES, CHECKS, MESH_TOPOLOGY, GATEWAY_SERVICES, config_entry
 UPSTREAM_TABLES = (SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
 """The tables that determine a transparent proxy's upstreams. Check changes must not wake that query."""
 REGISTRATION = "proxy-registration"
-ROUTING = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
+ROUTING_KINDS = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 
 
 class Mesh:
@@ -54,7 +54,7 @@ class Mesh:
         }
         self._proxies = [row.service.proxy for row in store.tables.services.lookup("kind", CONNECT_PROXY.encode())]
 
-    def around(self, name: str, kind: str, shows: Callable[[str], bool] = lambda name: True) -> ServiceTopology:
+    def topology_of(self, name: str, kind: str, shows: Callable[[str], bool] = lambda name: True) -> ServiceTopology:
         """Return the upstreams and downstreams of a service, an ingress gateway or an API gateway.
 
         A neighbor that `shows` rejects is included only by name, so that the response filter can report an omission.
@@ -147,9 +147,9 @@ class Mesh:
         a service that such a chain leads to.
         """
         entries = self._store.tables.config_entries
-        if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING):
+        if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING_KINDS):
             return [upstream]  # the common case, which avoids compiling a chain
-        asked = Evaluation(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
+        asked = CompileRequest(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
         try:
             _, chain = config_entry.discovery_chain(self._store, self._watch, asked)
         except RPCError:  # a Consul 1.16.4 leader accepts proxy-defaults that break a chain
@@ -171,6 +171,6 @@ class Mesh:
             spoken = {each.protocol for each in gateway.listeners or ()} if gateway else set()
             return str(spoken.pop()) if len(spoken) == 1 else "tcp"
         if kind != INGRESS_GATEWAY:
-            return config_entry.protocol_of(self._store.tables, name)
+            return config_entry.service_protocol(self._store.tables, name)
         protocols = {row.protocol for row in self._store.tables.gateway_services.scan(gateway_prefix(name))}
         return protocols.pop() if len(protocols) == 1 else "tcp"

@@ -259,7 +259,7 @@ def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
         if op.verb == "delete-cas" and stored != wanted:
             raise RPCError(f"failed to delete {words}, index is stale")
         if not (op.check.node and op.check.check_id):
-            mixed_servers.note(txn, mixed_servers.VAGUE_DELETION)
+            mixed_servers.note_difference(txn, mixed_servers.VAGUE_DELETION)
         registration.delete_check(txn, op.check.node, op.check.check_id)
         return []
     raise RPCError(f'unknown Check verb "{op.verb}"')

@@ -19,7 +19,7 @@ WATCHES_PER_READ_MAX = 2048
 WATCHERS_MAX = 65_536
 """Limit on blocked reads per server. Further reads return immediately, and their callers retry."""
 
-Touch = tuple[str, bytes]
+ChangedKey = tuple[str, bytes]
 """A (table name, key) pair that identifies a changed or watched row."""
 
 IMPORTED = "imported-"
@@ -38,12 +38,12 @@ WATCHED_INDEXES = {
 class WatchSet(MutableRecord):
     """The rows and prefixes that one read depends on. Filled by the query functions of this package."""
 
-    rows: set[Touch] = field(default_factory=set)
+    rows: set[ChangedKey] = field(default_factory=set)
     """The watched rows and secondary index keys.
 
     Once there are `WATCHES_PER_READ_MAX`, `row` watches whole tables instead.
     """
-    prefixes: set[Touch] = field(default_factory=set)
+    prefixes: set[ChangedKey] = field(default_factory=set)
     """The watched (table, key prefix) pairs. An empty prefix covers the whole table."""
 
     def row(self, table: str, key: bytes) -> None:
@@ -79,11 +79,11 @@ class Changes(MutableRecord):
     """The keys that one commit changed."""
 
     index: int
-    touched: Set[Touch]
+    touched: Set[ChangedKey]
     cleared: Sequence[tuple[str, Sequence[bytes]]] = ()
     """Deletions too large for `touched`: the table, and the keys in order."""
 
-    def meets(self, watch: WatchSet) -> bool:
+    def touches(self, watch: WatchSet) -> bool:
         """Return whether the commit touched anything in `watch`."""
         registry = WatchRegistry()
         registry.register(watch, lambda: None)
@@ -96,15 +96,15 @@ class WatchRegistry:
     def __init__(self) -> None:
         self._next = 0
         """The next registration token. Tokens are never reused, so they sort in registration order."""
-        self._wakes: dict[int, tuple[tuple[Touch, ...], tuple[Touch, ...], Callable[[], None]]] = {}
+        self._wakes: dict[int, tuple[tuple[ChangedKey, ...], tuple[ChangedKey, ...], Callable[[], None]]] = {}
         """Maps each token to its watched rows, its prefixes and its wake callback.
 
         There are at most `WATCHERS_MAX` entries, and each remains until `unregister`, even after a wakeup. Tuples are
         used because they need a fifth of the memory of a small set, and no lookups are required.
         """
-        self._rows: dict[Touch, set[int]] = {}
+        self._rows: dict[ChangedKey, set[int]] = {}
         """The inverse of `_wakes`: row -> tokens, as `_prefixes` is for prefixes. Neither holds an empty set."""
-        self._prefixes: dict[Touch, set[int]] = {}
+        self._prefixes: dict[ChangedKey, set[int]] = {}
         self._lengths: dict[str, dict[int, int]] = {}
         """The number of registered prefixes, by table and prefix length. Zero counts are removed."""
         self._journals: dict[int, list[Changes]] = {}
@@ -156,10 +156,10 @@ class WatchRegistry:
             if not lengths[len(prefix)]:
                 del lengths[len(prefix)]
 
-    def match(self, touched: Iterable[Touch], cleared: Iterable[tuple[str, Sequence[bytes]]] = ()) -> list[int]:
+    def match(self, touched: Iterable[ChangedKey], cleared: Iterable[tuple[str, Sequence[bytes]]] = ()) -> list[int]:
         """Return the tokens whose watches match these changes, in order of registration."""
         found: set[int] = set()
-        prefixes: set[Touch] = set()
+        prefixes: set[ChangedKey] = set()
         for table, key in touched:
             found |= self._rows.get((table, key), _NONE)
             for length in self._lengths.get(table, ()):
@@ -195,7 +195,7 @@ class WatchRegistry:
 _NONE: frozenset[int] = frozenset()
 
 
-def _discard(table: dict[Touch, set[int]], touch: Touch, token: int) -> None:
+def _discard(table: dict[ChangedKey, set[int]], touch: ChangedKey, token: int) -> None:
     tokens = table[touch]
     tokens.discard(token)
     if not tokens:

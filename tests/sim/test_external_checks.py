@@ -377,13 +377,13 @@ def test_a_check_that_a_leader_of_consul_lists_without_its_expectation_is_not_wr
         await register(run, NodeMeta=EXTERNAL, Check=http("a", Expect={"Status": [204]}))
         await asyncio.sleep(20)
         (runner,) = [node for node in run.nodes.values() if target.askers(0) == {node.ip}]
-        in_state = health.in_state
+        in_state = health.checks_in_state
 
         def without_expect(*given):
             index, found = yield from in_state(*given)
             return index, [replace(row, definition=replace(row.definition, expect=None)) for row in found]
 
-        monkeypatch.setattr(health, "in_state", without_expect)
+        monkeypatch.setattr(health, "checks_in_state", without_expect)
         monkeypatch.setattr(VersionGate, "own_refusal", lambda gate, what: "a server is Consul")
         if restarts:
             runner.kill()

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
-from pyconsul_agent.state.config_rules import checked
+from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.structs.config_effect import later_part
 from tests.sim.single import send, with_agents
 
@@ -79,4 +79,4 @@ def test_the_empty_blocks_that_nomad_sends_need_no_later_server(service, part):
 )
 def test_an_entry_that_consul_refuses_is_refused(kind, fields, words):
     with pytest.raises(RPCError, match=words):
-        checked(decode_entry({"Kind": kind, "Name": "a", **fields}))
+        validate_entry(decode_entry({"Kind": kind, "Name": "a", **fields}))

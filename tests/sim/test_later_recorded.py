@@ -15,7 +15,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.grpc_peering import peering_methods
 from pyconsul_agent.sim.env import WALL_START_NS
 from pyconsul_agent.state import dropped_data
-from pyconsul_agent.state.config_entry import content
+from pyconsul_agent.state.config_entry import without_local_fields
 from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.config_entry import open_request
@@ -148,12 +148,12 @@ def test_writes_of_later_agents_are_stored_whole_with_the_hash_of_consul():
             if row["method"] not in ("ConfigEntry.Apply", "Catalog.Register"):
                 continue
             await serve(server, row["method"], bytes.fromhex(row["request"]))
-        assert {key: content(table.get(key)) for key in expected} == {
-            key: content(row) for key, row in expected.items()
+        assert {key: without_local_fields(table.get(key)) for key in expected} == {
+            key: without_local_fields(row) for key, row in expected.items()
         }
         for row in expected.values():
             if getattr(row, "kind", "") != "bound-api-gateway":
-                assert of_value(content(row)) == row.hash, row
+                assert of_value(without_local_fields(row)) == row.hash, row
 
     with_state("rich", scenario, present_version="1.16.4")
 

@@ -240,7 +240,7 @@ MUTANTS = (
     Mutant("deletion_in_an_outage_is_forgotten", "server/peering/tokens.py", "if not peering.has_ended and (secret :=", "if False and (secret :=", "peering"),
     Mutant("expiry_overtakes_a_write", "server/leader/key_expiry.py", " for key in due if key not in written)", " for key in due)", "expiry"),
     Mutant("no_tombstones", "state/kv.py", "    txn.put(txn.tables.tombstones, key, Tombstone(key, txn.index))\n", "", "state"),
-    Mutant("replaced_rows_raise_no_index", "fsm/apply.py", "        indexes.raise_outdated(txn)\n", "", "indexes"),
+    Mutant("replaced_rows_raise_no_index", "fsm/apply.py", "        indexes.bump_outdated_indexes(txn)\n", "", "indexes"),
     Mutant("locks_outlive_their_session", "state/session.py", 'kv.put(txn, replace(held, session=""), keep_session=False, keep_expiry=True)', "pass", "state"),
     Mutant("no_lock_delay", "state/session.py", "        txn.delay_lock(held.key, session.lock_delay)\n", "", "state"),
     Mutant("session_on_a_critical_check", "state/session.py", 'if check.status == "critical" and', "if False and", "state"),

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.fsm import snapshot
-from pyconsul_agent.state.migration import unknowns, unsupported_features
+from pyconsul_agent.state.migration import uncertain_features, unsupported_features
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
 from pyconsul_agent.wire.snapshot import ArchiveReader
@@ -55,9 +55,9 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
             'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
         )
     if context.wants_json():
-        context.print_json({"WouldStop": stops, "Unknown": list(unknowns(store)), "Notes": notes})
+        context.print_json({"WouldStop": stops, "Unknown": list(uncertain_features(store)), "Notes": notes})
         return STOPS if stops else 0
-    for title, lines in (("Would stop working:", stops), (UNKNOWN, unknowns(store)), ("Notes:", notes)):
+    for title, lines in (("Would stop working:", stops), (UNKNOWN, uncertain_features(store)), ("Notes:", notes)):
         if lines:
             context.print_line("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
     context.print_line(

@@ -28,7 +28,7 @@ from pyconsul_agent.cli.settings.steps import CREATE, DELETE, ENTRY, UPDATE, Cha
 from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry, entry_json
 from pyconsul_agent.state import config_entry
-from pyconsul_agent.state.config_rules import checked
+from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_api_gateway import HIDDEN_KEY
 from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, rights_of
@@ -123,7 +123,7 @@ def is_same(document: Document, stored: Document) -> bool:
 def _comparable(document: Document) -> bytes:
     """Return an entry with its defaults filled in, or unchanged if this version cannot read it."""
     try:
-        entry = config_entry.content(checked(decode_entry(to_exported_form(document))))
+        entry = config_entry.without_local_fields(validate_entry(decode_entry(to_exported_form(document))))
     except (ValueError, RPCError):
         return json_file(to_exported_form(document))
     return json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
@@ -166,7 +166,7 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
         return None
     document = to_exported_form(document)
     try:
-        entry = checked(decode_entry(document))
+        entry = validate_entry(decode_entry(document))
     except (ValueError, RPCError) as error:
         plan.errors.append(file.error(error))
         return None

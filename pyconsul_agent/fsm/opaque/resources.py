@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.opaque.rows import MessageTable
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import join
 from pyconsul_agent.structs.commands import CommandType
@@ -25,7 +25,7 @@ def _key(holder: RawMessage) -> bytes:
         raise DecodeError("the resource has no type")
     kind, tenancy = identity.message(TYPE).only(1, 2, 3), identity.message(TENANCY).only(1, 2, 3)
     parts = kind.text(1), kind.text(3), tenancy.text(1), tenancy.text(3), tenancy.text(2), identity.text(NAME)
-    return join(*map(raw, parts))
+    return join(*map(exact_key, parts))
 
 
 RESOURCES = MessageTable(CommandType.RESOURCE, "resources", _key)

@@ -13,7 +13,7 @@ from pyconsul_agent.acl.envoy_json import require_mesh_write
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.keys import check_key, service_key
-from pyconsul_agent.state.merged_config import merged
+from pyconsul_agent.state.merged_config import merge_central_config
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -116,7 +116,9 @@ def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> I
     if known is not None:
         yield known.service
     upstreams = tuple(replace(upstream, config=None) for upstream in service.proxy.upstreams or ())
-    yield merged(store, WatchSet(), replace(service, proxy=replace(service.proxy, config=None, upstreams=upstreams)))
+    yield merge_central_config(
+        store, WatchSet(), replace(service, proxy=replace(service.proxy, config=None, upstreams=upstreams))
+    )
 
 
 def authorize_check(

@@ -23,7 +23,7 @@ from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import fields, fill, replace
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.protocols import Endpoint, Run
-from pyconsul_agent.state.rights import RightsBasis, no_basis
+from pyconsul_agent.state.rights import RightsBasis, empty_basis
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
 
@@ -51,7 +51,7 @@ class Guard:
         names_permissions: bool = False,
         methods: Mapping[str, Access] = METHODS,
         is_local: Callable[[str], bool] = lambda secret: False,
-        basis: Callable[[str], RightsBasis] = no_basis,
+        basis: Callable[[str], RightsBasis] = empty_basis,
     ) -> None:
         """Create the guard.
 
@@ -79,7 +79,7 @@ class Guard:
         if not access.uses_token:
             return _as_actor(run, _TOKENLESS[method.name]) if method.name in _TOKENLESS else run
         tokens, judges, hide = self._tokens, endpoint.needs_token, access.filter
-        basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else no_basis
+        basis = self._basis if access.views or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
 
         async def guarded(request: Any) -> Any:
             caller = None

@@ -10,7 +10,7 @@ from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard, unguarded_handler
-from pyconsul_agent.state.rights import RightsBasis, no_basis
+from pyconsul_agent.state.rights import RightsBasis, empty_basis
 
 
 class EndpointProvider(Protocol):
@@ -41,7 +41,7 @@ class AccessControl(Record):
     """The access control hooks that a server's parts use. The defaults are for a server with ACLs disabled."""
 
     tokens: TokenResolver = UnrestrictedResolver()
-    basis: Callable[[str], RightsBasis] = no_basis
+    basis: Callable[[str], RightsBasis] = empty_basis
     """Returns the state on which a secret's permissions depend."""
     guard: EndpointGuard = unguarded_handler
     strip_local_token: Callable[[Any], Any] = keep_request_token

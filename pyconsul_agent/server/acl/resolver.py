@@ -30,8 +30,8 @@ from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.server.metadata_tables import SERVER_TOKEN
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.keys import raw, row_id
-from pyconsul_agent.state.rights import NO_BASIS, RightsBasis, basis_of
+from pyconsul_agent.state.keys import exact_key, row_id
+from pyconsul_agent.state.rights import NO_BASIS, RightsBasis, rights_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
@@ -109,7 +109,7 @@ class ServerTokens:
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
         self._bases = BoundedCache[str, RightsBasis](SECRETS_MAX)
         watch = WatchSet()
-        for table in acl.DECIDING:
+        for table in acl.AUTHORIZATION_TABLES:
             watch.table(table)
         store.watchers.register(watch, self._forget)
         self._watch = TokenWatch(self, log)
@@ -122,7 +122,7 @@ class ServerTokens:
         """Return the state on which a secret's permissions depend."""
         found = self._bases.get(secret)
         if found is None:
-            found = basis_of(self._store, effective_secret(secret))
+            found = rights_basis(self._store, effective_secret(secret))
             if found is not NO_BASIS:  # caching unknown secrets would evict valid ones
                 self._bases.put(secret, found)
         return found
@@ -196,10 +196,10 @@ class ServerTokens:
 
     def _is_server_token(self, secret: str) -> bool:
         stored = SERVER_TOKEN.get(self._store.tables)
-        return bool(secret) and stored is not None and compare_digest(raw(secret), raw(stored))
+        return bool(secret) and stored is not None and compare_digest(exact_key(secret), exact_key(stored))
 
     def _stored(self, secret: str) -> ACLToken | None:
-        return self._store.tables.acl_tokens.get(raw(effective_secret(secret)))
+        return self._store.tables.acl_tokens.get(exact_key(effective_secret(secret)))
 
     def _look_up(self, secret: str) -> ResolvedToken | None:
         if self._own.is_recovery(secret):
@@ -208,7 +208,7 @@ class ServerTokens:
             return ResolvedToken(MANAGE, alias=SERVER_TOKEN.prefix)
         token = self._stored(secret)
         if token is None:
-            if self._has_tokens and self._store.tables.acl_tokens.get(raw(ANONYMOUS)) is not None:
+            if self._has_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:
                 if self._names_bootstrap and not acl_reads.bootstrap_index(self._store):
                     raise TokenNotFound(NOT_BOOTSTRAPPED)
                 raise TokenNotFound

@@ -20,7 +20,7 @@ from pyconsul_agent.server.endpoints.shared import DistanceSorter, check_filter,
 from pyconsul_agent.server.protocols import Proposer, Read
 from pyconsul_agent.state import catalog, gateway, imports, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state.keys import service_key
-from pyconsul_agent.state.merged_config import merged, merged_index
+from pyconsul_agent.state.merged_config import merge_central_config, merged_index
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -152,7 +152,7 @@ def check_type(check: HealthCheck) -> str:
 
 def validate_registration(request: RegisterRequest, *, reworded: bool = False) -> RegisterRequest:
     """Validate the request, and return it normalized for the log. Raises RPCError."""
-    if imports.peers_named(request):
+    if imports.referenced_peers(request):
         raise RPCError(IMPORTS_ARE_READ_ONLY)
     check_node(request.node, request.id)
     if not request.address and not request.skip_node_update:
@@ -296,7 +296,9 @@ class Catalog(StoreService):
         index, rows = yield from _instances(store, request, watch)
         if request.merge_central_config:
             index = merged_index(store, index)
-            rows = yield from mapped(rows, lambda row: replace(row, service=merged(store, watch, row.service)))
+            rows = yield from mapped(
+                rows, lambda row: replace(row, service=merge_central_config(store, watch, row.service))
+            )
         joined = yield from mapped(rows, partial(catalog.service_node, store))
         joined = self._near.sort(request.source, joined, lambda row: row.node, caller.authorizer)
         return IndexedServiceNodes(
@@ -330,7 +332,7 @@ class Catalog(StoreService):
             return IndexedNodeServiceList(index=index)
         if request.merge_central_config:
             index = merged_index(store, index)
-            services = [merged(store, watch, service) for service in services]
+            services = [merge_central_config(store, watch, service) for service in services]
         kept = yield from filter_rows(request.filter, NodeService, services)
         return IndexedNodeServiceList(index=index, node_services=NodeServiceList(node=node, services=kept))
 

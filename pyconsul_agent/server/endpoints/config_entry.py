@@ -19,7 +19,7 @@ from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_hand
 from pyconsul_agent.server.endpoints.shared import filter_rows, propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry, mixed_servers, service_config
-from pyconsul_agent.state.config_rules import checked, normalized
+from pyconsul_agent.state.config_rules import normalize_entry, validate_entry
 from pyconsul_agent.state.intention import in_config_entries
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -98,7 +98,7 @@ class ConfigEntries(StoreService):
                 raise RPCError(CONNECT_DISABLED)
             if not in_config_entries(self._store.tables):
                 raise RPCError(NOT_MIGRATED)
-        return config_entry.as_stored(request.entry)
+        return config_entry.to_stored_form(request.entry)
 
     @rpc_handler(methods.CONFIG_ENTRY_APPLY)
     async def apply(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> bool:
@@ -112,7 +112,7 @@ class ConfigEntries(StoreService):
         # alone would then acknowledge a value that is no longer stored.
         if self._stored(entry) and await self._is_proven(entry):
             return True
-        logged = replace(request, entry=config_entry.for_log(entry), op=op)
+        logged = replace(request, entry=config_entry.to_log_form(entry), op=op)
         if self._gate.own_refusal(""):
             return await self._apply_beside_consul(entry, logged)
         return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
@@ -148,9 +148,9 @@ class ConfigEntries(StoreService):
 
     def _require_mergeable(self, entry: ServiceSplitterConfigEntry) -> None:
         """Raise RPCError for header modifications that would crash a Consul server."""
-        from pyconsul_agent.state.nested_headers import unmergeable
+        from pyconsul_agent.state.nested_headers import unmergeable_splitters
 
-        if names := unmergeable(self._store.tables, entry):
+        if names := unmergeable_splitters(self._store.tables, entry):
             what = f"adding or setting headers in only one of the nested splitters {names}"
             raise RPCError(self._gate.own_refusal(what))
 
@@ -163,7 +163,7 @@ class ConfigEntries(StoreService):
 
     def _checked(self, given: ConfigEntry) -> ConfigEntry:
         self._require_stored(given)
-        entry: Any = checked(given, self._gate.presented)
+        entry: Any = validate_entry(given, self._gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
             # compat: Consul 1.10 accepts any filter, and 1.16 any that parses. An invalid filter then matches nothing.
             _check_subsets(entry)
@@ -179,7 +179,7 @@ class ConfigEntries(StoreService):
             return entry
         from pyconsul_agent.wire.go.hashstructure import of_value
 
-        return replace(entry, hash=of_value(config_entry.content(entry)))
+        return replace(entry, hash=of_value(config_entry.without_local_fields(entry)))
 
     def _shown(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
         """Return a stored entry as the caller may see it."""
@@ -197,7 +197,7 @@ class ConfigEntries(StoreService):
         _, known = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
         if known is None:
             return False
-        stored, given = config_entry.content(known), config_entry.content(entry)
+        stored, given = config_entry.without_local_fields(known), config_entry.without_local_fields(entry)
         return stored == given and gojson.encode(stored) == gojson.encode(given)  # Python finds 1 and True equal
 
     async def _is_proven(self, entry: ConfigEntry) -> bool:
@@ -208,7 +208,7 @@ class ConfigEntries(StoreService):
     @rpc_handler(methods.CONFIG_ENTRY_DELETE)
     async def delete(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> ConfigEntryDeleteResponse:
         """Delete an entry by kind and name. It is not an error if it does not exist."""
-        entry = normalized(self._entry(request, caller))
+        entry = normalize_entry(self._entry(request, caller))
         op = DELETE_CAS if request.op == DELETE_CAS else DELETE
         if op == DELETE_CAS and (problem := self._gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)

@@ -14,7 +14,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
 from pyconsul_agent.state import config_entry, connect_ca
-from pyconsul_agent.state.discovery_chain import Evaluation
+from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
@@ -65,7 +65,7 @@ class DiscoveryChains(StoreService):
             _, config = connect_ca.config(self._store, watch)
             if config is None:
                 raise RPCError(NO_CA_CONFIG)
-            asked = Evaluation(
+            asked = CompileRequest(
                 service=request.name,
                 datacenter=request.evaluate_in_datacenter or self._datacenter,
                 trust_domain=trust_domain(config.cluster_id),

@@ -93,5 +93,5 @@ class Coordinates(StoreService):
     @query_handler(methods.COORDINATE_NODE, View)
     def node(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
         """List a node's coordinates, one per segment."""
-        index, rows = coordinate.of_node(store, watch, request.node)
+        index, rows = coordinate.node_coordinates(store, watch, request.node)
         return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)

@@ -15,7 +15,7 @@ from pyconsul_agent.server.endpoints.shared import DistanceSorter, filter_rows
 from pyconsul_agent.server.protocols import Read
 from pyconsul_agent.state import health
 from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, has_tags, matches_meta
-from pyconsul_agent.state.merged_config import merged, merged_index
+from pyconsul_agent.state.merged_config import merge_central_config, merged_index
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
@@ -56,7 +56,7 @@ class Health(StoreService):
         self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
         """List the checks that have the given status, or all checks for `any`."""
-        index, rows = yield from health.in_state(store, watch, request.state, request.node_meta_filters)
+        index, rows = yield from health.checks_in_state(store, watch, request.state, request.node_meta_filters)
         return (yield from self._checks(index, rows, request.source, request.filter, caller))
 
     @rpc_handler(methods.HEALTH_EXTERNAL_CHECKS)
@@ -77,7 +77,7 @@ class Health(StoreService):
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
         """List a node's checks. An unknown node is not an error."""
-        index, rows = health.of_node(store, watch, request.node)
+        index, rows = health.node_checks(store, watch, request.node)
         return (yield from self._checks(index, rows, QuerySource(), request.filter, caller))
 
     @query_handler(methods.HEALTH_SERVICE_CHECKS, View, cached=True)
@@ -87,7 +87,7 @@ class Health(StoreService):
         """List the checks of a service's instances."""
         if request.tag_filter:
             raise RPCError("Tag filtering is not supported")
-        index, rows = yield from health.of_service(store, watch, request.service_name, request.node_meta_filters)
+        index, rows = yield from health.service_checks(store, watch, request.service_name, request.node_meta_filters)
         return (yield from self._checks(index, rows, request.source, request.filter, caller))
 
     @query_handler(methods.HEALTH_SERVICE_NODES, View, cached=True)
@@ -105,7 +105,7 @@ class Health(StoreService):
         if request.merge_central_config:
             index = merged_index(store, index)
             rows = yield from mapped(
-                rows, lambda row: replace(row, service=row.service and merged(store, watch, row.service))
+                rows, lambda row: replace(row, service=row.service and merge_central_config(store, watch, row.service))
             )
         rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", caller.authorizer)
         return IndexedCheckServiceNodes(

@@ -22,8 +22,8 @@ from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_hand
 from pyconsul_agent.server.endpoints.shared import filter_rows, propose
 from pyconsul_agent.server.protocols import Endpoint, Proposer
 from pyconsul_agent.state import config_entry, intention
-from pyconsul_agent.state.config_errors import several
-from pyconsul_agent.state.config_rules import checked
+from pyconsul_agent.state.config_errors import combine_problems
+from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.intention_rules import ACTIONS, CONSUL, NAMESPACE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -140,7 +140,7 @@ class Intentions(StoreService):
         They are filtered here because they are parts of rows, not whole rows.
         """
         if rights.intentions.highest < READ:
-            return intention.index_of_all(self._store, watch), (), intention.exist(self._store.tables)
+            return intention.index_of_all(self._store, watch), (), intention.any_exist(self._store.tables)
         index, rows = intention.list_all(self._store, watch)
         seen = [row for row in rows if can_see_intention(rights, row)]
         return index, seen, len(seen) < len(rows)
@@ -234,7 +234,7 @@ class Intentions(StoreService):
         if not any(source.peer and source.name == name for source in entry.sources or ()):
             return False
         kept = [source for source in entry.sources or () if source.peer or source.name != name]
-        changed = checked(replace(entry, sources=(*kept, mutation.value) if mutation.value else tuple(kept)))
+        changed = validate_entry(replace(entry, sources=(*kept, mutation.value) if mutation.value else tuple(kept)))
         body = ConfigEntryRequest(op=UPSERT_CAS, datacenter=request.datacenter, entry=changed, token=request.token)
         if not await propose(self._proposer, CommandType.CONFIG_ENTRY, body):
             raise RPCError(f"the intentions of {quote(entry.name)} were modified concurrently; try again")
@@ -318,7 +318,7 @@ def _checked(row: Intention) -> Intention:
     if row.source_type != CONSUL:
         problems.append("SourceType must be set to 'consul'")
     if problems:
-        raise several(problems)
+        raise combine_problems(problems)
     return row
 
 

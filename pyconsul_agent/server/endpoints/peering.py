@@ -7,7 +7,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler
 from pyconsul_agent.state import virtual_ip
-from pyconsul_agent.state.keys import PEERING_INDEX, raw
+from pyconsul_agent.state.keys import PEERING_INDEX, exact_key
 from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -73,7 +73,7 @@ class Peerings(StoreService):
         """
         from pyconsul_agent.fsm.opaque.peering import BUNDLES, NAME
 
-        watch.row(INDEX_TABLE, raw(BUNDLES.index))
+        watch.row(INDEX_TABLE, exact_key(BUNDLES.index))
         index, rows = store.index(BUNDLES.index), BUNDLES.all(store.tables)
         if index and request.service_name and request.service_kind != MESH_GATEWAY_KIND:
             from pyconsul_agent.state.mesh_exports import calling_peers
@@ -88,7 +88,7 @@ def _exports(store: Store, watch: WatchSet, *, with_chains: bool) -> tuple[int, 
     from pyconsul_agent.fsm.opaque.peering import active_peerings
     from pyconsul_agent.state.mesh_exports import exports
 
-    watch.row(INDEX_TABLE, raw(PEERING_INDEX))
+    watch.row(INDEX_TABLE, exact_key(PEERING_INDEX))
     if not store.index(PEERING_INDEX):
         return 0, {}
     index, by_peer = exports(store, watch, with_chains=with_chains)

@@ -140,7 +140,7 @@ class Sessions(StoreService):
 
     @query_handler(methods.SESSION_NODE_SESSIONS, View)
     def node_sessions(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
-        index, rows = sessions.of_node(store, watch, request.node)
+        index, rows = sessions.node_sessions(store, watch, request.node)
         return IndexedSessions(index=index, sessions=tuple(rows))
 
     @rpc_handler(methods.SESSION_RENEW)

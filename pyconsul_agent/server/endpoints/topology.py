@@ -62,7 +62,7 @@ class Topology(StoreService):
                 chain = f'failed to fetch discovery chain for "{name}": {NO_CA_CONFIG}'
                 raise RPCError(f'failed to get sources for discovery chain target "{name}": {chain}')
             mesh = Mesh(self._store, watch, self._datacenter, default_allow=self._default_allow)
-            found = mesh.around(name, request.service_kind, caller.authorizer.service_read)
+            found = mesh.topology_of(name, request.service_kind, caller.authorizer.service_read)
             return IndexedServiceTopology(index=mesh.index, service_topology=found)
 
         return await self._blocking.run(request, query)

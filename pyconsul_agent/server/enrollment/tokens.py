@@ -11,7 +11,7 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.acl import BATCH_ROWS
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLNodeIdentity, ACLPolicy, ACLToken, ACLTokenPolicyLink
@@ -57,7 +57,7 @@ class EnrollmentTokens:
         if acl_reads.policy(self._store, WatchSet(), DNS_POLICY.id)[1] is None:
             policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
             await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
-        missing = [self._complete(token) for secret, token in wanted.items() if table.get(raw(secret)) is None]
+        missing = [self._complete(token) for secret, token in wanted.items() if table.get(exact_key(secret)) is None]
         # Create the first token as the bootstrap token. Otherwise any caller could still run `acl bootstrap`.
         if missing and not acl_reads.bootstrap_index(self._store):
             await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing.pop(0)))

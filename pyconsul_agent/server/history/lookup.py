@@ -25,7 +25,7 @@ from pyconsul_agent.server.history.row_types import (
     as_named,
 )
 from pyconsul_agent.server.history.rows import value_bytes_of
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.table import fold, prefix_end
 
 KEY, ACTOR, FORM, TIME, DELETION = b"k", b"a", b"f", b"t", b"d"
@@ -71,7 +71,7 @@ def index_keys(rows: Sequence[Row]) -> set[bytes]:
     actors = {row[row_types.ACTOR] for row in rows}
     found = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
     found.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_BITS) for time in times])
-    found.update([ACTOR + raw(actor) for actor in actors])
+    found.update([ACTOR + exact_key(actor) for actor in actors])
     if forms == {KEY_SET}:
         return found
     for row in rows:
@@ -83,8 +83,8 @@ def index_keys(rows: Sequence[Row]) -> set[bytes]:
             deleted = True
         elif form & CATALOG:
             change = as_catalog(row)
-            found.update((NODE_NAME + raw(change.node), NODE_FOLDED + change.node_folded))
-            found.add(SERVICE_NAME + raw(change.service_name))
+            found.update((NODE_NAME + exact_key(change.node), NODE_FOLDED + change.node_folded))
+            found.add(SERVICE_NAME + exact_key(change.service_name))
             found.update(SERVICE_FOLDED + name for name in (change.service_folded, *map(fold, change.node_services)))
             deleted = change.deleted
         else:

@@ -26,7 +26,7 @@ from pyconsul_agent.server.history.rows import (
 )
 from pyconsul_agent.server.history.segments import MIB
 from pyconsul_agent.server.metadata_tables import KEPT_VALUES
-from pyconsul_agent.state.recorder import Cleared, Replaced
+from pyconsul_agent.state.recorder import ClearedRows, ReplacedRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.kv import DirEntry
@@ -140,7 +140,7 @@ class JournalRecorder:
                 row = with_temporary(row, (key,))
             self._journal.add((row,), row_size(row) if kept else ROW_BYTES + len(key), self._entry.index)
 
-    def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
+    def committed(self, index: int, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows]) -> None:
         """Record any commit that `key_committed` does not cover."""
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and row.modify_index == index > self._journal.values.changed_at:

@@ -41,7 +41,7 @@ from pyconsul_agent.server.history.row_types import (
     with_temporary,
 )
 from pyconsul_agent.state.keys import node_prefix
-from pyconsul_agent.state.recorder import Cleared, Replaced
+from pyconsul_agent.state.recorder import ClearedRows, ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
@@ -89,10 +89,10 @@ class CommitRowBuilder:
         self._room = value_bytes_max
 
     def derive(
-        self, replaced: Sequence[Replaced], cleared: Sequence[Cleared], expiring: Container[bytes] = ()
+        self, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows], expiring: Container[bytes] = ()
     ) -> list[Row]:
         """Return one row for each object that the transaction changed. `expiring` has the keys that had an expiry."""
-        before: dict[tuple[str, bytes], Replaced] = {}
+        before: dict[tuple[str, bytes], ReplacedRow] = {}
         for each in replaced:
             table, key, _ = each
             if table.name in _TABLES:

@@ -47,7 +47,7 @@ from pyconsul_agent.server.history.row_types import (
     temporary_keys,
 )
 from pyconsul_agent.server.history.rows import deleted_version, key_action
-from pyconsul_agent.state.keys import node_prefix, raw
+from pyconsul_agent.state.keys import exact_key, node_prefix
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesRequest
@@ -146,7 +146,7 @@ class Selection:
         shared: list[Condition] = []
         if self._actor is not None:
             actors = {self._actor} if self.unattributed else {self._actor, ""}
-            shared.append([exact_range(lookup.ACTOR + raw(actor)) for actor in actors])
+            shared.append([exact_range(lookup.ACTOR + exact_key(actor)) for actor in actors])
         if request.since_ns or request.until_ns:
             shared.append([(lookup.time_key(request.since_ns), lookup.time_key(request.until_ns or 2**63) + b"\0")])
         if request.op == "delete":
@@ -262,7 +262,7 @@ class Selection:
         return rights.node_read(node) and (not has_service or rights.service_read(row.service_name))
 
     def _means_forget(self, row: NamedRow) -> bool:
-        request, key = self._request, raw(row.name)
+        request, key = self._request, exact_key(row.name)
         if request.kinds and FORGET not in request.kinds:
             return False
         covers_request = row.type == "prefix" and (request.key or request.prefix).startswith(key)
@@ -352,7 +352,7 @@ def _readable(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = 
     first, end = prefix_range(letter + prefix)
     edges = {first, end}
     for name in rules.names():
-        subject = letter + (raw(name) if is_text else name)
+        subject = letter + (exact_key(name) if is_text else name)
         edges.update(edge for edge in (*exact_range(subject), prefix_range(subject)[1]) if first < edge < end)
     ordered = sorted(edges)
     # As bytes, since an edge may end inside a character.

@@ -16,7 +16,7 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS, SERVER_TOKEN
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLToken
@@ -99,7 +99,7 @@ class ACLDuties:
 
     async def _establish_management(self) -> None:
         secret = self._initial_management
-        if not secret or self._store.tables.acl_tokens.get(raw(secret)) is not None:
+        if not secret or self._store.tables.acl_tokens.get(exact_key(secret)) is not None:
             return
         if DELETED_INITIAL_TOKENS.get(self._store.tables, secret_digest(secret)):  # compat: Consul creates it again
             self._log.warn("acl.tokens.initial_management refers to a deleted token, which will not be recreated")
@@ -112,7 +112,7 @@ class ACLDuties:
         self._log.info("Created ACL master token from configuration")
 
     async def _establish_anonymous(self) -> None:
-        if self._store.tables.acl_tokens.get(raw(ANONYMOUS)) is None:
+        if self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is None:
             token = ACLToken(accessor_id=ANONYMOUS_ID, secret_id=ANONYMOUS, description="Anonymous Token")
             await self._set([self._fresh(token)])
             self._log.info("Created ACL anonymous token")

@@ -10,7 +10,7 @@ from pyconsul_agent.server.endpoints.config_entry import UPSERT_CAS
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import config_entry
-from pyconsul_agent.state.config_rules import checked
+from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.intention import in_config_entries
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -21,7 +21,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 
 def prepare_entry(entry: ConfigEntry) -> ConfigEntry:
     """Validate the entry, and return it with its defaults filled in. Raises RPCError."""
-    return checked(entry)
+    return validate_entry(entry)
 
 
 async def establish_entries(
@@ -49,7 +49,7 @@ async def establish_entries(
             log.error(f"Refusing to apply configuration entry {words} because {reason}")
         elif config_entry.get(store, WatchSet(), kind, name)[1] is None:
             # A check-and-set against no entry, so that a concurrent write is not overwritten.
-            request = ConfigEntryRequest(op=UPSERT_CAS, datacenter=datacenter, entry=config_entry.for_log(entry))
+            request = ConfigEntryRequest(op=UPSERT_CAS, datacenter=datacenter, entry=config_entry.to_log_form(entry))
             await _write(proposer, log, words, request)
 
 

@@ -103,7 +103,7 @@ class EntryReplication:
 
         if await self._apply_all(config_order.differences(here(), there)):
             # Commit in one batch, so that no reader sees an intermediate step.
-            writes = await run_paced(config_order.detour(here(), there))
+            writes = await run_paced(config_order.plan_indirect_writes(here(), there))
             await asyncio.gather(*(self._propose(op, entry) for op, entry in writes))
         return reply.index
 
@@ -174,5 +174,5 @@ class EntryReplication:
             await asyncio.gather(self._propose(DELETE, entry), self._propose(UPSERT, entry))
 
     async def _propose(self, op: str, entry: ConfigEntry) -> None:
-        request = ConfigEntryRequest(op=op, datacenter=self._config.datacenter, entry=config_entry.for_log(entry))
+        request = ConfigEntryRequest(op=op, datacenter=self._config.datacenter, entry=config_entry.to_log_form(entry))
         await propose(self._proposer, CommandType.CONFIG_ENTRY, request)

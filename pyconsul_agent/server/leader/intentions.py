@@ -12,7 +12,7 @@ from pyconsul_agent.server.endpoints.config_entry import UPSERT
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.intention import in_config_entries
-from pyconsul_agent.state.intention_rules import moved_to_entries, validate_intentions
+from pyconsul_agent.state.intention_rules import legacy_to_entries, validate_intentions
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -82,7 +82,7 @@ class IntentionMigration:
             return
         while not _all_read_entries(self._servers()):
             await sleep(POLL_INTERVAL_S)
-        entries = moved_to_entries(self._store.tables.intentions.scan())
+        entries = legacy_to_entries(self._store.tables.intentions.scan())
         try:
             for entry in entries:
                 validate_intentions(entry, legacy=True)

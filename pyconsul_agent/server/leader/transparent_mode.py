@@ -106,7 +106,7 @@ class TransparentMode:
 
     async def _address_entries(self) -> None:
         for entry in virtual_ip.entries_without_address(self._store.tables):
-            request = ConfigEntryRequest(op="upsert-cas", entry=config_entry.for_log(entry))
+            request = ConfigEntryRequest(op="upsert-cas", entry=config_entry.to_log_form(entry))
             try:
                 await propose(self._proposer, CommandType.CONFIG_ENTRY, request)
             except RPCError as error:

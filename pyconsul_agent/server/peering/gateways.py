@@ -7,7 +7,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state import catalog, config_entry, health, mesh_exports
 from pyconsul_agent.state.config_exports import CHAIN_KINDS
 from pyconsul_agent.state.discovery_chain import is_http_like
-from pyconsul_agent.state.keys import kind_index, raw
+from pyconsul_agent.state.keys import exact_key, kind_index
 from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -28,8 +28,10 @@ ADDRESSES_MAX = 32
 
 def mesh_gateways(store: Store, watch: WatchSet) -> list[CheckServiceNode]:
     """Return the registered mesh gateways with their checks."""
-    watch.row(INDEX_TABLE, raw(kind_index(MESH_GATEWAY_KIND)))
-    return [health.with_checks(store, row) for row in store.tables.services.lookup("kind", raw(MESH_GATEWAY_KIND))]
+    watch.row(INDEX_TABLE, exact_key(kind_index(MESH_GATEWAY_KIND)))
+    return [
+        health.with_checks(store, row) for row in store.tables.services.lookup("kind", exact_key(MESH_GATEWAY_KIND))
+    ]
 
 
 def peers_through_gateways(store: Store) -> bool:

@@ -15,7 +15,7 @@ from pyconsul_agent.server.metadata_tables import (
     SERVER_TOKEN,
 )
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
@@ -34,13 +34,13 @@ class Secrets(Record):
 
 def is_same_secret(stored_secret: str, given: str) -> bool:
     """Compare two secrets in constant time. An empty secret never matches."""
-    return bool(stored_secret) and compare_digest(raw(stored_secret), raw(given))
+    return bool(stored_secret) and compare_digest(exact_key(stored_secret), exact_key(given))
 
 
 def secret_step(peering_id: str, step: int, *secrets: str) -> bytes:
     """Return a request to change a peering's secrets. `step` is one of those in `fsm.opaque.peering`."""
-    values = b"".join(bytes_field(number, raw(secret)) for number, secret in enumerate(secrets, 1))
-    return bytes_field(stored.ID, raw(peering_id)) + bytes_field(step, values)
+    values = b"".join(bytes_field(number, exact_key(secret)) for number, secret in enumerate(secrets, 1))
+    return bytes_field(stored.ID, exact_key(peering_id)) + bytes_field(step, values)
 
 
 class PeeringRows:
@@ -85,11 +85,11 @@ class PeeringRows:
 
     async def terminate(self, peering_id: str) -> None:
         """Record that the peer has deleted a peering."""
-        await self._apply(CommandType.PEERING_TERMINATE, bytes_field(1, raw(peering_id)))
+        await self._apply(CommandType.PEERING_TERMINATE, bytes_field(1, exact_key(peering_id)))
 
     async def delete(self, name: str) -> None:
         """Remove a peering that was terminated or marked for deletion."""
-        await self._apply(CommandType.PEERING_DELETE, bytes_field(1, raw(name)))
+        await self._apply(CommandType.PEERING_DELETE, bytes_field(1, exact_key(name)))
 
     async def put_bundle(self, bundle: TrustBundle) -> None:
         """Store a trust bundle. It also replaces the roots with which a dialer verifies its peer."""
@@ -97,7 +97,7 @@ class PeeringRows:
 
     async def delete_bundle(self, name: str) -> None:
         """Remove a peer's trust bundle."""
-        await self._apply(CommandType.PEERING_TRUST_BUNDLE_DELETE, bytes_field(1, raw(name)))
+        await self._apply(CommandType.PEERING_TRUST_BUNDLE_DELETE, bytes_field(1, exact_key(name)))
 
     async def _apply(self, kind: int, body: bytes) -> None:
         try:
@@ -153,4 +153,4 @@ class PeeringRows:
 
 
 def _digest(secret: str) -> str:
-    return hashlib.sha256(raw(secret)).hexdigest()
+    return hashlib.sha256(exact_key(secret)).hexdigest()

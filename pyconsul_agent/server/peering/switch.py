@@ -15,7 +15,7 @@ from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.protocols import RemoteCaller
-from pyconsul_agent.state.keys import PEERING_INDEX, raw
+from pyconsul_agent.state.keys import PEERING_INDEX, exact_key
 from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
@@ -151,7 +151,7 @@ class PeeringSwitch(RPCService):
         """List the peerings. A blocking query wakes on changes to stored data, but not on changes in stream status."""
 
         def query(watch: WatchSet) -> IndexedPeerings:
-            watch.row(INDEX_TABLE, raw(PEERING_INDEX))
+            watch.row(INDEX_TABLE, exact_key(PEERING_INDEX))
             return IndexedPeerings(index=self._core.store.index(PEERING_INDEX), peerings=tuple(self.peerings()))
 
         return await self._blocking.run(request, query)

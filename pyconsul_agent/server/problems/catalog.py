@@ -11,11 +11,11 @@ from pyconsul_agent.server.problems.expected import SERVERS_SERVICE, Expectation
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
     FailingInstance,
+    combined_state,
     failing_checks,
     failing_instances,
     instance_count,
-    output_of,
-    state_of,
+    output_summary,
 )
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.registration import SERF_HEALTH
@@ -79,7 +79,7 @@ class CatalogProblems:
             if unusable[name] == instance_count(store, name)
         }
         self.excused = {
-            *(node.lower() for node, checks in self._node_checks.items() if state_of(checks) == MAINTENANCE),
+            *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
             *(name for name, machine in self._absent.items() if machine.was_drained),
             *(name for name, machine in self._machines.items() if machine.retire_after_s),
         }
@@ -103,11 +103,11 @@ class CatalogProblems:
         for instance in self._instances:
             by_node[instance.node].add(instance.service)
         for node, checks in self._node_checks.items():
-            has_failed, severity = _has_failed(checks), state_of(checks)
+            has_failed, severity = _has_failed(checks), combined_state(checks)
             if severity == MAINTENANCE or (has_failed and node.lower() in self.excused):
                 continue
             services = sorted(by_node[node])
-            outputs = [f"{check.name or check.check_id}: {output_of(check)}" for check in checks if not has_failed]
+            outputs = [f"{check.name or check.check_id}: {output_summary(check)}" for check in checks if not has_failed]
             problem = Problem(
                 kind=NODE,
                 name=node,
@@ -162,7 +162,7 @@ class CatalogProblems:
             failing.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
             name, severity = failing[0][0].service, failing[0][1].status
             details = [
-                f"{instance.service_id} on {instance.node} is {check.status}: {output_of(check)}"
+                f"{instance.service_id} on {instance.node} is {check.status}: {output_summary(check)}"
                 for instance, check in failing
             ]
             total = instance_count(self._store, name)
@@ -180,7 +180,7 @@ class CatalogProblems:
                 problem,
                 instances=tuple(f"{instance.node}/{instance.service_id}" for instance, _ in failing),
                 nodes=tuple(instance.node for instance, _ in failing[:DETAILS_MAX]),
-                output=next((output_of(check) for _, check in failing if check.output.strip()), ""),
+                output=next((output_summary(check) for _, check in failing if check.output.strip()), ""),
                 explains=(f"service {key}",) if severity == CRITICAL else (),
                 cause=self._proxied_service(failing[0][0]),
             )

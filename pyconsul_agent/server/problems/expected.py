@@ -26,9 +26,9 @@ from pyconsul_agent.server.metadata_tables import (
     SERVER_COUNT,
 )
 from pyconsul_agent.server.protocols import Proposer
-from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, output_of, state_of
+from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, combined_state, output_summary
 from pyconsul_agent.state.keys import check_key, service_key
-from pyconsul_agent.state.recorder import Replaced
+from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store
@@ -224,7 +224,7 @@ class ExpectationTracker:
 
     # --- commits ------------------------------------------------------------------------------------------------------
 
-    def committed(self, index: int, replaced: Sequence[Replaced]) -> None:
+    def committed(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
         """Note the losses in a commit, which has just been applied."""
         self._notice_restore()
         tables = self._store.tables
@@ -288,7 +288,7 @@ class ExpectationTracker:
                 name=gossip.node,
                 index=index,
                 has_left=not had_failed and self._has_left(gossip.node),
-                was_drained=state_of(checks) == MAINTENANCE,
+                was_drained=combined_state(checks) == MAINTENANCE,
                 services=tuple(services[:SERVICES_LISTED_MAX]),
             )
             self._machines.add(machine, self._now())
@@ -299,7 +299,7 @@ class ExpectationTracker:
             return
         if _is_revived(row, self._revived.get()):
             return
-        if state_of(checks) == MAINTENANCE:
+        if combined_state(checks) == MAINTENANCE:
             self._runs.pop(name.lower(), None)
             return
         failing = next((check for check in checks if check.status == CRITICAL), None)
@@ -316,7 +316,7 @@ class ExpectationTracker:
                 cause=WITH_MACHINE if is_with_machine else CRASH_LOOP if is_looping else WHILE_FAILING,
                 node=row.node,
                 instance=row.service.id,
-                output=output_of(failing) if failing else "",
+                output=output_summary(failing) if failing else "",
                 was_enrolled=not self._is_retired(row.node) or (is_with_machine and bool(self._enrolled.values())),
             )
             self._services.add(service, self._now())

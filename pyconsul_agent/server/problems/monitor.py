@@ -24,7 +24,7 @@ from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, d
 from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.server.problems.gateways import gateway_problems
 from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
-from pyconsul_agent.state.recorder import Replaced
+from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
@@ -200,7 +200,7 @@ class ProblemMonitor(RPCService):
         """Send a test message to every receiver, whatever its filters."""
         return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())
 
-    def _committed(self, index: int, replaced: Sequence[Replaced]) -> None:
+    def _committed(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables
         for table, _, _ in replaced:
             if table is tables.services or table is tables.checks:

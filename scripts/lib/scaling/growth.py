@@ -81,7 +81,7 @@ async def watchers(state: State, size: int) -> Costs:
     reads = (
         health.service_nodes,
         partial(health.service_nodes, connect=True),
-        lambda *given: whole(health.of_service(*given)),
+        lambda *given: whole(health.service_checks(*given)),
     )
     for name, proxy in itertools.product(("web", "other"), (False, True)):
         state.register(instance("n0", name, proxy=proxy))

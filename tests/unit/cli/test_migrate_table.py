@@ -12,7 +12,7 @@ from pyconsul_agent.state.migration import (
     CATALOG_SYNC,
     OTHER_PRECEDENCE,
     REFUSED_ROUTES,
-    unknowns,
+    uncertain_features,
     unsupported_features,
 )
 from pyconsul_agent.state.schema import ServiceRow
@@ -105,7 +105,7 @@ def sources():
 @pytest.mark.parametrize("row", Unsupported, ids=lambda row: row.name)
 def test_the_preview_names_every_row_where_it_applies(row):
     store = state_with(TOKEN, EXAMPLES[row.name])
-    assert row.effect in [*unsupported_features(store), *unknowns(store)]
+    assert row.effect in [*unsupported_features(store), *uncertain_features(store)]
 
 
 def test_what_is_served_is_no_obstacle():

@@ -8,8 +8,8 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state import config_entry
-from pyconsul_agent.state.config_rules import checked
-from pyconsul_agent.state.discovery_chain import Evaluation
+from pyconsul_agent.state.config_rules import validate_entry
+from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.discovery_chain import DiscoveryChainRequest
@@ -35,7 +35,7 @@ def write(store, index, method, path, body):
     try:
         with store.begin(index) as txn:
             if method == "PUT":
-                config_entry.put(txn, checked(decode_entry(body)))
+                config_entry.put(txn, validate_entry(decode_entry(body)))
             else:
                 config_entry.delete(txn, *path.removeprefix("/v1/config/").split("/"))
     except (RPCError, ValueError) as error:
@@ -46,7 +46,7 @@ def write(store, index, method, path, body):
 def compiled(store, path, body, chain):
     given, _ = mapstructure.decode(DiscoveryChainRequest, body or {})
     name, _, query = path.removeprefix("/v1/discovery-chain/").partition("?")
-    asked = Evaluation(
+    asked = CompileRequest(
         service=name,
         datacenter="dc2" if "compile-dc=dc2" in query else "dc1",
         trust_domain=trust_domain(chain),
@@ -152,5 +152,5 @@ def test_splits_that_multiply_are_refused():
 )  # fmt: skip
 def test_an_entry_that_makes_no_sense_is_refused_in_consuls_words(body, text):
     with pytest.raises(RPCError) as refusal:
-        checked(decode_entry(body))
+        validate_entry(decode_entry(body))
     assert str(refusal.value) == text

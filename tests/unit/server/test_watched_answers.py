@@ -256,7 +256,7 @@ class Watcher:
         wrong = []
         if self._answer is not None and answer != self._answer:
             self.changes, self.outdated = self.changes + 1, self.highest
-            if not isinstance(self._answer, str) and not any(each.meets(self._watch) for each in commits):
+            if not isinstance(self._answer, str) and not any(each.touches(self._watch) for each in commits):
                 wrong.append("sleeps")
         if not isinstance(answer, str) and self.index <= self.outdated:
             wrong.append("has an old index")

@@ -5,15 +5,15 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state import config_entry
-from pyconsul_agent.state.config_order import DELETE, by_key, detour
-from pyconsul_agent.state.config_rules import checked
+from pyconsul_agent.state.config_order import DELETE, by_key, plan_indirect_writes
+from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import kind_of, name_of
 from pyconsul_agent.structs.slices import whole
 
 
 def entry(kind, name, **fields):
-    return checked(decode_entry({"Kind": kind, "Name": name, **fields}))
+    return validate_entry(decode_entry({"Kind": kind, "Name": name, **fields}))
 
 
 def gateway(protocol):
@@ -54,7 +54,7 @@ def test_every_write_of_a_detour_is_valid_and_spares_intentions_and_unrelated_en
     with store.begin(1) as txn:
         for each in here.values():
             config_entry.insert(txn, each)
-    for index, (op, each) in enumerate(whole(detour(here, there)), 2):
+    for index, (op, each) in enumerate(whole(plan_indirect_writes(here, there)), 2):
         assert each != UNRELATED and (op, kind_of(each)) != (DELETE, "service-intentions")
         with store.begin(index) as txn:
             config_entry.delete(txn, kind_of(each), name_of(each)) if op == DELETE else config_entry.put(txn, each)
@@ -63,4 +63,4 @@ def test_every_write_of_a_detour_is_valid_and_spares_intentions_and_unrelated_en
 
 def test_entries_that_cannot_go_together_yield_no_writes():
     with pytest.raises(RPCError, match=r"upsert of ingress-gateway/in: .*does not match"):
-        whole(detour(by_key(gateway("http")), by_key([gateway("grpc")[0], gateway("http")[1]])))
+        whole(plan_indirect_writes(by_key(gateway("http")), by_key([gateway("grpc")[0], gateway("http")[1]])))

@@ -50,8 +50,8 @@ def change(store, index, draw):
     "read",
     [
         partial(catalog.instances, name="web", connect=True),
-        partial(health.of_service, name="web"),
-        partial(health.in_state, state="critical"),
+        partial(health.service_checks, name="web"),
+        partial(health.checks_in_state, state="critical"),
     ],
 )
 def test_a_watch_of_a_secondary_index_wakes_whenever_its_rows_change(read):
@@ -111,7 +111,7 @@ async def test_a_large_snapshot_is_encoded_in_slices_and_is_of_one_index(monkeyp
 
 def test_changed_nodes_are_unknown_beyond_what_is_kept():
     changed = ChangedNodes()
-    changed.note(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
-    changed.note([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
+    changed.record_commit(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
+    changed.record_commit([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
     assert changed.since(CHANGES_MAX, at_most=1) == [b"a"]
     assert changed.since(0, at_most=2 * CHANGES_MAX) is None

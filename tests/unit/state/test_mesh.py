@@ -20,7 +20,7 @@ from pyconsul_agent.state import (
     registration,
     service_config,
 )
-from pyconsul_agent.state.config_rules import checked
+from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.intention_rules import intention_hash
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.topology import Mesh
@@ -50,7 +50,7 @@ class Bench:
     def entry(self, **body):
         with self.begin() as txn:
             config_entry.put(
-                txn, checked(decode_entry({name.title().replace("_", ""): each for name, each in body.items()}))
+                txn, validate_entry(decode_entry({name.title().replace("_", ""): each for name, each in body.items()}))
             )
 
     def delete(self, kind, name):
@@ -220,11 +220,13 @@ def test_a_chain_that_does_not_compile_leaves_every_service_its_topology(bench):
     bench.entry(kind="service-resolver", name="api", redirect={"Service": "db"})
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=["api"])
     with bench.begin() as txn:  # as a leader of Consul 1.16.4 logs them
-        defaults = checked(decode_entry({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}))
+        defaults = validate_entry(
+            decode_entry({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
+        )
         config_entry.put(txn, replace(defaults, logged_protocol=""))
     mesh = Mesh(bench.store, WatchSet(), "dc1", default_allow=True)
-    assert list(mesh.around("web", "").upstream_sources) == ["api"]
-    assert not mesh.around("db", "").downstream_sources
+    assert list(mesh.topology_of("web", "").upstream_sources) == ["api"]
+    assert not mesh.topology_of("db", "").downstream_sources
 
 
 def test_a_restored_state_has_the_same_gateways_and_links(bench):
@@ -243,7 +245,7 @@ def test_a_restored_state_has_the_same_gateways_and_links(bench):
 
 
 def test_compare_and_set_wants_the_index_that_was_read(bench):
-    entry = checked(decode_entry({"Kind": "service-defaults", "Name": "web"}))
+    entry = validate_entry(decode_entry({"Kind": "service-defaults", "Name": "web"}))
     with bench.begin() as txn:
         assert config_entry.compare_and_set(txn, 0, entry)
         created = txn.index
@@ -252,7 +254,7 @@ def test_compare_and_set_wants_the_index_that_was_read(bench):
         assert not config_entry.compare_and_set(txn, created + 7, entry)
         assert config_entry.compare_and_set(txn, created, entry)
     with bench.begin() as txn:
-        other = checked(decode_entry({"Kind": "service-defaults", "Name": "none"}))
+        other = validate_entry(decode_entry({"Kind": "service-defaults", "Name": "none"}))
         assert not config_entry.compare_and_set(txn, 5, other)
 
 
@@ -358,7 +360,7 @@ def test_the_hash_of_an_intention_is_the_recorded_one():
 
 def test_the_old_table_is_closed_once_intentions_have_moved(bench):
     with pytest.raises(RPCError, match="Legacy intention modifications are disabled"), bench.begin() as txn:
-        intention.refuse_if_moved(txn)
+        intention.check_not_migrated(txn)
 
 
 def test_the_old_table_takes_no_two_intentions_between_the_same_names():

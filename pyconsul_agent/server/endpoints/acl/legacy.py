@@ -21,7 +21,7 @@ from pyconsul_agent.server.endpoints.acl.shared import ACLService
 from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.keys import raw
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import acl_methods as methods
@@ -69,7 +69,7 @@ class LegacyACLs(ACLService):
             raise PermissionDenied("Permission denied: Cannot modify root ACL")
         if row.id == HIDDEN:  # a client read a redacted token and is writing it back
             raise RPCError(f"Invalid ACL ID: {HIDDEN} is a placeholder for a redacted secret")
-        known = self._store.tables.acl_tokens.get(raw(row.id)) if row.id else None
+        known = self._store.tables.acl_tokens.get(exact_key(row.id)) if row.id else None
         if known is not None and not known.type:
             raise RPCError("Cannot use legacy endpoint to modify a non-legacy token")
         try:
@@ -84,13 +84,13 @@ class LegacyACLs(ACLService):
     def get(self, request: ACLSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
         """Read a token by its secret, if it is a legacy token."""
         index, token = acl_reads.token_by_secret(store, watch, request.acl)
-        return IndexedACLs(index=index, acls=None if token is None or not token.type else (acl.legacy_of(token),))
+        return IndexedACLs(index=index, acls=None if token is None or not token.type else (acl.to_legacy_token(token),))
 
     @query_handler(methods.LIST)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
         """List all legacy tokens."""
         index, rows = acl_reads.tokens(store, watch, lambda token: bool(token.type))
-        return IndexedACLs(index=index, acls=tuple(map(acl.legacy_of, sorted(rows, key=_secret))))
+        return IndexedACLs(index=index, acls=tuple(map(acl.to_legacy_token, sorted(rows, key=_secret))))
 
     @rpc_handler(methods.GET_POLICY)
     async def get_policy(self, request: ACLPolicyResolveLegacyRequest) -> ACLPolicyResolveLegacyResponse:
@@ -115,7 +115,7 @@ class LegacyACLs(ACLService):
         """Create the first management token, and return it in the legacy format."""
         asked = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)
         token = await self._remote(methods.BOOTSTRAP_TOKENS, asked)
-        return acl.legacy_of(token)
+        return acl.to_legacy_token(token)
 
 
 def _secret(token: ACLToken) -> str:

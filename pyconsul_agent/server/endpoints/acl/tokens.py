@@ -23,7 +23,7 @@ from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handl
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS
 from pyconsul_agent.state import acl, acl_reads
-from pyconsul_agent.state.keys import raw, row_id
+from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import acl_methods as methods
@@ -58,7 +58,7 @@ INITIAL_NAMES = ("Master Token", "Initial Management Token")
 
 def secret_digest(secret: str) -> str:
     """Return the row ID under which the deletion of an initial management token is recorded."""
-    return hashlib.sha256(raw(secret)).hexdigest()
+    return hashlib.sha256(exact_key(secret)).hexdigest()
 
 
 class Tokens(ACLService):
@@ -211,7 +211,7 @@ class Tokens(ACLService):
             raise RPCError(f"Invalid Token: {what} {'-' if reworded else 'is'} not a valid UUID")
         # Check both kinds of ID, including those of expired tokens. Accessors are public, so none may equal a secret.
         table = self._store.tables.acl_tokens
-        if table.get(raw(text)) is not None or table.first("accessor", row_id(text)) is not None:
+        if table.get(exact_key(text)) is not None or table.first("accessor", row_id(text)) is not None:
             raise RPCError(f"Invalid Token: {what} is already in use")
 
     def _by_accessor(self, accessor_id: str) -> ACLToken | None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.state.config_errors import is_domain_name, several
+from pyconsul_agent.state.config_errors import combine_problems, is_domain_name
 from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_entry as entries
 from pyconsul_agent.structs import config_routing as routing
@@ -27,7 +27,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration, quote
 Problems = Iterator[str]
 
 TLS_VERSIONS = ("TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
-BALANCES = ("", "exact_balance")
+CONNECTION_BALANCE_MODES = ("", "exact_balance")
 EXTENSIONS = ("builtin/lua", "builtin/aws/lambda", "builtin/property-override", "builtin/wasm", "builtin/ext-authz")
 UINT32_MAX = 0xFFFF_FFFF
 PORT_MAX = 65535
@@ -41,10 +41,10 @@ def raise_first(problems: Problems) -> None:
         raise RPCError(problem)
 
 
-def together(problems: Problems) -> Problems:
+def join_problems(problems: Problems) -> Problems:
     """Yield all problems as a single message, in Consul's format."""
     if found := list(problems):
-        yield str(several(found))
+        yield str(combine_problems(found))
 
 
 def validate_strictly(entry: ConfigEntry) -> None:
@@ -73,20 +73,20 @@ def _strict_resolver(entry: routing.ServiceResolverConfigEntry) -> Problems:
 
 def _service(entry: entries.ServiceConfigEntry) -> Problems:
     yield from _mutual_tls(entry.mutual_tls_mode)
-    yield from together(_service_fields(entry))
+    yield from join_problems(_service_fields(entry))
 
 
 def _service_fields(entry: entries.ServiceConfigEntry) -> Problems:
-    if entry.balance_inbound_connections not in BALANCES:
+    if entry.balance_inbound_connections not in CONNECTION_BALANCE_MODES:
         yield f"invalid value for balance_inbound_connections: {entry.balance_inbound_connections}"
     upstreams = entry.upstream_config
     if upstreams is not None and entry.destination is not None:
         yield "UpstreamConfig and Destination are mutually exclusive for service defaults"
         return
     for each in (upstreams.overrides if upstreams else None) or ():
-        yield from (f"error in upstream override for {each.name}: {text}" for text in together(_upstream(each)))
+        yield from (f"error in upstream override for {each.name}: {text}" for text in join_problems(_upstream(each)))
     if upstreams is not None and upstreams.defaults is not None:
-        yield from (f"error in upstream defaults: {text}" for text in together(_upstream(upstreams.defaults)))
+        yield from (f"error in upstream defaults: {text}" for text in join_problems(_upstream(upstreams.defaults)))
     if entry.destination is not None:
         yield from _destination(entry.destination)
     yield from _extensions(entry.envoy_extensions or ())
@@ -94,7 +94,7 @@ def _service_fields(entry: entries.ServiceConfigEntry) -> Problems:
 
 def _upstream(config: entries.UpstreamConfig) -> Problems:
     yield from _health_check(config.passive_health_check)
-    if config.balance_outbound_connections not in BALANCES:
+    if config.balance_outbound_connections not in CONNECTION_BALANCE_MODES:
         yield f"invalid value for balance_outbound_connections: {config.balance_outbound_connections}"
 
 
@@ -146,7 +146,7 @@ def _mutual_tls(mode: str) -> Problems:
 
 def _proxy(entry: entries.ProxyConfigEntry) -> Problems:
     yield from _access_logs(entry.access_logs)
-    yield from together(_extensions(entry.envoy_extensions or ()))
+    yield from join_problems(_extensions(entry.envoy_extensions or ()))
     if entry.failover_policy is not None and entry.failover_policy.mode not in ("", "sequential", "order-by-locality"):
         yield "Failover-policy mode must be one of '', 'sequential', or 'order-by-locality'"
     yield from _locality(entry)
