@@ -143,7 +143,8 @@ class Ours:
     async def view(self) -> View:
         """Return the member's view of the pool."""
         return {
-            m.name: (m.status.word, f"{m.address}:{m.port}", tuple(sorted(m.tags.items()))) for m in self.pool.members()
+            m.name: (m.status.label, f"{m.address}:{m.port}", tuple(sorted(m.tags.items())))
+            for m in self.pool.members()
         }
 
     def has_heard(self, name: str) -> bool:

@@ -117,7 +117,7 @@ def new_pool(env: Env, key: bytes | None) -> GossipPool:
 def status(pool: GossipPool) -> str:
     """How we see the serf agent."""
     member = pool.member("real")
-    return "unknown" if member is None else member.status.word
+    return "unknown" if member is None else member.status.label
 
 
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])

@@ -26,7 +26,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import TxnResponse
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.msgpack import plain
 
 
@@ -66,20 +66,20 @@ def query(store: Store, name: str) -> str:
         "CAConfig": lambda: counted(connect_ca.config(store, watch)),
         "CARoots": lambda: connect_ca.roots(store, watch),
         "CheckServiceNodes": lambda: health.service_nodes(store, watch, argument),
-        "ChecksInState": lambda: whole(health.checks_in_state(store, watch, argument)),
+        "ChecksInState": lambda: run_steps(health.checks_in_state(store, watch, argument)),
         "ConfigEntries": lambda: config_entry.by_kind(store, watch, ""),
         "ConfigEntriesByKind": lambda: config_entry.by_kind(store, watch, argument),
         "Coordinates": lambda: coordinate.list_all(store, watch),
         "FederationStateList": lambda: (store.index("federation-states"), store.tables.federation_states),
         "Intentions": lambda: intention.list_all(store, watch),
-        "KVSList": lambda: whole(kv.list_prefix(store, watch, argument.encode())),
+        "KVSList": lambda: run_steps(kv.list_prefix(store, watch, argument.encode())),
         "NodeChecks": lambda: health.node_checks(store, watch, argument),
         "NodeSessions": lambda: session.node_sessions(store, watch, argument),
         "Nodes": lambda: catalog.list_nodes(store, watch),
         "PreparedQueryList": lambda: prepared_query.list_all(store, watch),
-        "ServiceChecks": lambda: whole(health.service_checks(store, watch, argument)),
-        "ServiceNodes": lambda: whole(catalog.instances(store, watch, argument)),
-        "Services": lambda: whole(catalog.list_services(store, watch)),
+        "ServiceChecks": lambda: run_steps(health.service_checks(store, watch, argument)),
+        "ServiceNodes": lambda: run_steps(catalog.instances(store, watch, argument)),
+        "Services": lambda: run_steps(catalog.list_services(store, watch)),
         "SessionList": lambda: session.list_all(store, watch),
         "SystemMetadataList": lambda: (store.index("system-metadata"), store.tables.system_metadata),
     }
@@ -121,7 +121,7 @@ def result_matches(result: Any, expected: Any) -> bool:
     if "error" in expected:
         return isinstance(result, Exception) and str(result) == expected["error"]
     if expected["go_type"] == "structs.TxnResponse":
-        reply = TxnResponse(results=tuple(whole(result.results())), errors=tuple(result.errors))
+        reply = TxnResponse(results=tuple(run_steps(result.results())), errors=tuple(result.errors))
         return same_json(plain(reply), expected["json"])
     return result == expected["json"] and type(result) is type(expected["json"])
 

@@ -230,7 +230,7 @@ def scenario(vector: Vector) -> None:
         same(queued, step["rebroadcast"], where + "rebroadcast")
         clocks = {k: after[f"{k}_time"] for k in ("member", "event", "query")}
         table = core._table
-        members = {n: {"Status": r.status.word, "LTime": r.status_ltime} for n, r in table.records.items()}
+        members = {n: {"Status": r.status.label, "LTime": r.status_ltime} for n, r in table.records.items()}
         if vector["name"] == LATER_DENIAL:
             clocks["member"] -= 1
             members["me"]["LTime"] -= 1

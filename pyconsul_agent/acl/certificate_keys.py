@@ -11,14 +11,14 @@ from collections.abc import Iterable
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.structs.config_api_gateway import APIGatewayConfigEntry, BoundAPIGatewayConfigEntry
-from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, ConfigEntry, name_of
+from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, ConfigEntry, entry_name
 
 
 def may_read_private_key(authorizer: Authorizer, certificate: str, gateways: Iterable[ConfigEntry]) -> bool:
     """Return whether a token that may read a certificate may also read its key."""
     if authorizer.mesh_write() or authorizer.acl_write():
         return True
-    return any(_uses(each, certificate) and authorizer.service_write(name_of(each)) for each in gateways)
+    return any(_uses(each, certificate) and authorizer.service_write(entry_name(each)) for each in gateways)
 
 
 def _uses(gateway: ConfigEntry, certificate: str) -> bool:

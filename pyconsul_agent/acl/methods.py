@@ -16,7 +16,14 @@ from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_
 from pyconsul_agent.acl.filters import filter_reply, redacted_queries
 from pyconsul_agent.acl.rules import READ, WRITE
 from pyconsul_agent.acl.visible import can_read_config_entry, can_write_config_name
-from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, kind_of, name_of, related_services, rights_of
+from pyconsul_agent.structs.config_kinds import (
+    ConfigEntry,
+    Rights,
+    entry_kind,
+    entry_name,
+    related_services,
+    rights_for_kind,
+)
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention_requests import IntentionQueryRequest
 from pyconsul_agent.structs.requests import KVSRequest, ServiceSpecificRequest
@@ -66,7 +73,7 @@ def _reads_config_entry(authorizer: Authorizer, request: Any) -> bool:
 
 def authorize_replacement(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
     """Check the permissions for writing a config entry that depend on the stored one. Raises PermissionDenied."""
-    require_allowed(stored is None or can_write_config_name(authorizer, kind_of(entry), name_of(stored)))
+    require_allowed(stored is None or can_write_config_name(authorizer, entry_kind(entry), entry_name(stored)))
     require_mesh_write_for_entry(authorizer, entry, stored)
     require_mesh_write_for_extensions(authorizer, entry, stored)
 
@@ -76,8 +83,8 @@ def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) ->
     entry = request.entry
     if entry is None:
         return True  # the endpoint refuses it
-    kind, name = kind_of(entry), name_of(entry)
-    related = related_services(entry) - {name} if rights_of(kind) is Rights.OF_SERVICE else ()
+    kind, name = entry_kind(entry), entry_name(entry)
+    related = related_services(entry) - {name} if rights_for_kind(kind) is Rights.OF_SERVICE else ()
     return can_write_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related))
 
 

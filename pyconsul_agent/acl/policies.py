@@ -13,7 +13,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.base import unix_ns
-from pyconsul_agent.structs.slices import SLICE, Steps, whole
+from pyconsul_agent.structs.slices import SLICE_ROWS, Steps, run_steps
 
 POLICIES_MAX = 2048
 """The size of the LRU cache of parsed policies."""
@@ -42,7 +42,7 @@ class AuthorizerCache:
 
     def authorizer_for(self, policies: Iterable[PolicyText]) -> Authorizer:
         """Return the authorizer for these policies. Raises RPCError if one cannot be parsed."""
-        return whole(self.build_in_steps(policies))
+        return run_steps(self.build_in_steps(policies))
 
     def build_in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
         """Build the authorizer for these policies, yielding periodically so that other work can run."""
@@ -52,13 +52,13 @@ class AuthorizerCache:
         parsed = []
         for count, policy in enumerate(texts, start=1):
             parsed.append(self._parse(policy.rules, legacy=policy.legacy))
-            if not count % SLICE:
+            if not count % SLICE_ROWS:
                 yield
         return self._made.put(texts, authorizer(parsed, default_allow=self.default_allow))
 
     def is_slow(self, policies: Sequence[PolicyText]) -> bool:
         """Return whether building the authorizer would take more than one step of `build_in_steps`."""
-        return len(policies) > SLICE and tuple(dict.fromkeys(policies)) not in self._made
+        return len(policies) > SLICE_ROWS and tuple(dict.fromkeys(policies)) not in self._made
 
 
 def effective_policies(

@@ -8,7 +8,7 @@ from typing import TypeVar
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceNode
-from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry, Rights, kind_of, name_of, rights_of
+from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry, Rights, entry_kind, entry_name, rights_for_kind
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, ServiceInfo
 from pyconsul_agent.structs.intention import Intention
@@ -65,12 +65,12 @@ def can_see_instance(authorizer: Authorizer, instance: CheckServiceNode | Servic
 
 def can_see_config_entry(authorizer: Authorizer, entry: ConfigEntry | None) -> bool:
     """Return whether a config entry is visible."""
-    return entry is None or can_read_config_entry(authorizer, kind_of(entry), name_of(entry))
+    return entry is None or can_read_config_entry(authorizer, entry_kind(entry), entry_name(entry))
 
 
 def can_read_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Return whether the config entry with this kind and name may be read."""
-    rights = rights_of(kind)
+    rights = rights_for_kind(kind)
     if rights is Rights.PUBLIC:
         return True
     if rights is Rights.OF_INTENTIONS:
@@ -135,7 +135,7 @@ def can_see_txn_result(authorizer: Authorizer, result: TxnResult) -> bool:
 
 def can_write_config_name(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Return whether the config entry with this kind and name may be replaced or deleted."""
-    rights = rights_of(kind)
+    rights = rights_for_kind(kind)
     if rights is Rights.OF_INTENTIONS:
         return authorizer.intention_write(name)
     if rights is Rights.OF_SERVICE:

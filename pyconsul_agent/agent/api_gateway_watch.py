@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.agent.proxy_reads import LatestResult
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.api_gateway_rules import names_listener
+from pyconsul_agent.structs.api_gateway_rules import selects_listener
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayConfigEntry,
     APIGatewayListener,
@@ -66,5 +66,5 @@ def _fits(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayList
 
     This is rechecked here because the binding lags behind changes to routes and listeners.
     """
-    is_named = any(names_listener(parent, gateway.name, listener) for parent in route.parents or ())
+    is_named = any(selects_listener(parent, gateway.name, listener) for parent in route.parents or ())
     return is_named and listener.protocol == route.PROTOCOL

@@ -15,9 +15,9 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.orders import MAINTENANCE_TYPE
+from pyconsul_agent.structs.node_operations import MAINTENANCE_TYPE
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
-from pyconsul_agent.structs.virtual_ip import without_assigned
+from pyconsul_agent.structs.virtual_ip import without_virtual_ips
 
 SERVER_SERVICE = "consul"
 SERF_CHECK = "serfHealth"
@@ -329,7 +329,7 @@ class LocalState:
                 continue
             if mine.follows_tags and mine.service.tags != theirs.tags:
                 mine.service = replace(mine.service, tags=theirs.tags)
-            mine.in_sync = same_service(mine.service, without_assigned(theirs, mine.service))
+            mine.in_sync = same_service(mine.service, without_virtual_ips(theirs, mine.service))
             mine.has_new_tags = mine.has_new_tags and not mine.in_sync
 
     def _compare_checks(self, remote: dict[str, HealthCheck]) -> None:

@@ -13,7 +13,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, reason_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.methods import ORDER_FINISH, ORDER_TAKE
-from pyconsul_agent.structs.orders import (
+from pyconsul_agent.structs.node_operations import (
     DEREGISTER,
     DISABLE_MAINTENANCE,
     ENABLE_MAINTENANCE,

@@ -40,13 +40,13 @@ from pyconsul_agent.structs.checks import (
     LOCAL_SCRIPTS_OFF,
     REMOTE_SCRIPTS_OFF,
     CheckType,
+    check_kinds,
     check_problem,
-    kinds_of,
+    check_type_name,
     runs_code,
-    type_of,
 )
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.orders import SERVICE_MAINTENANCE, maintenance_check
+from pyconsul_agent.structs.node_operations import SERVICE_MAINTENANCE, maintenance_check
 from pyconsul_agent.wire.expectations import expectation_problem, new_expectation_problem
 
 REAP_INTERVAL_S = 30.0
@@ -136,7 +136,7 @@ class Registry:
             limits = {
                 identity: max(seconds(check.deregister_critical_service_after), seconds(definitions.REAP_AFTER_MIN))
                 for identity, check in self._definitions.items()
-                if check.deregister_critical_service_after > 0 and type_of(check) != ALIAS.name
+                if check.deregister_critical_service_after > 0 and check_type_name(check) != ALIAS.name
             }
             for service_id in self.state.critical_too_long(limits, self._tools.clock.boottime()):
                 self._log.info("Check for service has been critical for too long, deregistering", service=service_id)
@@ -239,7 +239,7 @@ class Registry:
         identity = service.id + sidecars.SUFFIX
         asked = replace(asked, port=asked.port or self.assigned_port(service.id))
         taken = {each.port for key, each in self.state.live_services().items() if key != identity}
-        return sidecars.sidecar_of(service, asked, token, taken, self.sidecar_ports)
+        return sidecars.build_sidecar(service, asked, token, taken, self.sidecar_ports)
 
     def assigned_port(self, service_id: str) -> int:
         """Return the port of a service's current sidecar if it is within `sidecar_ports`, otherwise 0."""
@@ -471,7 +471,7 @@ class Registry:
 
     def _work(self, identity: str, check: CheckType, token: str) -> Coroutine[Any, Any, None]:
         """Return the coroutine that runs a check other than a TTL check."""
-        if kinds_of(check)[0] is not ALIAS:
+        if check_kinds(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
             probe = self.exposed.probe(check, lambda routed: create_probe(routed, self._tools, limit))
             first_s_max = FIRST_RUN_S if self.kept.is_unconfirmed(identity) else math.inf
@@ -501,7 +501,7 @@ class Registry:
 
     def _is_alias(self, identity: str) -> bool:
         check = self._definitions.get(identity)
-        return check is not None and type_of(check) == ALIAS.name
+        return check is not None and check_type_name(check) == ALIAS.name
 
     def _wake_aliases(self, service_id: str) -> None:
         for identity, changed in self._alias_changed.items():
@@ -516,7 +516,7 @@ class Registry:
             and check
             and row
             and check.interval > 0
-            and kinds_of(check)[0] is not ALIAS
+            and check_kinds(check)[0] is not ALIAS
             and identity in self._runners
         ):
             self._set_aside.put(identity, digest(check, row), self._runners.pop(identity))

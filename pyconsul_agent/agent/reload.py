@@ -10,7 +10,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
-from pyconsul_agent.structs.service_rules import checks_of, ids_of, service_of
+from pyconsul_agent.structs.service_rules import definition_checks, service_ids, to_node_service
 from pyconsul_agent.structs.sidecars import free_port
 
 
@@ -36,14 +36,14 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
     Raises ConfigError.
     """
     # compat: Consul reassigns sidecar ports in file order, and considers only the services loaded so far.
-    services = [service_of(each) for each in definitions.services]
+    services = [to_node_service(each) for each in definitions.services]
     asked = {number: each for number, service in enumerate(services) if (each := service.connect.sidecar_service)}
     named = {each.port for each in services} | {each.port for each in asked.values()}
     ports = {number: each.port for number, each in asked.items() if each.port}
     for number in asked.keys() - ports.keys():
         if (port := registry.assigned_port(services[number].id)) and port not in named:
             ports[number] = port
-    replaced = {identity for each in definitions.services for identity in ids_of(each)}
+    replaced = {identity for each in definitions.services for identity in service_ids(each)}
     taken = {*named, *ports.values(), *(each.port for each in given if each.id not in replaced)}
     placed = list(definitions.services)
     for number, sidecar in asked.items():
@@ -61,7 +61,9 @@ def load(registry: Registry, definitions: Definitions) -> None:
     definitions = _with_ports(registry, definitions, (each.service for each in saved))
     for number, service in enumerate(definitions.services):
         with _naming(f"services[{number}]"):
-            registry.add_service(service_of(service), checks_of(service), token=service.token, from_config=True)
+            registry.add_service(
+                to_node_service(service), definition_checks(service), token=service.token, from_config=True
+            )
     registry.restore_services(saved)
     for number, check in enumerate(definitions.checks):
         with _naming(f"checks[{number}]"):
@@ -75,10 +77,10 @@ def validate_definitions(registry: Registry, definitions: Definitions) -> Defini
     definitions = _with_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
         with _naming(f"services[{number}]"):
-            registry.validate_all(checks_of(service))
-            if (sidecar := registry.sidecar_of(service_of(service), service.token)) is not None:
+            registry.validate_all(definition_checks(service))
+            if (sidecar := registry.sidecar_of(to_node_service(service), service.token)) is not None:
                 registry.validate_all(sidecar.checks)
-    known = {identity for service in definitions.services for identity in ids_of(service)} | given
+    known = {identity for service in definitions.services for identity in service_ids(service)} | given
     for number, check in enumerate(definitions.checks):
         with _naming(f"checks[{number}]"):
             registry.validate_all([check])

@@ -15,7 +15,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryTarget
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.intention import Intention, understood
+from pyconsul_agent.structs.intention import Intention, deny_if_unknown
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND, IndexedPeerings
 from pyconsul_agent.structs.requests import (
@@ -131,7 +131,7 @@ class RemoteClusterReads:
             own=PeerTrust((), self._own_domain, roots=()),
             gateway=Identity(self._own_domain, self._here, "", role=MESH_GATEWAY).uri,
             trusts=tuple(dict.fromkeys(usable[peer] for peer in sorted(usable))),
-            intentions=[understood(row) for row in intentions if row.source_peer.lower() in usable],
+            intentions=[deny_if_unknown(row) for row in intentions if row.source_peer.lower() in usable],
         )
 
     def resolved(

@@ -10,7 +10,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Upstream
-from pyconsul_agent.structs.central_config import ANY, SERVICE, Peered
+from pyconsul_agent.structs.central_config import ANY, SERVICE, PeeredName
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery
 from pyconsul_agent.structs.health import CheckServiceNode
@@ -63,7 +63,7 @@ class TransparentWatch:
         reply = self._reads.cached(f"allowed {what} of {source}", kind, self._request(source)).value
         return sorted(each.name for each in reply.services or ()) if reply else []
 
-    def _imported(self) -> list[Peered]:
+    def _imported(self) -> list[PeeredName]:
         """Return all imported mesh services, unfiltered, because only the exporting cluster knows their intentions."""
         asked = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
         reply = self._reads.cached("imported services", IMPORTED_SERVICES, asked).value
@@ -88,7 +88,7 @@ class TransparentWatch:
         return Egress(name, entry.protocol, entry.destination, (gateways.nodes if gateways else None) or ())
 
 
-def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[Peered]) -> Iterator[Upstream]:
+def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[PeeredName]) -> Iterator[Upstream]:
     """Yield an upstream with its central settings for each service that has no listener of its own."""
     named = {
         (each.destination_peer, each.destination_name): each

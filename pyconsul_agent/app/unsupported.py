@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from operator import attrgetter
 
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.structs.service_rules import faults
+from pyconsul_agent.structs.service_rules import definition_faults
 
 DEFAULTS = Options()
 
@@ -48,7 +48,7 @@ def _ports_without_certificate(options: Options) -> Iterator[str]:
 def _services_without_address(options: Options) -> Iterator[str]:
     """Yield a warning for each service with an unusable address. As in Consul, the agent still starts."""
     for service in options.services:
-        if any(fault.about == "address" for fault in faults(service)):
+        if any(fault.about == "address" for fault in definition_faults(service)):
             yield (
                 f'service "{service.name}" will not be added to the catalog: no client can connect to {service.address}'
             )

@@ -266,7 +266,7 @@ class ClientNode(LanMember):
                 name=info.name,
                 id=info.id,
                 address=f"{info.address}:{info.port}",
-                gossip=info.status.word,
+                gossip=info.status.label,
                 expect=info.expect,
             )
             for info in found

@@ -9,7 +9,13 @@ from pyconsul_agent.errors import one_line
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, CheckType, check_problem, runs_code
-from pyconsul_agent.structs.service_rules import About, checks_of, faults, ids_of, service_of
+from pyconsul_agent.structs.service_rules import (
+    FaultSubject,
+    definition_checks,
+    definition_faults,
+    service_ids,
+    to_node_service,
+)
 from pyconsul_agent.structs.sidecars import NoSidecarPort, free_port
 from pyconsul_agent.wire.expectations import new_expectation_problem
 from pyconsul_agent.wire.go.mapstructure import Decoded, decode_file, kind_of, unwrap_single
@@ -23,7 +29,7 @@ SHELL = "/bin/sh"
 OLD_SCRIPTS = "old_scripts"
 """The key that carries the paths of `script` settings from a source to the options."""
 
-ERROR_MESSAGES: Mapping[About, str] = {
+ERROR_MESSAGES: Mapping[FaultSubject, str] = {
     "name": 'Failed to register service "{name}": {text}',
     "meta": "invalid meta for service {name}: {text}",
     "weights": "Invalid weight definition for service {name}: {text}",
@@ -100,12 +106,14 @@ def _with_args(check: Any, path: str, old_scripts: list[str]) -> Any:
 def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition]) -> Iterator[str]:
     """Yield the errors in these definitions that prevent the agent from starting."""
     for number, service in enumerate(services):
-        for fault in faults(service):
+        for fault in definition_faults(service):
             if fault.about in ERROR_MESSAGES:
                 text = ERROR_MESSAGES[fault.about].format(name=service.name, text=one_line(fault.text))
                 yield f"services[{number}]: {text}"
         sidecar = service.connect and service.connect.sidecar_service
-        for problem in map(new_expectation_problem, (*checks_of(service), *(checks_of(sidecar) if sidecar else ()))):
+        for problem in map(
+            new_expectation_problem, (*definition_checks(service), *(definition_checks(sidecar) if sidecar else ()))
+        ):
             if problem:
                 yield f"services[{number}]: {ERROR_MESSAGES['check'].format(name=service.name, text=problem)}"
     for number, check in enumerate(checks):
@@ -122,11 +130,11 @@ def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
 
 def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str | None:
     """Return why a sidecar cannot be assigned any of these ports, even on an agent with no other services."""
-    taken = {service_of(each).port for each in (*services, *_sidecars(services))}
+    taken = {to_node_service(each).port for each in (*services, *_sidecars(services))}
     for number, service in enumerate(services):
         if not all(sidecar.port for sidecar in _sidecars([service])):
             try:
-                taken.add(free_port(service_of(service), taken, ports))
+                taken.add(free_port(to_node_service(service), taken, ports))
             except NoSidecarPort as error:
                 return f"services[{number}]: {error}"
     return None
@@ -136,10 +144,13 @@ def startup_warnings(
     services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool
 ) -> Iterator[str]:
     """Yield problems that may prevent startup, unless flags or existing registrations resolve them."""
-    known = {identity for service in services for identity in ids_of(service)}
+    known = {identity for service in services for identity in service_ids(service)}
     for check in checks:
         if check.service_id and check.service_id not in known:
             yield f"check '{check.check_id or check.name}': no file defines the service \"{check.service_id}\""
-    defined = [*checks, *(check for service in (*services, *_sidecars(services)) for check in checks_of(service))]
+    defined = [
+        *checks,
+        *(check for service in (*services, *_sidecars(services)) for check in definition_checks(service)),
+    ]
     if not scripts and any(map(runs_code, defined)):
         yield LOCAL_SCRIPTS_OFF

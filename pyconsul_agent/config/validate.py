@@ -23,9 +23,9 @@ from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.diagnosis import SEVERITIES
-from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
 from pyconsul_agent.structs.service_rules import meta_problem
+from pyconsul_agent.structs.versioned_fields import unsupported_field_error
 from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.cloud_join import is_cloud
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
@@ -154,7 +154,7 @@ def _definitions(options: Options) -> None:
         paths = [f"invalid config key {path}: scripts are disabled on this agent" for path in options.old_scripts]
         raise ConfigError(multi_error(paths).rstrip("\n"))
     for number, service in enumerate(options.services):
-        if problem := unavailable(service, VersionGate(options.presented)):
+        if problem := unsupported_field_error(service, VersionGate(options.presented)):
             raise ConfigError(f"services[{number}]: {problem}")
     if found := list(problems(options.services, options.checks)):
         raise ConfigError(multi_error(found).rstrip("\n") if len(found) > 1 else found[0])

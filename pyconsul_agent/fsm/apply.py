@@ -33,7 +33,7 @@ from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.base import Duration, wire
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
-from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.federation import FederationStateRequest
@@ -196,17 +196,17 @@ def _config_entry(txn: Txn, body: bytes) -> bool | None:
     entry = request.entry
     if entry is None:
         raise DecodeError("the config entry command contains no entry")
-    txn.of = kind_of(entry)
+    txn.of = entry_kind(entry)
     if request.op == "upsert":
         config_entry.put(txn, entry)
         return True
     if request.op in ("upsert-cas", "upsert-with-status-cas"):
         return config_entry.compare_and_set(txn, entry.modify_index, entry, with_status="status" in request.op)
     if request.op == "delete":
-        config_entry.delete(txn, kind_of(entry), name_of(entry))
+        config_entry.delete(txn, entry_kind(entry), entry_name(entry))
         return None
     if request.op == "delete-cas":
-        return config_entry.compare_and_delete(txn, entry.modify_index, kind_of(entry), name_of(entry))
+        return config_entry.compare_and_delete(txn, entry.modify_index, entry_kind(entry), entry_name(entry))
     raise RPCError(f"invalid config entry operation type: {request.op}")
 
 

@@ -24,7 +24,7 @@ from pyconsul_agent.state.schema import INDEX_TABLE, OpaqueRecord, ServiceRow, T
 from pyconsul_agent.state.store import Store, StoreSnapshot
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import IMPORTED
-from pyconsul_agent.structs.base import converted, wire
+from pyconsul_agent.structs.base import convert_struct, wire
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceName
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import ConfigEntry
@@ -146,7 +146,9 @@ CONNECT_TABLES = (
 def _with_expiry(row: DirEntry, expiry: Expiry | None) -> DirEntry:
     if expiry is None:
         return row
-    return converted(row, ExpiringEntry, expire_after=expiry.after, expire_left=expiry.left, expire_index=expiry.index)
+    return convert_struct(
+        row, ExpiringEntry, expire_after=expiry.after, expire_left=expiry.left, expire_index=expiry.index
+    )
 
 
 def _sorted(image: StoreSnapshot, table: str) -> Iterator[Any]:
@@ -172,7 +174,7 @@ def _registrations(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterR
         checks.setdefault(peer_key(row.peer_name, row.node), []).append(row)
     for node in _sorted(image, f"{prefix}nodes"):
         key = peer_key(node.peer_name, node.node)
-        base = converted(node, RegisterRequest, node_meta=node.meta)
+        base = convert_struct(node, RegisterRequest, node_meta=node.meta)
         yield base
         for service in services.get(key, ()):
             yield replace(base, service=service.service)

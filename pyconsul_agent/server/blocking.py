@@ -20,7 +20,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, QueryMeta, QueryOptions
-from pyconsul_agent.structs.slices import Steps, rows_in
+from pyconsul_agent.structs.slices import Steps, count_rows
 
 JITTER_FRACTION = 16
 AFTER_RESTORE_S = 60.0
@@ -158,7 +158,7 @@ class BlockingQueries:
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
-            sleeper = _Sleeper(self._wakes, rows_in(reply))
+            sleeper = _Sleeper(self._wakes, count_rows(reply))
             token = self._store.watchers.register(watch, sleeper)
             if token is None:
                 return self.finish(reply)

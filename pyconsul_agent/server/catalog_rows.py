@@ -21,7 +21,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import LARGE
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 
 
 class CatalogRows:
@@ -66,7 +66,7 @@ class CatalogRows:
             return None
         store, tags = filtered_store(self._store, rights), (tag,) if tag else ()
         named = store.tables.services.lookup("name", fold(service))
-        if len(named) > LARGE:
+        if len(named) > LARGE_ROW_COUNT:
             return None
         rows = [health.with_checks(store, row) for row in named if not tags or catalog.has_tags(row.service, tags)]
         self._meter.looked_up("health.service", service, tags, old_tag=False, found=bool(rows))

@@ -102,7 +102,7 @@ def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> D
         id=server_id,
         address=address,
         voter=voter,
-        gossip=info.status.word if info is not None else "unknown",
+        gossip=info.status.label if info is not None else "unknown",
         expect=info.expect if info is not None else 0,
         vote=_refusal(refusal) if refusal is not None else "",
         dial=facts.dial_errors.get(server_id, ""),

@@ -41,7 +41,7 @@ from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method, Where
 from pyconsul_agent.structs.query_key import LIST_METHODS
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
-from pyconsul_agent.structs.slices import LARGE, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, count_rows
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.call_fields import token_and_datacenter
 from pyconsul_agent.wire.sliced import encode_in_steps
@@ -150,7 +150,11 @@ class Dispatcher:
             return outcome.body
         if method_name in LIST_METHODS:
             return await run_paced(self.encoded_replies.encode(endpoint.method, request, outcome))
-        return await run_paced(encode_in_steps(outcome)) if rows_in(outcome) > LARGE else msgpack.encode(outcome)
+        return (
+            await run_paced(encode_in_steps(outcome))
+            if count_rows(outcome) > LARGE_ROW_COUNT
+            else msgpack.encode(outcome)
+        )
 
     async def _screened(self, method: Method[Any, Any], body: bytes) -> bytes | None:
         """Authorize a large call before decoding it. Returns None if it may be decoded here.

@@ -12,8 +12,8 @@ from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
-from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, name_of
-from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, later_header_field
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, entry_name
+from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, newer_header_field
 from pyconsul_agent.version import STORED, Presented, of_release
 
 REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
@@ -56,8 +56,8 @@ def _with_later_headers(store: Store) -> str:
     """Return a service whose intentions use header fields that Consul 1.16 lacks, or "" if there is none."""
     for entry in store.tables.config_entries.scan():
         sources = entry.sources if isinstance(entry, ServiceIntentionsConfigEntry) else None
-        if any(later_header_field(source.permissions or ()) for source in sources or ()):
-            return name_of(entry)
+        if any(newer_header_field(source.permissions or ()) for source in sources or ()):
+            return entry_name(entry)
     return ""
 
 

@@ -15,7 +15,7 @@ from pyconsul_agent.env.read_cache import MIB, ReadCache
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.query_key import query_key
-from pyconsul_agent.structs.slices import LARGE, Steps, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.encoded_list import EncodedList, Rows, is_long_list
 from pyconsul_agent.wire.sliced import encode_in_steps
@@ -50,7 +50,7 @@ class EncodedReplies:
         key = None if getattr(request, "merge_central_config", False) else query_key(method, request)
         template = None if key is None else self._templates.get(key)
         if template is None:
-            admits = self._templates.is_repeated if rows_in(reply) > LARGE else self._templates.admits
+            admits = self._templates.is_repeated if count_rows(reply) > LARGE_ROW_COUNT else self._templates.admits
             if key is None or not admits(key):
                 return (yield from encode_in_steps(reply))
         content = replace(reply, index=0, last_contact=0)
@@ -68,7 +68,7 @@ class EncodedReplies:
 
     def _build(self, content: object, previous_lists: dict[str, EncodedList]) -> Steps[_Template]:
         template, packer, fields = _Template(content), self._packer, msgpack.opened(content)
-        parts, is_large = template.parts, rows_in(content) > LARGE
+        parts, is_large = template.parts, count_rows(content) > LARGE_ROW_COUNT
         parts.append(packer.pack_map_header(len(fields)))
         for name, value in fields.items():
             parts[-1] += packer.pack(name)

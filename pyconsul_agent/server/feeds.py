@@ -28,7 +28,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import Steps, mapped
+from pyconsul_agent.structs.slices import Steps, map_in_slices
 from pyconsul_agent.structs.subscribe import Topic
 from pyconsul_agent.wire.subscribe import encode_deregistered, encode_event, encode_events, encode_registered
 
@@ -154,7 +154,7 @@ class Feed:
             index, _ = health.service_nodes(self._view(), WatchSet(), self._name, connect=self._connect)
             self.index = self._index_of(index)
         index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
-        return index, (yield from mapped(sorted(rows), lambda key: encode_event(index, rows[key].part())))
+        return index, (yield from map_in_slices(sorted(rows), lambda key: encode_event(index, rows[key].part())))
 
     def since(self, position: int) -> list[bytes]:
         """Return the events published since a position. Raises Interrupted."""

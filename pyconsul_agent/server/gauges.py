@@ -10,7 +10,7 @@ from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance
 from pyconsul_agent.server.service_gauges import ServiceGauges
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.config_kinds import kind_of
+from pyconsul_agent.structs.config_kinds import entry_kind
 from pyconsul_agent.structs.member import Member, MemberStatus
 
 Gauge = tuple[str, float, Mapping[str, str]]
@@ -103,5 +103,5 @@ class ServerGauges:
         yield "state.services", sum(1 for _ in tables.services.index_keys("name")), here
         yield "state.service_instances", len(tables.services), here
         yield "state.kv_entries", len(tables.kvs), here
-        for kind, count in sorted(Counter(kind_of(entry) for entry in tables.config_entries.scan()).items()):
+        for kind, count in sorted(Counter(entry_kind(entry) for entry in tables.config_entries.scan()).items()):
             yield "state.config_entries", count, {**here, "kind": kind}

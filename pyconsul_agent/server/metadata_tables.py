@@ -15,7 +15,7 @@ from pyconsul_agent.state import system
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.key_expiry import KEYS_AGED
 from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService, RevivedServices
-from pyconsul_agent.structs.peering import Farewell, TokenExpiry
+from pyconsul_agent.structs.peering import PendingTermination, TokenExpiry
 from pyconsul_agent.wire.go import gojson, gojson_reader
 
 if TYPE_CHECKING:  # the codecs import these modules at their first use, because many servers never need them
@@ -71,13 +71,13 @@ def _enrollment_json(struct_name: str) -> Codec[Any]:
     return Codec("JSON, with newer fields in a second object", encode, decode)
 
 
-def _encode_farewell(farewell: Farewell) -> str:
+def _encode_farewell(farewell: PendingTermination) -> str:
     from pyconsul_agent.wire.peering import FAREWELL
 
     return base64.b64encode(FAREWELL.encode(farewell)).decode()
 
 
-def _decode_farewell(text: str) -> Farewell:
+def _decode_farewell(text: str) -> PendingTermination:
     from pyconsul_agent.wire.peering import FAREWELL
 
     return FAREWELL.decode(base64.b64decode(text))

@@ -17,7 +17,7 @@ from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.observations import BrokenLink, JudgedServer, Lifetime, QuotaStatus, ServerObservations
+from pyconsul_agent.structs.observations import BrokenLink, EvaluatedServer, Lifetime, QuotaStatus, ServerObservations
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
 
@@ -67,7 +67,7 @@ class ServerObserver:
         peerings = tuple(self._peering.peerings()) if leads else ()
         return ServerObservations(
             leads=leads,
-            judged=tuple(JudgedServer(_name(each), each.has_vote, each.silence, each.lag) for each in states),
+            judged=tuple(EvaluatedServer(_name(each), each.has_vote, each.silence, each.lag) for each in states),
             expected_servers=core.config.expect,
             enrolled_servers=self._enrolled_servers() if leads else (),
             failure_tolerance=failure_tolerance(states) if states else None,

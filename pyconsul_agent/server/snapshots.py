@@ -21,7 +21,7 @@ from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
-from pyconsul_agent.structs.snapshot import RESTORE, SAVE, Archive, ArchiveStream, SnapshotAnswer, nothing
+from pyconsul_agent.structs.snapshot import RESTORE, SAVE, Archive, ArchiveStream, SnapshotAnswer, empty_archive
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 
@@ -175,7 +175,7 @@ class Snapshots:
                 await scratch.abort()
         finally:
             self._restoring = False
-        return SnapshotAnswer(SnapshotResponse(backup=backup), nothing())
+        return SnapshotAnswer(SnapshotResponse(backup=backup), empty_archive())
 
     async def _judged(self, archive: Archive, scratch: SnapshotSink) -> SnapshotMeta:
         """Validate the whole archive, write its state to `scratch`, and return its metadata. Raises DecodeError."""

@@ -29,7 +29,7 @@ from pyconsul_agent.structs.acl import (
     ACLTokenRoleLink,
 )
 from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, covers
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.wire.go.gotypes import quote
 
 TOKENS, POLICIES, ROLES = "acl-tokens", "acl-policies", "acl-roles"
@@ -176,13 +176,13 @@ def _remove_token(txn: Txn, token: ACLToken) -> None:
 
 def from_legacy_token(old: ACL) -> ACLToken:
     """Convert a pre-1.4 token to the current form."""
-    token = converted(old, ACLToken, secret_id=old.id, description=old.name)
+    token = convert_struct(old, ACLToken, secret_id=old.id, description=old.name)
     return replace(token, hash=token_hash(token))
 
 
 def to_legacy_token(token: ACLToken) -> ACL:
     """Convert a token to the pre-1.4 form."""
-    return converted(token, ACL, id=token.secret_id, name=token.description)
+    return convert_struct(token, ACL, id=token.secret_id, name=token.description)
 
 
 def token_hash(token: ACLToken) -> bytes:

@@ -14,7 +14,7 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.discovery_chain import CompileRequest, compile_chain
 from pyconsul_agent.state.schema import Tables
-from pyconsul_agent.structs.api_gateway_rules import hosts_of, names_listener, services_of
+from pyconsul_agent.structs.api_gateway_rules import route_hosts, route_services, selects_listener
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayConfigEntry,
@@ -115,7 +115,7 @@ def _acceptance(route: Route, tables: Tables, chains: Chains) -> Condition:
 
     An HTTP route is accepted if at least one of its rules is valid.
     """
-    names = [service.name for service in services_of(route)]
+    names = [service.name for service in route_services(route)]
     if not names:
         message = "route must target at least one upstream service"
         return _condition("Accepted", False, "NoUpstreamServicesTargeted", message)
@@ -211,7 +211,7 @@ class _Gateway:
         }
 
     def listeners_named_by(self, parent: ResourceReference) -> list[APIGatewayListener]:
-        return [each for each in self._listeners if names_listener(parent, self.entry.name, each)]
+        return [each for each in self._listeners if selects_listener(parent, self.entry.name, each)]
 
     def bind(self, route: Route, parent: ResourceReference, *, is_accepted: bool) -> None:
         """Attach a route to each compatible listener that the parent reference selects."""
@@ -225,7 +225,7 @@ class _Gateway:
             return
         for listener in fitting:
             self._routes[listener.name][_reference(route)] = None
-        for service in services_of(route):
+        for service in route_services(route):
             self._services.setdefault(service.name, {})[_reference(route)] = None
 
     def _refusal(self, route: Route, listener: APIGatewayListener, is_accepted: bool) -> str | None:
@@ -237,7 +237,7 @@ class _Gateway:
         if listener.protocol != route.PROTOCOL:
             failed = f"failed to bind route {route.name} to gateway {self.entry.name}"
             return f"{failed}: listener {listener.name} is not a {route.PROTOCOL} listener"
-        if isinstance(route, HTTPRouteConfigEntry) and not hosts_of(route, listener):
+        if isinstance(route, HTTPRouteConfigEntry) and not route_hosts(route, listener):
             return f"{failed}: listener {listener.name} does not have any hostnames that match the route"
         return None
 

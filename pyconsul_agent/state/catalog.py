@@ -24,7 +24,7 @@ from pyconsul_agent.structs.config_kinds import (
     ConfigEntry,
 )
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.slices import Steps, mapped, selected, whole
+from pyconsul_agent.structs.slices import Steps, filter_in_slices, map_in_slices, run_steps
 
 NODES = "nodes"
 SERVICES = "services"
@@ -58,7 +58,9 @@ def on_nodes(store: Store, rows: list[RowT], filters: Mapping[str, str] | None) 
     """Return the rows whose nodes match the metadata filters."""
     if not filters:
         return rows
-    return (yield from selected(rows, lambda row: matches_meta(store.tables.nodes.get(fold(row.node)), filters)))
+    return (
+        yield from filter_in_slices(rows, lambda row: matches_meta(store.tables.nodes.get(fold(row.node)), filters))
+    )
 
 
 def list_services(
@@ -84,8 +86,8 @@ def tags_by_name(
         name, tags = name_and_tags(row)
         found.setdefault(name, set()).update(tags or ())
 
-    yield from mapped(rows, note)
-    return dict((yield from mapped(sorted(found), lambda name: (name, tuple(sorted(found.pop(name)))))))
+    yield from map_in_slices(rows, note)
+    return dict((yield from map_in_slices(sorted(found), lambda name: (name, tuple(sorted(found.pop(name)))))))
 
 
 def all_instances(
@@ -95,14 +97,14 @@ def all_instances(
     watch.table(SERVICES)
     watch.table(NODES)
     rows = yield from on_nodes(store, (yield from store.tables.services.scan_in_steps()), filters)
-    return store.index(SERVICES, NODES), (yield from mapped(rows, partial(service_node, store)))
+    return store.index(SERVICES, NODES), (yield from map_in_slices(rows, partial(service_node, store)))
 
 
 def service_names(store: Store, watch: WatchSet) -> Steps[tuple[int, list[ServiceName]]]:
     """List the names of all services, sorted."""
     watch.table(SERVICES)
     names = {row.service.service for row in (yield from store.tables.services.scan_in_steps())}
-    return store.index(SERVICES), (yield from mapped(sorted(names), lambda name: ServiceName(name=name)))
+    return store.index(SERVICES), (yield from map_in_slices(sorted(names), lambda name: ServiceName(name=name)))
 
 
 def node_services(store: Store, watch: WatchSet, node: str) -> tuple[int, Node | None, list[NodeService]]:
@@ -181,7 +183,7 @@ def gateway_instances(store: Store, watch: WatchSet, name: str, kind: str) -> tu
     for mapping in store.tables.gateway_services.lookup("service", fold(name)):
         if mapping.gateway_kind != kind:
             continue
-        own, rows = whole(instances(store, watch, mapping.gateway.name, missing=()))
+        own, rows = run_steps(instances(store, watch, mapping.gateway.name, missing=()))
         index = max(index, mapping.modify_index, own)
         found += rows
     return index, found

@@ -46,8 +46,8 @@ from pyconsul_agent.structs.config_kinds import (
     TERMINATING_GATEWAY,
     WILDCARD,
     ConfigEntry,
-    kind_of,
-    name_of,
+    entry_kind,
+    entry_name,
     related_services,
 )
 from pyconsul_agent.structs.config_routing import (
@@ -103,7 +103,7 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
 
     Raises RPCError if the entry conflicts with other entries.
     """
-    existing = txn.tables.config_entries.get(entry_key(kind_of(entry), name_of(entry)))
+    existing = txn.tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry)))
     created = existing.create_index if existing is not None else txn.index
     if isinstance(entry, ServiceIntentionsConfigEntry) and isinstance(existing, ServiceIntentionsConfigEntry):
         entry = _updated_over(entry, existing)
@@ -111,7 +111,7 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     if not with_status:
         entry = with_status_of(entry, existing)
     _note_spelling(txn, entry)
-    _validate_graph(txn.tables, kind_of(entry), name_of(entry), _as_validated(entry))
+    _validate_graph(txn.tables, entry_kind(entry), entry_name(entry), _as_validated(entry))
     virtual_ip.entry_written(txn, entry, existing)
     insert(txn, entry)
     txn.met_unknown |= bool(unserved_parts(entry))
@@ -161,7 +161,7 @@ def without_local_fields(entry: EntryT) -> EntryT:
 
 def insert(txn: Txn, entry: ConfigEntry) -> None:
     """Insert an entry without validating it, and update the gateway links."""
-    row_key = entry_key(kind_of(entry), name_of(entry))
+    row_key = entry_key(entry_kind(entry), entry_name(entry))
     existing = txn.tables.config_entries.get(row_key)
     if isinstance(entry, IngressGatewayConfigEntry):
         if not isinstance(existing, IngressGatewayConfigEntry) or existing.listeners != entry.listeners:
@@ -173,9 +173,9 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
     txn.put(txn.tables.config_entries, row_key, to_stored_form(entry))
     txn.raise_index(CONFIG_ENTRIES)
     if has_destination(entry):
-        gateway.destination_changed(txn, name_of(entry))
+        gateway.destination_changed(txn, entry_name(entry))
     elif has_destination(existing):  # compat: an explicitly listed link keeps its `ServiceKind`
-        gateway.update_wildcard_links(txn, name_of(entry))
+        gateway.update_wildcard_links(txn, entry_name(entry))
 
 
 def has_destination(entry: ConfigEntry | None) -> bool:
@@ -185,7 +185,7 @@ def has_destination(entry: ConfigEntry | None) -> bool:
 
 def compare_and_set(txn: Txn, wanted: int, entry: ConfigEntry, *, with_status: bool = False) -> bool:
     """Store the entry if the current ModifyIndex is `wanted` (0: no entry). Return whether it was stored."""
-    existing = txn.tables.config_entries.get(entry_key(kind_of(entry), name_of(entry)))
+    existing = txn.tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry)))
     if (existing.modify_index if existing is not None else 0) != wanted:
         return False
     put(txn, entry, with_status=with_status)
@@ -283,12 +283,12 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
     """Raise RPCError if a referenced JWT provider would be missing, or the mesh forbids permissive mutual TLS."""
     table = tables.config_entries
     if isinstance(entry, ServiceIntentionsConfigEntry) and (named := jwt_providers(entry)):
-        if missing := sorted(named - {name_of(each) for each in _of_kind(tables, JWT_PROVIDER)}):
+        if missing := sorted(named - {entry_name(each) for each in _of_kind(tables, JWT_PROVIDER)}):
             raise combine_problems(
                 [f"Referenced JWT Provider does not exist. Provider Name: {each}" for each in missing]
             )
     elif kind == JWT_PROVIDER and entry is None:
-        provider = name_of(table.rows[entry_key(kind, name)])
+        provider = entry_name(table.rows[entry_key(kind, name)])
         for each in _of_kind(tables, SERVICE_INTENTIONS):
             if isinstance(each, ServiceIntentionsConfigEntry) and provider in jwt_providers(each):
                 raise RPCError(
@@ -372,7 +372,7 @@ class _AffectedEntries:
             elif isinstance(entry, ServiceIntentionsConfigEntry):
                 self.intentions.append(entry)
             else:
-                self._chain(name_of(entry))
+                self._chain(entry_name(entry))
 
 
 def _check_ingress(

@@ -32,7 +32,7 @@ def exported_services(
     if kinds.WILDCARD in names:
         table = tables.config_entries
         rows = {key: table.get(key) for kind in CHAIN_KINDS for key in table.keys(join(fold(kind), b""))}
-        names |= {kinds.name_of(entry) for entry in (rows | dict(overrides)).values() if entry is not None}
+        names |= {kinds.entry_name(entry) for entry in (rows | dict(overrides)).values() if entry is not None}
     return sorted(names - {kinds.WILDCARD, "consul"})
 
 

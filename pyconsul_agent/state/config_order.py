@@ -15,10 +15,10 @@ from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.config_entry import MeshConfigEntry
-from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of, name_of, related_services
+from pyconsul_agent.structs.config_kinds import ConfigEntry, entry_kind, entry_name, related_services
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, SourceIntention
-from pyconsul_agent.structs.slices import Steps, mapped
+from pyconsul_agent.structs.slices import Steps, map_in_slices
 
 UPSERT, DELETE = "upsert", "delete"
 Write = tuple[str, ConfigEntry]
@@ -30,7 +30,7 @@ DEPENDENT_KINDS = (kinds.INGRESS_GATEWAY, kinds.SERVICE_ROUTER, kinds.SERVICE_SP
 def by_key(entries: Iterable[ConfigEntry]) -> Entries:
     """Return the entries by key, in a form that can be compared across datacenters."""
     return {
-        config_entry.entry_key(kind_of(each), name_of(each)): config_entry.without_local_fields(each)
+        config_entry.entry_key(entry_kind(each), entry_name(each)): config_entry.without_local_fields(each)
         for each in entries
     }
 
@@ -44,9 +44,9 @@ def differences(here: Entries, there: Entries) -> list[Write]:
 def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
     names = _connected(differences(here, there), [*here.values(), *there.values()])
-    concerned = [each for each in here.values() if name_of(each) in names]
+    concerned = [each for each in here.values() if entry_name(each) in names]
     scratch = _Scratch()
-    yield from mapped(list(here.values()), scratch.insert)
+    yield from map_in_slices(list(here.values()), scratch.insert)
     yield from scratch.write_all([write for each in concerned for write in _taken_out(each)])
     if any(map(config_entry.is_permissive, (entry for _, entry in differences(here, there)))):
         mesh = here.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
@@ -55,7 +55,7 @@ def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     # Write the defaults first, since they constrain the other entries. Then write the subsets, to which resolvers may
     # refer in a cycle.
     defaults = (kinds.SERVICE_DEFAULTS, kinds.PROXY_DEFAULTS)
-    yield from scratch.write_all([each for each in scratch.missing(there) if kind_of(each[1]) in defaults])
+    yield from scratch.write_all([each for each in scratch.missing(there) if entry_kind(each[1]) in defaults])
     resolvers = [each for op, each in scratch.missing(there) if op == UPSERT]
     yield from scratch.write_all([write for each in resolvers for write in _bare(each)])
     yield from scratch.write_all(scratch.missing(there))
@@ -64,10 +64,10 @@ def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
 
 def _connected(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:
     """Return the names of the entries that the writes can affect."""
-    if any(kind_of(entry) == kinds.PROXY_DEFAULTS for _, entry in writes):
-        return set(map(name_of, entries))
-    names = {name_of(entry) for _, entry in writes}
-    groups = [related | {name_of(entry)} for entry in entries if (related := related_services(entry))]
+    if any(entry_kind(entry) == kinds.PROXY_DEFAULTS for _, entry in writes):
+        return set(map(entry_name, entries))
+    names = {entry_name(entry) for _, entry in writes}
+    groups = [related | {entry_name(entry)} for entry in entries if (related := related_services(entry))]
     while reached := [group for group in groups if group & names and group - names]:
         names.update(*reached)
     return names
@@ -77,7 +77,7 @@ def _taken_out(entry: ConfigEntry) -> list[Write]:
     """Return the writes that temporarily remove an entry. Intentions stay, with their L7 sources set to deny."""
     if isinstance(entry, ServiceIntentionsConfigEntry):
         return [(UPSERT, replace(entry, sources=tuple(map(_without_permissions, entry.sources or ()))))]
-    return _bare(entry) + [(DELETE, entry)] * (kind_of(entry) in DEPENDENT_KINDS)
+    return _bare(entry) + [(DELETE, entry)] * (entry_kind(entry) in DEPENDENT_KINDS)
 
 
 def _without_permissions(source: SourceIntention) -> SourceIntention:
@@ -120,10 +120,10 @@ class _Scratch:
         try:
             with self._store.begin(len(self.written) + 2) as txn:
                 if op == DELETE:
-                    config_entry.delete(txn, kind_of(entry), name_of(entry))
+                    config_entry.delete(txn, entry_kind(entry), entry_name(entry))
                 else:
                     config_entry.put(txn, entry)
         except RPCError as error:
-            return f"{op} of {kind_of(entry)}/{name_of(entry)}: {error}"
+            return f"{op} of {entry_kind(entry)}/{entry_name(entry)}: {error}"
         self.written.append((op, entry))
         return None

@@ -25,7 +25,7 @@ from pyconsul_agent.structs.config_entry import (
     TerminatingGatewayConfigEntry,
     UpstreamConfig,
 )
-from pyconsul_agent.structs.config_kinds import KINDS, PROXY_GLOBAL, WILDCARD, ConfigEntry, kind_of
+from pyconsul_agent.structs.config_kinds import KINDS, PROXY_GLOBAL, WILDCARD, ConfigEntry, entry_kind
 from pyconsul_agent.structs.config_routing import (
     HashPolicy,
     LoadBalancer,
@@ -57,7 +57,7 @@ def validate_entry(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
 
     if presented.strict_entry_validation:
         config_rules_fields.validate_strictly(entry)
-    kind = kind_of(entry)
+    kind = entry_kind(entry)
     if kind not in KINDS or not KINDS[kind].written_by_users:
         raise RPCError(f"invalid config entry kind: {kind}")
     entry = normalize_entry(entry)
@@ -68,7 +68,7 @@ def validate_entry(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
 
 def normalize_entry(entry: EntryT) -> EntryT:
     """Return the entry with its defaults filled in and its spelling normalized."""
-    kind = kind_of(entry)
+    kind = entry_kind(entry)
     result: Any = entry
     for rules in rules_of(kind):
         if rules.normalize is not None:

@@ -12,7 +12,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import EXTERNAL_NODE, ExternalCheck, HealthCheck
-from pyconsul_agent.structs.slices import SLICE, Steps
+from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report
 
@@ -103,7 +103,7 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
     for node in nodes:
         rows = [runners.with_runner(node, check) for check in _to_run(store, node)]
         found += rows
-        if (work := work + 1 + len(rows)) >= SLICE:
+        if (work := work + 1 + len(rows)) >= SLICE_ROWS:
             work = 0
             yield
     return found

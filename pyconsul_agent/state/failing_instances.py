@@ -9,7 +9,7 @@ from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 
 CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
 OUTPUT_CHARACTERS_MAX = 300

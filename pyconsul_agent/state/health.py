@@ -13,11 +13,11 @@ from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import SEPARATOR, fold
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, NodeInfo
-from pyconsul_agent.structs.slices import LARGE, Steps, in_slices, mapped, rows_in, whole
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows, in_slices, map_in_slices, run_steps
 
 ANY = "any"
 Filters = Mapping[str, str] | None
@@ -65,14 +65,14 @@ def service_nodes_in_steps(
 ) -> Steps[tuple[int, list[CheckServiceNode]]]:
     """List the instances of a service, each with its node, the node's checks and its own."""
     index, rows = yield from instances(store, watch, name, connect=connect, missing=(NODES, SERVICES, CHECKS))
-    return index, (yield from mapped(rows, partial(with_checks, store)))
+    return index, (yield from map_in_slices(rows, partial(with_checks, store)))
 
 
 def service_nodes(
     store: Store, watch: WatchSet, name: str, *, connect: bool = False
 ) -> tuple[int, list[CheckServiceNode]]:
     """Run `service_nodes_in_steps` to completion."""
-    return whole(service_nodes_in_steps(store, watch, name, connect=connect))
+    return run_steps(service_nodes_in_steps(store, watch, name, connect=connect))
 
 
 def service_on_nodes(store: Store, name: str, nodes: Iterable[bytes], *, connect: bool) -> list[CheckServiceNode]:
@@ -132,8 +132,8 @@ def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]
     count = 0
     for node in (yield from store.tables.nodes.scan_in_steps()):
         dump.append(_dump(store, node))
-        count += rows_in(dump[-1])
-        if count > LARGE:
+        count += count_rows(dump[-1])
+        if count > LARGE_ROW_COUNT:
             count = 0
             yield
     return store.index(NODES, SERVICES, CHECKS), dump
@@ -141,7 +141,7 @@ def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]
 
 def _dump(store: Store, node: Node) -> NodeInfo:
     prefix = node_prefix(node.node)
-    return converted(
+    return convert_struct(
         node,
         NodeInfo,
         services=tuple(row.service for row in store.tables.services.scan(prefix)) or None,

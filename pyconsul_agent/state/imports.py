@@ -15,7 +15,7 @@ from pyconsul_agent.state.keys import kind_index, peer_index, peer_key, service_
 from pyconsul_agent.state.registration import CHECKS, CRITICAL, EXTINCTION, NODES, SERVICES
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Txn
-from pyconsul_agent.structs.base import equal_but_for_indexes
+from pyconsul_agent.structs.base import equal_ignoring_indexes
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
@@ -77,7 +77,7 @@ class ImportedNode:
         if not node.node:
             raise RPCError("node name is required")
         old = self._nodes.get(self._key())
-        if old is not None and (keep_existing or equal_but_for_indexes(old, node)):
+        if old is not None and (keep_existing or equal_ignoring_indexes(old, node)):
             return
         if node.id and (old is None or old.id.lower() != node.id.lower()):
             old = self._take_id(node, old)
@@ -93,7 +93,7 @@ class ImportedNode:
         existing = self._services.get(self._key(service.id))
         old = existing.service if existing is not None else None
         # compat: Consul does not write an instance that differs only in these two fields.
-        if old is not None and equal_but_for_indexes(
+        if old is not None and equal_ignoring_indexes(
             old, replace(service, socket_path=old.socket_path, locality=old.locality)
         ):
             return

@@ -21,7 +21,7 @@ from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import GatewayService, Node
-from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, ConfigEntry, name_of
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, ConfigEntry, entry_name
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.system import SystemMetadataEntry
@@ -110,7 +110,7 @@ def _mapping(txn: Txn, old: GatewayService | None, new: GatewayService | None) -
 
 
 def _entry(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
-    if old is not None and has_destination(old) and _is_terminated(txn, name_of(old)):
+    if old is not None and has_destination(old) and _is_terminated(txn, entry_name(old)):
         txn.raise_index(GATEWAY_SERVICES)
 
 

@@ -31,7 +31,7 @@ from pyconsul_agent.structs.intention import (
     IntentionPermission,
     ServiceIntentionsConfigEntry,
     SourceIntention,
-    enforced,
+    enforceable_intentions,
 )
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -240,7 +240,7 @@ def as_enforced(entry: ServiceIntentionsConfigEntry) -> ServiceIntentionsConfigE
     sources = tuple(
         replace(source, action=row.action, permissions=row.permissions, unknown=None)
         for source in entry.sources or ()
-        for row in enforced([source_to_intention(entry, source)])
+        for row in enforceable_intentions([source_to_intention(entry, source)])
     )
     return replace(entry, sources=sources, jwt=None, unknown=None)
 

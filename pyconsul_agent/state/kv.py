@@ -14,7 +14,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.session import Session
-from pyconsul_agent.structs.slices import LARGE, Steps, in_slices, mapped
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, in_slices, map_in_slices
 
 KVS = "kvs"
 TOMBSTONES = "tombstones"
@@ -58,7 +58,7 @@ def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) ->
         return [key.decode("utf-8", "surrogateescape") for key in keys]
 
     index, rows = yield from list_prefix(store, watch, prefix)
-    found = yield from in_slices(rows, names, LARGE)
+    found = yield from in_slices(rows, names, LARGE_ROW_COUNT)
     return index, list(dict.fromkeys(found)) if separator else found
 
 
@@ -77,7 +77,7 @@ def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[b
         for key in keys:
             if 0 < asked.limit <= len(names):
                 break
-            if (looked_at := looked_at + 1) % LARGE == 0:
+            if (looked_at := looked_at + 1) % LARGE_ROW_COUNT == 0:
                 start = key  # a write during the pause would invalidate the `keys` iterator
                 yield
                 break
@@ -92,9 +92,9 @@ def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[b
                 names.append(key)
     index = store.index(KVS, TOMBSTONES)
     if asked.names_only:
-        texts = yield from mapped(names, lambda name: name.decode("utf-8", "surrogateescape"))
+        texts = yield from map_in_slices(names, lambda name: name.decode("utf-8", "surrogateescape"))
         return KeyPage(index=index, keys=tuple(texts) or None)
-    rows = yield from in_slices(names, lambda part: map(table.rows.__getitem__, part), LARGE)
+    rows = yield from in_slices(names, lambda part: map(table.rows.__getitem__, part), LARGE_ROW_COUNT)
     return KeyPage(index=index, entries=tuple(rows) or None)
 
 

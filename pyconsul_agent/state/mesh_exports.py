@@ -10,7 +10,7 @@ from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import NodeService
-from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES, WILDCARD, name_of
+from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES, WILDCARD, entry_name
 from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.structs.peering import SIDECAR_SUFFIX
@@ -45,7 +45,7 @@ def exports(store: Store, watch: WatchSet, *, with_chains: bool = False) -> tupl
 
 def chain_names(store: Store, watch: WatchSet) -> set[str]:
     """Return the services that have a router, splitter or resolver."""
-    return {name_of(entry) for kind in CHAIN_KINDS for entry in config_entry.by_kind(store, watch, kind)[1]}
+    return {entry_name(entry) for kind in CHAIN_KINDS for entry in config_entry.by_kind(store, watch, kind)[1]}
 
 
 def local_chain(store: Store, watch: WatchSet, service: str, datacenter: str) -> CompiledDiscoveryChain | None:

@@ -17,10 +17,10 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import unsupported
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceDefinition
 from pyconsul_agent.structs.config_api_gateway import Route
-from pyconsul_agent.structs.config_effect import unserved
+from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry
-from pyconsul_agent.structs.config_kinds import API_GATEWAY, JWT_PROVIDER, WILDCARD, ConfigEntry, kind_of, name_of
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, JWT_PROVIDER, WILDCARD, ConfigEntry, entry_kind, entry_name
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, jwt_providers
 from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
@@ -49,7 +49,7 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     tables = store.tables
     found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.describe_records(store)}
     for entry in tables.config_entries.scan():
-        for line in unserved(entry):
+        for line in unserved_features(entry):
             found.setdefault(line, {})[_name(entry)] = None
         if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
             found.setdefault(REFUSED_ROUTES, {})[_name(entry)] = None
@@ -68,15 +68,15 @@ def uncertain_features(store: Store) -> list[str]:
     is_possible = {
         Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),
         Unsupported.TEMPLATE.effect: any(map(is_template, tables.prepared_queries.scan())),
-        Unsupported.JWT_STRICTER.effect: any(kind_of(each) == JWT_PROVIDER for each in tables.config_entries.scan()),
-        GATEWAY_ROUTING: any(kind_of(each) == API_GATEWAY for each in tables.config_entries.scan()),
+        Unsupported.JWT_STRICTER.effect: any(entry_kind(each) == JWT_PROVIDER for each in tables.config_entries.scan()),
+        GATEWAY_ROUTING: any(entry_kind(each) == API_GATEWAY for each in tables.config_entries.scan()),
         RIGHTS: len(tables.acl_tokens) > 0,
     }
     return [line for line, applies in is_possible.items() if applies]
 
 
 def _name(entry: ConfigEntry) -> str:
-    return f"{kind_of(entry)}/{name_of(entry)}"
+    return f"{entry_kind(entry)}/{entry_name(entry)}"
 
 
 def _synced_from_kubernetes(tables: Tables) -> Iterator[str]:

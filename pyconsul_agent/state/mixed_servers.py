@@ -12,7 +12,13 @@ from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.virtual_ip import ENTRY_KINDS
-from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry, kind_of, name_of, related_services
+from pyconsul_agent.structs.config_kinds import (
+    SERVICE_INTENTIONS,
+    ConfigEntry,
+    entry_kind,
+    entry_name,
+    related_services,
+)
 from pyconsul_agent.structs.health import HealthCheck
 
 OVERLOOKED_CAS = "a transaction was aborted because a node or check CAS failed; Consul commits its other operations"
@@ -51,12 +57,12 @@ def other_spelling(tables: Tables, entry: ConfigEntry) -> str:
 
     Wherever the spelling differs, Consul validates a change against the previous entry.
     """
-    kind, name = kind_of(entry), name_of(entry)
+    kind, name = entry_kind(entry), entry_name(entry)
     if kind not in ENTRY_KINDS or kind == SERVICE_INTENTIONS:
         return ""
     others = [tables.config_entries.get(join(fold(each), fold(name))) for each in ENTRY_KINDS if each != kind]
-    names = {name_of(each) for each in others if each is not None} | related_services(entry)
+    names = {entry_name(each) for each in others if each is not None} | related_services(entry)
     for each in tables.config_entries.lookup("link", fold(name)):
-        if (kind_of(each), fold(name_of(each))) != (kind, fold(name)):
+        if (entry_kind(each), fold(entry_name(each))) != (kind, fold(name)):
             names |= related_services(each)
     return min((each for each in names if each != name and fold(each) == fold(name)), default="")

@@ -8,7 +8,7 @@ from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.slices import Steps, mapped
+from pyconsul_agent.structs.slices import Steps, map_in_slices
 from pyconsul_agent.structs.usage import CatalogSummary, HealthSummary
 
 Counts = defaultdict[str, Counter[str]]
@@ -29,10 +29,10 @@ def overview(store: Store) -> Steps[CatalogSummary]:
     def count_instance(row: ServiceRow) -> None:
         services[row.service.service][worst.get(service_key(row.node, row.service.id), "passing")] += 1
 
-    yield from mapped((yield from tables.checks.scan_in_steps()), count_check)
-    yield from mapped((yield from tables.services.scan_in_steps()), count_instance)
+    yield from map_in_slices((yield from tables.checks.scan_in_steps()), count_check)
+    yield from map_in_slices((yield from tables.services.scan_in_steps()), count_instance)
     rows = yield from tables.nodes.scan_in_steps()
-    nodes[""].update((yield from mapped(rows, lambda node: worst.get(service_key(node.node, ""), "passing"))))
+    nodes[""].update((yield from map_in_slices(rows, lambda node: worst.get(service_key(node.node, ""), "passing"))))
     return CatalogSummary(nodes=_summaries(nodes), services=_summaries(services), checks=_summaries(checks))
 
 

@@ -13,7 +13,7 @@ from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
-from pyconsul_agent.structs.slices import LARGE, ROW_BYTES, Steps, weight_of
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, Steps, weight_of
 
 RowT = TypeVar("RowT")
 
@@ -39,7 +39,7 @@ class TableReads:
     def add(self, read: Read, size: int) -> None:
         """Record a read whose result takes about `size` bytes."""
         self.size += size
-        if self.size > 2 * LARGE * READ_BYTES:
+        if self.size > 2 * LARGE_ROW_COUNT * READ_BYTES:
             self.reads = None
         elif self.reads is not None:
             self.reads.append(read)

@@ -10,7 +10,7 @@ from pyconsul_agent.state.keys import check_key, kind_index, node_prefix, servic
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.base import converted, equal_but_for_indexes
+from pyconsul_agent.structs.base import convert_struct, equal_ignoring_indexes
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
@@ -32,7 +32,7 @@ def register(txn: Txn, request: RegisterRequest) -> None:
     """Apply a registration. Raises RPCError; the caller then aborts the transaction."""
     node = node_from_request(request)
     existing = txn.tables.nodes.get(fold(node.node))
-    if existing is None or (not request.skip_node_update and not equal_but_for_indexes(existing, node)):
+    if existing is None or (not request.skip_node_update and not equal_ignoring_indexes(existing, node)):
         try:
             put_node(txn, node)
         except RPCError as error:
@@ -48,7 +48,7 @@ def register(txn: Txn, request: RegisterRequest) -> None:
 
 def node_from_request(request: RegisterRequest) -> Node:
     """Return the node that a registration describes."""
-    return converted(request, Node, meta=request.node_meta)
+    return convert_struct(request, Node, meta=request.node_meta)
 
 
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
@@ -82,11 +82,11 @@ def put_node(txn: Txn, node: Node) -> None:
             delete_node(txn, existing.node)
     if existing is None:
         existing = txn.tables.nodes.get(fold(node.node))
-    if existing is not None and equal_but_for_indexes(existing, node):
+    if existing is not None and equal_ignoring_indexes(existing, node):
         return
     if existing is not None and existing.node != node.node:
         mixed_servers.note_difference(txn, mixed_servers.RESPELLED_NODE)
-    elif existing is not None and equal_but_for_indexes(existing, replace(node, locality=existing.locality)):
+    elif existing is not None and equal_ignoring_indexes(existing, replace(node, locality=existing.locality)):
         mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
     _respell(txn, row.node)
@@ -139,7 +139,7 @@ def stored_form(service: NodeService) -> NodeService:
 def _is_registered(txn: Txn, node: str, service: NodeService) -> bool:
     """Return whether an identical instance is already stored. One without weights never matches."""
     existing = txn.tables.services.get(service_key(node, service.id))
-    return existing is not None and equal_but_for_indexes(existing.service, service)
+    return existing is not None and equal_ignoring_indexes(existing.service, service)
 
 
 def put_service(txn: Txn, node: str, service: NodeService) -> None:
@@ -151,7 +151,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
     old = existing.service if existing is not None else None
-    if old is None or not equal_but_for_indexes(old, row):
+    if old is None or not equal_ignoring_indexes(old, row):
         owner = txn.tables.nodes.get(fold(node))
         if owner is None:
             raise RPCError("Missing node registration")
@@ -170,7 +170,7 @@ def _is_unseen_change(old: NodeService, new: NodeService) -> bool:
     """
     if (old.socket_path, old.locality) == (new.socket_path, new.locality):
         return False
-    return equal_but_for_indexes(old, replace(new, socket_path=old.socket_path, locality=old.locality))
+    return equal_ignoring_indexes(old, replace(new, socket_path=old.socket_path, locality=old.locality))
 
 
 def same_check(one: HealthCheck, other: HealthCheck) -> bool:

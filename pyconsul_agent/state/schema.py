@@ -97,9 +97,9 @@ def linked_services(entry: ConfigEntry) -> list[bytes]:
 
 def unserved_parts(entry: ConfigEntry) -> list[bytes]:
     """Return the lines that a config entry contributes to `Divergence`."""
-    from pyconsul_agent.structs.config_effect import unserved
+    from pyconsul_agent.structs.config_effect import unserved_features
 
-    return [exact_key(line) for line in unserved(entry)]
+    return [exact_key(line) for line in unserved_features(entry)]
 
 
 def legacy_intention_ids(entry: ConfigEntry) -> list[bytes]:

@@ -10,9 +10,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, ServiceName
-from pyconsul_agent.structs.central_config import ANY, TRANSPARENT, Peered, with_gateway_modes
+from pyconsul_agent.structs.central_config import ANY, TRANSPARENT, PeeredName, with_gateway_modes
 from pyconsul_agent.structs.config_entry import (
     ProxyConfigEntry,
     ServiceConfigEntry,
@@ -61,7 +61,7 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
     if is_later:
         for config in configs.values():
             if check := config.get("passive_health_check"):
-                config["passive_health_check"] = converted(check, WholePassiveHealthCheck)
+                config["passive_health_check"] = convert_struct(check, WholePassiveHealthCheck)
         return replace(reply, named_upstream_configs=_named(configs, request, reply))
     always = ANY if request.upstream_service_names is not None else None  # pyconsul agents send both request formats
     local = {key[1]: each for key, each in configs.items() if not key[0] and (each or key == always)}
@@ -73,7 +73,7 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
     return replace(reply, upstream_configs=local)
 
 
-def _asked(request: ServiceConfigRequest) -> list[Peered]:
+def _asked(request: ServiceConfigRequest) -> list[PeeredName]:
     """Return the requested upstreams, from whichever field the agent's version uses."""
     local = [each.id for each in request.upstream_ids or ()] or request.upstreams or ()
     named = request.upstream_service_names or ()
@@ -81,7 +81,7 @@ def _asked(request: ServiceConfigRequest) -> list[Peered]:
 
 
 def _named(
-    configs: dict[Peered, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
+    configs: dict[PeeredName, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
 ) -> tuple[NamedUpstreamConfig, ...] | None:
     """Return the upstream configurations in the format of Consul 1.16."""
     rows = (
@@ -157,10 +157,10 @@ def _with_service(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> 
 def _upstreams(
     reader: _Reader,
     service: ServiceConfigEntry | None,
-    asked: Iterable[Peered],
+    asked: Iterable[PeeredName],
     protocol: str,
     gateway: MeshGatewayConfig,
-) -> dict[Peered, dict[str, Any]]:
+) -> dict[PeeredName, dict[str, Any]]:
     """Return the configuration of each upstream. The wildcard key holds the default for all others."""
     upstreams = service.upstream_config if service is not None else None
     defaults = upstreams.defaults if upstreams is not None else None

@@ -27,7 +27,7 @@ from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import WATCHED_INDEXES, ChangedKey, Changes, WatchRegistry
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.slices import LARGE
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 
 RowT = TypeVar("RowT")
 
@@ -216,7 +216,7 @@ class Txn:
     def delete_prefix(self, table: Table[Any], prefix: bytes) -> None:
         """Delete all rows with `prefix` from a table without watched indexes."""
         assert table.name not in WATCHED_INDEXES
-        if table.count(prefix) > max(LARGE, len(table) // _BULK_PART):
+        if table.count(prefix) > max(LARGE_ROW_COUNT, len(table) // _BULK_PART):
             keys, rows = table.remove_prefix(prefix)
             self._cleared.append((table, keys, rows, len(self._undo)))
             self._touched.add((table.name, keys[0]))

@@ -17,7 +17,7 @@ from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.slices import Steps, mapped
+from pyconsul_agent.structs.slices import Steps, map_in_slices
 from pyconsul_agent.structs.txn import (
     TxnCheckOp,
     TxnError,
@@ -43,7 +43,7 @@ class Outcome(Record):
 
     def results(self) -> Steps[list[TxnResult]]:
         """Convert the rows to results in slices, since one `get-tree` may return the whole table."""
-        return mapped(self.rows, lambda row: TxnResult(kv=row) if isinstance(row, DirEntry) else row)
+        return map_in_slices(self.rows, lambda row: TxnResult(kv=row) if isinstance(row, DirEntry) else row)
 
 
 def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:

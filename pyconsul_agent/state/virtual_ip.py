@@ -142,8 +142,8 @@ def entry_has_address(kind: str, name: str) -> bool:
 
 def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntry | None) -> None:
     """Assign and release virtual IPs for a config entry that is about to replace `existing`. Raises RPCError."""
-    name = kinds.name_of(entry)
-    if entry_has_address(kinds.kind_of(entry), name) and enabled_at(txn.tables, VIRTUAL_IPS):
+    name = kinds.entry_name(entry)
+    if entry_has_address(kinds.entry_kind(entry), name) and enabled_at(txn.tables, VIRTUAL_IPS):
         _assign(txn, name)
     if not isinstance(entry, TerminatingGatewayConfigEntry) or not enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
         return
@@ -232,7 +232,7 @@ def entries_without_address(tables: Tables) -> list[kinds.ConfigEntry]:
     """Return, for each service without a virtual IP, one stored config entry that would give it one."""
     found: dict[bytes, kinds.ConfigEntry] = {}
     for entry in tables.config_entries.scan():
-        name = kinds.name_of(entry)
-        if entry_has_address(kinds.kind_of(entry), name) and not address_of(tables, name):
+        name = kinds.entry_name(entry)
+        if entry_has_address(kinds.entry_kind(entry), name) and not address_of(tables, name):
             found.setdefault(fold(name), entry)
     return list(found.values())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, newer_field, wire
 
 
 class ACL(GoStruct):
@@ -83,7 +83,7 @@ class ACLToken(GoStruct):
     roles: tuple[ACLTokenRoleLink, ...] | None = wire("Roles", default=None, json_omit=True)
     service_identities: tuple[ACLServiceIdentity, ...] | None = wire("ServiceIdentities", default=None, json_omit=True)
     node_identities: tuple[ACLNodeIdentity, ...] | None = wire("NodeIdentities", default=None, json_omit=True)
-    templated_policies: tuple[ACLTemplatedPolicy, ...] | None = later("TemplatedPolicies", default=None)
+    templated_policies: tuple[ACLTemplatedPolicy, ...] | None = newer_field("TemplatedPolicies", default=None)
     type: str = wire("Type", default="", json_hidden=True)
     rules: str = wire("Rules", default="", json_omit=True)
     local: bool = wire("Local", default=False)
@@ -106,7 +106,7 @@ class ACLTokenListStub(GoStruct):
     roles: tuple[ACLTokenRoleLink, ...] | None = wire("Roles", default=None, json_omit=True)
     service_identities: tuple[ACLServiceIdentity, ...] | None = wire("ServiceIdentities", default=None, json_omit=True)
     node_identities: tuple[ACLNodeIdentity, ...] | None = wire("NodeIdentities", default=None, json_omit=True)
-    templated_policies: tuple[ACLTemplatedPolicy, ...] | None = later("TemplatedPolicies", default=None)
+    templated_policies: tuple[ACLTemplatedPolicy, ...] | None = newer_field("TemplatedPolicies", default=None)
     local: bool = wire("Local", default=False)
     auth_method: str = wire("AuthMethod", default="", json_omit=True)
     expiration_time: GoTime | None = wire("ExpirationTime", default=None, json_omit=True)
@@ -152,7 +152,7 @@ class ACLRole(GoStruct):
     policies: tuple[ACLRolePolicyLink, ...] | None = wire("Policies", default=None, json_omit=True)
     service_identities: tuple[ACLServiceIdentity, ...] | None = wire("ServiceIdentities", default=None, json_omit=True)
     node_identities: tuple[ACLNodeIdentity, ...] | None = wire("NodeIdentities", default=None, json_omit=True)
-    templated_policies: tuple[ACLTemplatedPolicy, ...] | None = later("TemplatedPolicies", default=None)
+    templated_policies: tuple[ACLTemplatedPolicy, ...] | None = newer_field("TemplatedPolicies", default=None)
     hash: bytes | None = wire("Hash", default=None)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
@@ -167,7 +167,7 @@ class ACLBindingRule(GoStruct):
     selector: str = wire("Selector", default="")
     bind_type: str = wire("BindType", default="")
     bind_name: str = wire("BindName", default="")
-    bind_vars: ACLTemplatedPolicyVariables | None = later("BindVars", default=None)
+    bind_vars: ACLTemplatedPolicyVariables | None = newer_field("BindVars", default=None)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 

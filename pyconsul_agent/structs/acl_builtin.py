@@ -42,7 +42,7 @@ MANAGEMENT_POLICY = ACLPolicy(
 Its rules must match byte for byte: Consul leaders replace any others, and replication compares their hash.
 """
 
-LATER_MANAGEMENT_POLICY = replace(
+NEWER_MANAGEMENT_POLICY = replace(
     MANAGEMENT_POLICY,
     description="A built-in policy that grants read and write access to all Consul features",
     rules=_everything("write", "mesh", "peering"),

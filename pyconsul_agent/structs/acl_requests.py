@@ -16,7 +16,7 @@ from pyconsul_agent.structs.acl import (
     ACLTokenListStub,
 )
 from pyconsul_agent.structs.acl_rules import ParsedPolicy
-from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, newer_field, wire
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 
 
@@ -238,7 +238,7 @@ class ACLReplicationStatus(GoStruct):
     replicated_token_index: int = wire("ReplicatedTokenIndex", default=0)
     last_success: GoTime = wire("LastSuccess", default=GoTime())
     last_error: GoTime = wire("LastError", default=GoTime())
-    last_error_message: str = later("LastErrorMessage", default="")
+    last_error_message: str = newer_field("LastErrorMessage", default="")
 
 
 class ACLRequest(WriteRequest):
@@ -342,7 +342,7 @@ class ACLTokenGetRequest(QueryOptions):
 
     token_id: str = wire("TokenID", default="")
     token_id_type: str = wire("TokenIDType", default="")
-    expanded: bool = later("Expanded", default=False)
+    expanded: bool = newer_field("Expanded", default=False)
     datacenter: str = wire("Datacenter", default="")
 
 
@@ -369,11 +369,11 @@ class ACLTokenResponse(QueryMeta):
     token: ACLToken | None = wire("Token", default=None)
     redacted: bool = wire("Redacted", default=False)
     source_datacenter: str = wire("SourceDatacenter", default="")
-    expanded_policies: tuple[ACLPolicy, ...] | None = later("ExpandedPolicies", default=None)
-    expanded_roles: tuple[ACLRole, ...] | None = later("ExpandedRoles", default=None)
-    default_policy: str = later("AgentACLDefaultPolicy", default="")
-    down_policy: str = later("AgentACLDownPolicy", default="")
-    resolved_by_agent: str = later("ResolvedByAgent", default="")
+    expanded_policies: tuple[ACLPolicy, ...] | None = newer_field("ExpandedPolicies", default=None)
+    expanded_roles: tuple[ACLRole, ...] | None = newer_field("ExpandedRoles", default=None)
+    default_policy: str = newer_field("AgentACLDefaultPolicy", default="")
+    down_policy: str = newer_field("AgentACLDownPolicy", default="")
+    resolved_by_agent: str = newer_field("ResolvedByAgent", default="")
 
 
 class ACLTokenSetRequest(WriteRequest):

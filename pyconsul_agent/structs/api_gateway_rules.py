@@ -13,14 +13,14 @@ from pyconsul_agent.structs.config_api_gateway import (
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, WILDCARD
 
 
-def services_of(route: Route) -> list[HTTPService | TCPService]:
+def route_services(route: Route) -> list[HTTPService | TCPService]:
     """Return the destinations of a route, in order. A service appears once for each rule that names it."""
     if isinstance(route, HTTPRouteConfigEntry):
         return [service for rule in route.rules or () for service in rule.services or ()]
     return list(route.services or ())
 
 
-def names_listener(parent: ResourceReference, gateway: str, listener: APIGatewayListener) -> bool:
+def selects_listener(parent: ResourceReference, gateway: str, listener: APIGatewayListener) -> bool:
     """Return whether a route's parent reference selects this listener.
 
     A reference without a section name selects all listeners.
@@ -28,7 +28,7 @@ def names_listener(parent: ResourceReference, gateway: str, listener: APIGateway
     return parent.kind in ("", API_GATEWAY) and parent.name == gateway and parent.section_name in ("", listener.name)
 
 
-def hosts_of(route: HTTPRouteConfigEntry, listener: APIGatewayListener) -> list[str]:
+def route_hosts(route: HTTPRouteConfigEntry, listener: APIGatewayListener) -> list[str]:
     """Return the hosts, in lower case, under which a listener serves a route."""
     allowed = listener.hostname.lower() or WILDCARD
     if not route.hostnames:

@@ -84,7 +84,7 @@ class GoTime(Record):
         return self.unix_seconds == ZERO_TIME_UNIX_SECONDS and self.nanoseconds == 0
 
 
-def instant(unix_ns: int) -> GoTime:
+def to_go_time(unix_ns: int) -> GoTime:
     """Convert nanoseconds since 1970 to a `GoTime`."""
     return GoTime(*divmod(unix_ns, NANOSECONDS_PER_SECOND))
 
@@ -99,20 +99,20 @@ def wire(name: str, default: Any, **more: Any) -> Any:
     return field(default=default, repr=not more.get("secret"), metadata={"wire": name, **more})
 
 
-def later(name: str, default: Any, **more: Any) -> Any:
+def newer_field(name: str, default: Any, **more: Any) -> Any:
     """Declare a field that Consul 1.10 does not have: it is neither sent nor shown while it has its zero value."""
     return wire(name, default, json_omit=True, omit_zero=True, own=True, **more)
 
 
-@dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(wire, later))
+@dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(wire, newer_field))
 class GoStruct(Record, kw_only=True, forbid_unknown_fields=True):
-    """The base of transmitted or stored structs: frozen, with keyword-only fields declared by `wire` and `later`.
+    """The base of transmitted or stored structs: frozen, with keyword-only fields declared by `wire` and `newer_field`.
 
     Messages may have unknown fields. `forbid_unknown_fields` only makes msgspec leave those to the lenient decoder.
     """
 
 
-def written_if(field_: Field, hint: Any, mark: str) -> str:
+def write_condition(field_: Field, hint: Any, mark: str) -> str:
     """Return the condition on `value` under which a generated codec writes a field, or "" if it always does."""
     if field_.metadata.get("omit_true"):
         return f"value.{field_.name} is not True"
@@ -122,7 +122,7 @@ def written_if(field_: Field, hint: Any, mark: str) -> str:
     return f"value.{field_.name} is not None" if empty_counts else f"value.{field_.name}"
 
 
-def converted(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
+def convert_struct(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
     """Return a `form` struct built from `fields_`, taking the other fields from those of the same name in `source`."""
     kind: Any = type(source)
     shared = {name: getattr(source, name) for name in _shared_names(kind, cast(type, form))}
@@ -141,7 +141,7 @@ def _values(kind: type, *left_out: str) -> Callable[[Any], Any]:
     return attrgetter(*names) if names else lambda value: ()
 
 
-def equal_but_for_indexes(one: ClassT, other: ClassT) -> bool:
+def equal_ignoring_indexes(one: ClassT, other: ClassT) -> bool:
     """Return whether two rows are equal apart from their Raft indexes. Nil and empty maps are not equal."""
     kind: Any = type(one)
     values = _values(kind, "create_index", "modify_index")

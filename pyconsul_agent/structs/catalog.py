@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import GoStruct, later, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.slices import HoldsRows
 
@@ -32,11 +32,11 @@ class Node(GoStruct):
     node: str = wire("Node", default="")
     address: str = wire("Address", default="")
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     """The cluster peer from which the row was imported. Services and checks have this field too."""
     tagged_addresses: Mapping[str, str] | None = wire("TaggedAddresses", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None)
-    locality: Locality | None = later("Locality", default=None)
+    locality: Locality | None = newer_field("Locality", default=None)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -115,8 +115,8 @@ class Upstream(GoStruct):
 
     destination_type: str = wire("DestinationType", default="", snake=True)
     destination_namespace: str = wire("DestinationNamespace", default="", json_omit=True, snake=True)
-    destination_partition: str = later("DestinationPartition", default="", snake=True)
-    destination_peer: str = later("DestinationPeer", default="", snake=True)
+    destination_partition: str = newer_field("DestinationPartition", default="", snake=True)
+    destination_peer: str = newer_field("DestinationPeer", default="", snake=True)
     destination_name: str = wire("DestinationName", default="", snake=True)
     datacenter: str = wire("Datacenter", default="")
     local_bind_address: str = wire("LocalBindAddress", default="", json_omit=True, snake=True)
@@ -132,7 +132,7 @@ class Upstream(GoStruct):
 class ConnectProxyConfig(GoStruct):
     """The `proxy` block of a service: the service that the proxy represents, and its upstreams."""
 
-    envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None, key="")
+    envoy_extensions: tuple[EnvoyExtension, ...] | None = newer_field("EnvoyExtensions", default=None, key="")
     destination_service_name: str = wire("DestinationServiceName", default="", json_omit=True, snake=True)
     destination_service_id: str = wire("DestinationServiceID", default="", json_omit=True, snake=True)
     local_service_address: str = wire("LocalServiceAddress", default="", json_omit=True, snake=True)
@@ -146,8 +146,8 @@ class ConnectProxyConfig(GoStruct):
     transparent_proxy: TransparentProxyConfig = wire(
         "TransparentProxy", default=TransparentProxyConfig(), json_omit=True, snake=True
     )
-    mutual_tls_mode: str = later("MutualTLSMode", default="", json_hidden=True, key="")
-    access_logs: AccessLogsConfig = later("AccessLogs", default=AccessLogsConfig(), snake=True)
+    mutual_tls_mode: str = newer_field("MutualTLSMode", default="", json_hidden=True, key="")
+    access_logs: AccessLogsConfig = newer_field("AccessLogs", default=AccessLogsConfig(), snake=True)
 
 
 class PeeringServiceMeta(GoStruct):
@@ -163,7 +163,7 @@ class ServiceConnect(GoStruct):
 
     native: bool = wire("Native", default=False, json_omit=True)
     sidecar_service: ServiceDefinition | None = wire("SidecarService", default=None, json_omit=True, snake=True)
-    peer_meta: PeeringServiceMeta | None = later("PeerMeta", default=None, key="", imported_only=True)
+    peer_meta: PeeringServiceMeta | None = newer_field("PeerMeta", default=None, key="", imported_only=True)
 
 
 class ServiceDefinition(GoStruct):
@@ -177,14 +177,14 @@ class ServiceDefinition(GoStruct):
     tagged_addresses: Mapping[str, ServiceAddress] | None = wire("TaggedAddresses", default=None, snake=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None)
     port: int = wire("Port", default=0)
-    ports: tuple[ServicePort, ...] | None = later("Ports", default=None)
+    ports: tuple[ServicePort, ...] | None = newer_field("Ports", default=None)
     socket_path: str = wire("SocketPath", default="")
     check: CheckType = wire("Check", default=CheckType())
     checks: tuple[CheckType, ...] | None = wire("Checks", default=None)
     weights: Weights | None = wire("Weights", default=None)
     token: str = wire("Token", default="")
     enable_tag_override: bool = wire("EnableTagOverride", default=False, snake=True)
-    locality: Locality | None = later("Locality", default=None)
+    locality: Locality | None = newer_field("Locality", default=None)
     proxy: ConnectProxyConfig | None = wire("Proxy", default=None)
     connect: ServiceConnect | None = wire("Connect", default=None)
 
@@ -200,15 +200,15 @@ class NodeService(GoStruct):
     tagged_addresses: Mapping[str, ServiceAddress] | None = wire("TaggedAddresses", default=None, json_omit=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None)
     port: int = wire("Port", default=0, json_omit=True)
-    ports: tuple[ServicePort, ...] | None = later("Ports", default=None)
+    ports: tuple[ServicePort, ...] | None = newer_field("Ports", default=None)
     socket_path: str = wire("SocketPath", default="", json_omit=True)
     weights: Weights | None = wire("Weights", default=None)
     enable_tag_override: bool = wire("EnableTagOverride", default=False)
-    locality: Locality | None = later("Locality", default=None)
+    locality: Locality | None = newer_field("Locality", default=None)
     proxy: ConnectProxyConfig = wire("Proxy", default=ConnectProxyConfig())
     connect: ServiceConnect = wire("Connect", default=ServiceConnect())
     locally_registered_as_sidecar: bool = wire("LocallyRegisteredAsSidecar", default=False, json_hidden=True)
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -247,13 +247,13 @@ class ServiceNode(GoStruct):
     service_weights: Weights = wire("ServiceWeights", default=Weights())
     service_meta: Mapping[str, str] | None = wire("ServiceMeta", default=None)
     service_port: int = wire("ServicePort", default=0)
-    service_ports: tuple[ServicePort, ...] | None = later("ServicePorts", default=None)
+    service_ports: tuple[ServicePort, ...] | None = newer_field("ServicePorts", default=None)
     service_socket_path: str = wire("ServiceSocketPath", default="")
     service_enable_tag_override: bool = wire("ServiceEnableTagOverride", default=False)
     service_proxy: ConnectProxyConfig = wire("ServiceProxy", default=ConnectProxyConfig())
     service_connect: ServiceConnect = wire("ServiceConnect", default=ServiceConnect())
-    service_locality: Locality | None = later("ServiceLocality", default=None)
-    peer_name: str = later("PeerName", default="")
+    service_locality: Locality | None = newer_field("ServiceLocality", default=None)
+    peer_name: str = newer_field("PeerName", default="")
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -278,7 +278,7 @@ class GatewayService(GoStruct):
     key_file: str = wire("KeyFile", default="", json_omit=True)
     sni: str = wire("SNI", default="", json_omit=True)
     from_wildcard: bool = wire("FromWildcard", default=False, json_omit=True)
-    service_kind: str = later("ServiceKind", default="")
-    disable_auto_host_rewrite: bool = later("DisableAutoHostRewrite", default=False)
+    service_kind: str = newer_field("ServiceKind", default="")
+    disable_auto_host_rewrite: bool = newer_field("DisableAutoHostRewrite", default=False)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

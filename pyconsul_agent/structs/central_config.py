@@ -23,10 +23,10 @@ SERVICE = "service"
 TRANSPARENT = "transparent"
 OUTBOUND_PORT = 15001
 """The default port to which the connections of a service with a transparent proxy are redirected."""
-Peered = tuple[str, str]
+PeeredName = tuple[str, str]
 """A (peer, service name) pair. The peer is empty for a local service."""
-ANY: Peered = ("", "*")
-Configs = dict[Peered, dict[str, Any]]
+ANY: PeeredName = ("", "*")
+Configs = dict[PeeredName, dict[str, Any]]
 
 
 def request_for(service: NodeService) -> ServiceConfigRequest:
@@ -144,7 +144,7 @@ def _filled(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -
     )
 
 
-def _added(key: Peered, central: Mapping[str, Any], *, inherit_gateway: bool) -> Upstream:
+def _added(key: PeeredName, central: Mapping[str, Any], *, inherit_gateway: bool) -> Upstream:
     row = _filled(Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central)
     if not inherit_gateway:
         return replace(row, destination_type=SERVICE)
@@ -152,7 +152,7 @@ def _added(key: Peered, central: Mapping[str, Any], *, inherit_gateway: bool) ->
     return replace(row, destination_namespace="default", destination_partition="default", config=config)
 
 
-def _key(upstream: Upstream) -> Peered:
+def _key(upstream: Upstream) -> PeeredName:
     return upstream.destination_peer, upstream.destination_name
 
 

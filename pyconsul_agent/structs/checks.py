@@ -11,7 +11,7 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record, fields
-from pyconsul_agent.structs.base import Duration, GoStruct, later, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, newer_field, wire
 
 STATUSES = ("passing", "warning", "critical")
 REMOTE_SCRIPTS_OFF = (
@@ -26,9 +26,9 @@ LOCAL_SCRIPTS_OFF = (
 class Expectation(GoStruct):
     """A pyconsul extension: the required response to an HTTP check. `wire.expectations` validates and applies it."""
 
-    status: tuple[int, ...] | None = later("Status", default=None)
-    body: str = later("Body", default="")
-    json: Mapping[str, Any] | None = later("JSON", default=None)
+    status: tuple[int, ...] | None = newer_field("Status", default=None)
+    body: str = newer_field("Body", default="")
+    json: Mapping[str, Any] | None = newer_field("JSON", default=None)
 
 
 class CheckType(GoStruct):
@@ -68,20 +68,20 @@ class CheckType(GoStruct):
         "DeregisterCriticalServiceAfter", default=Duration(0), go_key=True, snake=True
     )
     output_max_size: int = wire("OutputMaxSize", default=0)
-    tcp_use_tls: bool = later("TCPUseTLS", default=False, snake=True)
+    tcp_use_tls: bool = newer_field("TCPUseTLS", default=False, snake=True)
     """Whether a TCP check uses TLS.
 
     Consul 1.10 lacks this field and the following ones, so they are sent only if set.
     """
     h2ping_use_tls: bool = wire("H2PingUseTLS", default=True, omit_true=True, own=True, snake=True)
-    failures_before_warning: int = later("FailuresBeforeWarning", default=0)
-    udp: str = later("UDP", default="")
+    failures_before_warning: int = newer_field("FailuresBeforeWarning", default=0)
+    udp: str = newer_field("UDP", default="")
     """The target of a UDP check, as in Consul 1.13."""
-    os_service: str = later("OSService", default="", snake=True)
+    os_service: str = newer_field("OSService", default="", snake=True)
     """The systemd unit to check. Consul 1.15 has this field too, but implements it only for Windows services."""
-    python: str = later("Python", default="")
+    python: str = newer_field("Python", default="")
     """A pyconsul extension: the function to call, as `module:function`."""
-    expect: Expectation | None = later("Expect", default=None)
+    expect: Expectation | None = newer_field("Expect", default=None)
 
 
 class CheckDefinition(CheckType):
@@ -120,7 +120,7 @@ _PYTHON = patterns.pattern(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-
 _UNIT = patterns.pattern(r"[A-Za-z0-9_][A-Za-z0-9:_.\\@-]{0,250}")
 
 
-class Kind(Record):
+class CheckKind(Record):
     """One kind of check.
 
     A definition may select several kinds. The first one in `KINDS` is run, and the one with the lowest `type_rank` is
@@ -138,47 +138,47 @@ class Kind(Record):
     """Returns why the kind's fields are invalid, or None if they are valid."""
     type_rank: int = 9
 
-    def asked(self, check: CheckType) -> bool:
+    def is_selected_by(self, check: CheckType) -> bool:
         """Return whether `check` selects this kind."""
         return any(getattr(check, field) for field in self.fields)
 
 
-TTL = Kind("ttl", ("ttl",), repeats=False, type_rank=2)
-ALIAS = Kind("alias", ("alias_node", "alias_service"), repeats=False, type_rank=4)
+TTL = CheckKind("ttl", ("ttl",), repeats=False, type_rank=2)
+ALIAS = CheckKind("alias", ("alias_node", "alias_service"), repeats=False, type_rank=4)
 KINDS = (
     TTL,
-    Kind("http", ("http",), type_rank=1),
-    Kind("tcp", ("tcp",), type_rank=3),
-    Kind("grpc", ("grpc",), type_rank=0),
-    Kind("docker", ("docker_container_id",), repeats=False, type_rank=5),  # the interval belongs to its script
-    Kind("script", ("script_args",), runs_code=True, type_rank=6),
-    Kind("h2ping", ("h2ping",), type_rank=7),
+    CheckKind("http", ("http",), type_rank=1),
+    CheckKind("tcp", ("tcp",), type_rank=3),
+    CheckKind("grpc", ("grpc",), type_rank=0),
+    CheckKind("docker", ("docker_container_id",), repeats=False, type_rank=5),  # the interval belongs to its script
+    CheckKind("script", ("script_args",), runs_code=True, type_rank=6),
+    CheckKind("h2ping", ("h2ping",), type_rank=7),
     ALIAS,
     # Consul 1.10 lacks these kinds. UDP was added in 1.13, and the others are pyconsul extensions.
-    Kind("udp", ("udp",)),
-    Kind("os_service", ("os_service",), problem=_unit_problem),
-    Kind("python", ("python",), runs_code=True, problem=_python_problem),
+    CheckKind("udp", ("udp",)),
+    CheckKind("os_service", ("os_service",), problem=_unit_problem),
+    CheckKind("python", ("python",), runs_code=True, problem=_python_problem),
 )
 
 
-def kinds_of(check: CheckType) -> list[Kind]:
+def check_kinds(check: CheckType) -> list[CheckKind]:
     """Return the kinds that a definition selects. The first one is run."""
-    return [kind for kind in KINDS if kind.asked(check)]
+    return [kind for kind in KINDS if kind.is_selected_by(check)]
 
 
-def type_of(check: CheckType) -> str:
+def check_type_name(check: CheckType) -> str:
     """Return the `Type` value for a check's catalog row."""
-    return min(kinds_of(check), key=lambda kind: kind.type_rank, default=Kind("", ())).name
+    return min(check_kinds(check), key=lambda kind: kind.type_rank, default=CheckKind("", ())).name
 
 
 def runs_code(check: CheckType) -> bool:
     """Return whether the check executes code from its definition."""
-    return any(kind.runs_code for kind in kinds_of(check))
+    return any(kind.runs_code for kind in check_kinds(check))
 
 
 def check_problem(check: CheckType, *, reworded: bool = False) -> str | None:
     """Return why a definition cannot run, or None if it can."""
-    kinds = kinds_of(check)
+    kinds = check_kinds(check)
     repeats = any(kind.repeats for kind in kinds)
     if check.interval > 0 and check.ttl > 0:
         return "Interval and TTL cannot both be specified"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import Duration, GoTime, Open, later, own_form, wire
+from pyconsul_agent.structs.base import Duration, GoTime, Open, newer_field, own_form, wire
 from pyconsul_agent.structs.config_entry import UpstreamLimits
 
 HEADERS_KB_MAX = 8192
@@ -56,7 +56,7 @@ class APIGatewayListener(Open):
     port: int = wire("Port", default=0)
     protocol: str = wire("Protocol", default="")
     tls: APIGatewayTLSConfiguration = wire("TLS", default=APIGatewayTLSConfiguration())
-    max_request_headers_kb: int | None = later("MaxRequestHeadersKB", default=None, bits=32)
+    max_request_headers_kb: int | None = newer_field("MaxRequestHeadersKB", default=None, bits=32)
 
 
 class APIGatewayConfigEntry(Open):
@@ -67,10 +67,10 @@ class APIGatewayConfigEntry(Open):
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
     listeners: tuple[APIGatewayListener, ...] | None = wire("Listeners", default=None)
-    defaults: UpstreamLimits | None = later("Defaults", default=None)
+    defaults: UpstreamLimits | None = newer_field("Defaults", default=None)
     status: Status = wire("Status", default=Status())
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -94,7 +94,7 @@ class BoundAPIGatewayConfigEntry(Open):
     listeners: tuple[BoundAPIGatewayListener, ...] | None = wire("Listeners", default=None)
     services: Mapping[str, tuple[ResourceReference, ...] | None] | None = wire("Services", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -109,7 +109,7 @@ class InlineCertificateConfigEntry(Open):
     certificate: str = wire("Certificate", default="")
     private_key: str = wire("PrivateKey", default="", secret=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -124,7 +124,7 @@ class FileSystemCertificateConfigEntry(Open):
     certificate: str = wire("Certificate", default="")
     private_key: str = wire("PrivateKey", default="")
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -206,8 +206,8 @@ class HTTPFilters(Open):
 
     headers: tuple[HTTPHeaderFilter, ...] | None = wire("Headers", default=None)
     url_rewrite: URLRewrite | None = wire("URLRewrite", default=None)
-    retry_filter: RetryFilter | None = later("RetryFilter", default=None)
-    timeout_filter: TimeoutFilter | None = later("TimeoutFilter", default=None)
+    retry_filter: RetryFilter | None = newer_field("RetryFilter", default=None)
+    timeout_filter: TimeoutFilter | None = newer_field("TimeoutFilter", default=None)
 
 
 class HTTPService(Open):
@@ -217,15 +217,15 @@ class HTTPService(Open):
     weight: int = wire("Weight", default=1)
     """The service's relative share of traffic. It defaults to 1, so that an explicit 0 can be detected."""
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
-    response_filters: HTTPResponseFilters = later("ResponseFilters", default=HTTPResponseFilters())
-    limits: UpstreamLimits | None = later("Limits", default=None)
+    response_filters: HTTPResponseFilters = newer_field("ResponseFilters", default=HTTPResponseFilters())
+    limits: UpstreamLimits | None = newer_field("Limits", default=None)
 
 
 class HTTPRouteRule(Open):
     """A rule that applies filters to matching requests and routes them to services."""
 
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
-    response_filters: HTTPResponseFilters = later("ResponseFilters", default=HTTPResponseFilters())
+    response_filters: HTTPResponseFilters = newer_field("ResponseFilters", default=HTTPResponseFilters())
     matches: tuple[HTTPMatch, ...] | None = wire("Matches", default=None)
     services: tuple[HTTPService, ...] | None = wire("Services", default=None)
 
@@ -243,7 +243,7 @@ class HTTPRouteConfigEntry(Open):
     hostnames: tuple[str, ...] | None = wire("Hostnames", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
     status: Status = wire("Status", default=Status())
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -266,7 +266,7 @@ class TCPRouteConfigEntry(Open):
     services: tuple[TCPService, ...] | None = wire("Services", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
     status: Status = wire("Status", default=Status())
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 

@@ -9,12 +9,12 @@ from typing import Any
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of
+from pyconsul_agent.structs.config_kinds import ConfigEntry, entry_kind
 from pyconsul_agent.version import introduced_in
 
 NAME_MAX = 64
 SAMENESS = "sameness groups: they require Consul Enterprise"
-OF_KINDS = {kinds.SAMENESS_GROUP: SAMENESS}
+UNSUPPORTED_BY_KIND = {kinds.SAMENESS_GROUP: SAMENESS}
 REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve no traffic, except on Consul agents"
 OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are ignored, except on Consul agents"
 AFTER_1_16 = {
@@ -35,12 +35,12 @@ AFTER_1_16 = {
 """Fields that Consul 1.16 lacks, with the `Presented` feature flag that each requires."""
 
 
-def unserved(entry: ConfigEntry) -> list[str]:
+def unserved_features(entry: ConfigEntry) -> list[str]:
     """Return a line for each feature of an entry that pyconsul stores but does not act on."""
-    kind = kind_of(entry)
+    kind = entry_kind(entry)
     if kind not in kinds.KINDS:
         return [f"config entries of kind {ascii(kind)[1:-1][:NAME_MAX]}"]
-    found = {OF_KINDS[kind]} if kind in OF_KINDS else set()
+    found = {UNSUPPORTED_BY_KIND[kind]} if kind in UNSUPPORTED_BY_KIND else set()
     for owner, name, value in _later_values(entry):
         if not name:
             found.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
@@ -49,9 +49,9 @@ def unserved(entry: ConfigEntry) -> list[str]:
     return sorted(found)
 
 
-def later_part(entry: ConfigEntry) -> str:
+def first_newer_part(entry: ConfigEntry) -> str:
     """Return the first part of an entry that a Consul 1.10 server would lose, or "" if there is none."""
-    if (kind := kind_of(entry)) not in kinds.REFERENCE_KINDS:
+    if (kind := entry_kind(entry)) not in kinds.REFERENCE_KINDS:
         return f"config entry kind {ascii(kind)[1:-1][:NAME_MAX]}"
     for owner, name, value in _later_values(entry):
         if name != "Hash" and not (name.endswith("Partition") and value == "default") and _says_something(value):
@@ -59,7 +59,7 @@ def later_part(entry: ConfigEntry) -> str:
     return ""
 
 
-def needed_row(entry: ConfigEntry) -> tuple[str, str] | None:
+def required_feature(entry: ConfigEntry) -> tuple[str, str] | None:
     """Return the newest `Presented` feature that all servers need to store an entry, and the part that requires it."""
     return max(_needed_rows(entry), key=lambda needed: introduced_in(needed[0]), default=None)
 
@@ -68,11 +68,11 @@ def _needed_rows(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
     for owner, name, _ in _later_values(entry):
         if (owner, name) in AFTER_1_16:
             yield AFTER_1_16[owner, name], f"{owner}.{name}"
-    if (row := kinds.KINDS.get(kind := kind_of(entry))) and row.needs:
+    if (row := kinds.KINDS.get(kind := entry_kind(entry))) and row.needs:
         yield row.needs, f"config entry kind {kind}"
     if kind == kinds.API_GATEWAY and _names_certificate_files(entry):
         yield kinds.KINDS[kinds.FILE_SYSTEM_CERTIFICATE].needs, f"a {kinds.FILE_SYSTEM_CERTIFICATE} on a listener"
-    if part := later_part(entry):
+    if part := first_newer_part(entry):
         yield "later_entries", part
 
 

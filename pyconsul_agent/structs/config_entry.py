@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.structs.base import Deferred, Duration, Open, later, own_form, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Open, newer_field, own_form, wire
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     EnvoyExtension,
@@ -33,9 +33,9 @@ class PassiveHealthCheck(Open):
 
     interval: Duration = wire("Interval", default=Duration(0), json_omit=True)
     max_failures: int = wire("MaxFailures", default=0, json_omit=True, bits=32)
-    enforcing_consecutive_5xx: int | None = later("EnforcingConsecutive5xx", default=None, bits=32)
-    max_ejection_percent: int | None = later("MaxEjectionPercent", default=None, bits=32)
-    base_ejection_time: Duration | None = later("BaseEjectionTime", default=None)
+    enforcing_consecutive_5xx: int | None = newer_field("EnforcingConsecutive5xx", default=None, bits=32)
+    max_ejection_percent: int | None = newer_field("MaxEjectionPercent", default=None, bits=32)
+    base_ejection_time: Duration | None = newer_field("BaseEjectionTime", default=None)
 
 
 class WholePassiveHealthCheck(PassiveHealthCheck):
@@ -50,7 +50,7 @@ class UpstreamConfig(Open):
     """Central settings for one upstream of a service, or for all of them."""
 
     name: str = wire("Name", default="", json_omit=True)
-    peer: str = later("Peer", default="")
+    peer: str = newer_field("Peer", default="")
     envoy_listener_json: str = wire("EnvoyListenerJSON", default="", json_omit=True)
     envoy_cluster_json: str = wire("EnvoyClusterJSON", default="", json_omit=True)
     protocol: str = wire("Protocol", default="", json_omit=True)
@@ -58,7 +58,7 @@ class UpstreamConfig(Open):
     limits: UpstreamLimits | None = wire("Limits", default=None, json_omit=True)
     passive_health_check: PassiveHealthCheck | None = wire("PassiveHealthCheck", default=None, json_omit=True)
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
-    balance_outbound_connections: str = later("BalanceOutboundConnections", default="")
+    balance_outbound_connections: str = newer_field("BalanceOutboundConnections", default="")
 
 
 class UpstreamConfiguration(Open):
@@ -76,19 +76,19 @@ class ServiceConfigEntry(Open):
     protocol: str = wire("Protocol", default="")
     mode: str = wire("Mode", default="", json_omit=True)
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())
-    mutual_tls_mode: str = later("MutualTLSMode", default="")
+    mutual_tls_mode: str = newer_field("MutualTLSMode", default="")
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
     expose: ExposeConfig = wire("Expose", default=ExposeConfig())
     external_sni: str = wire("ExternalSNI", default="", json_omit=True)
     upstream_config: UpstreamConfiguration | None = wire("UpstreamConfig", default=None, json_omit=True)
-    destination: config_options.DestinationConfig | None = later("Destination", default=None)
-    max_inbound_connections: int = later("MaxInboundConnections", default=0)
-    local_connect_timeout_ms: int = later("LocalConnectTimeoutMs", default=0)
-    local_request_timeout_ms: int = later("LocalRequestTimeoutMs", default=0)
-    balance_inbound_connections: str = later("BalanceInboundConnections", default="")
-    envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None)
+    destination: config_options.DestinationConfig | None = newer_field("Destination", default=None)
+    max_inbound_connections: int = newer_field("MaxInboundConnections", default=0)
+    local_connect_timeout_ms: int = newer_field("LocalConnectTimeoutMs", default=0)
+    local_request_timeout_ms: int = newer_field("LocalRequestTimeoutMs", default=0)
+    balance_inbound_connections: str = newer_field("BalanceInboundConnections", default="")
+    envoy_extensions: tuple[EnvoyExtension, ...] | None = newer_field("EnvoyExtensions", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -100,24 +100,24 @@ class ProxyConfigEntry(Open):
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
     config: Mapping[str, Any] | None = wire("Config", default=None)
-    logged_protocol: str | None = later("Protocol", default=None, json_hidden=True, keep_empty=True, key="")
+    logged_protocol: str | None = newer_field("Protocol", default=None, json_hidden=True, keep_empty=True, key="")
     """The protocol that Consul 1.16 assumes when it validates the change.
 
     This field appears only in the Raft log, and Consul 1.10 does not have it.
     """
     mode: str = wire("Mode", default="", json_omit=True)
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())
-    mutual_tls_mode: str = later("MutualTLSMode", default="")
+    mutual_tls_mode: str = newer_field("MutualTLSMode", default="")
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
     expose: ExposeConfig = wire("Expose", default=ExposeConfig())
-    access_logs: AccessLogsConfig = later("AccessLogs", default=AccessLogsConfig())
-    envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None)
-    failover_policy: config_options.ServiceResolverFailoverPolicy | None = later("FailoverPolicy", default=None)
-    prioritize_by_locality: config_options.ServiceResolverPrioritizeByLocality | None = later(
+    access_logs: AccessLogsConfig = newer_field("AccessLogs", default=AccessLogsConfig())
+    envoy_extensions: tuple[EnvoyExtension, ...] | None = newer_field("EnvoyExtensions", default=None)
+    failover_policy: config_options.ServiceResolverFailoverPolicy | None = newer_field("FailoverPolicy", default=None)
+    prioritize_by_locality: config_options.ServiceResolverPrioritizeByLocality | None = newer_field(
         "PrioritizeByLocality", default=None
     )
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -132,13 +132,13 @@ class MeshConfigEntry(Open):
     """The `mesh` config entry: settings of the whole mesh."""
 
     transparent_proxy: TransparentProxyMeshConfig = wire("TransparentProxy", default=TransparentProxyMeshConfig())
-    allow_enabling_permissive_mutual_tls: bool = later("AllowEnablingPermissiveMutualTLS", default=False)
-    validate_clusters: bool = later("ValidateClusters", default=False)
-    tls: config_options.MeshTLSConfig | None = later("TLS", default=None)
-    http: config_options.MeshHTTPConfig | None = later("HTTP", default=None)
-    peering: config_options.PeeringMeshConfig | None = later("Peering", default=None)
+    allow_enabling_permissive_mutual_tls: bool = newer_field("AllowEnablingPermissiveMutualTLS", default=False)
+    validate_clusters: bool = newer_field("ValidateClusters", default=False)
+    tls: config_options.MeshTLSConfig | None = newer_field("TLS", default=None)
+    http: config_options.MeshHTTPConfig | None = newer_field("HTTP", default=None)
+    peering: config_options.PeeringMeshConfig | None = newer_field("Peering", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -147,10 +147,10 @@ class GatewayTLSConfig(Open):
     """The TLS settings of an ingress gateway, or of one of its listeners."""
 
     enabled: bool = wire("Enabled", default=False)
-    sds: config_options.GatewayTLSSDSConfig | None = later("SDS", default=None)
-    tls_min_version: str = later("TLSMinVersion", default="")
-    tls_max_version: str = later("TLSMaxVersion", default="")
-    cipher_suites: tuple[str, ...] | None = later("CipherSuites", default=None)
+    sds: config_options.GatewayTLSSDSConfig | None = newer_field("SDS", default=None)
+    tls_min_version: str = newer_field("TLSMinVersion", default="")
+    tls_max_version: str = newer_field("TLSMaxVersion", default="")
+    cipher_suites: tuple[str, ...] | None = newer_field("CipherSuites", default=None)
 
 
 class IngressServiceConfig(Open):
@@ -167,13 +167,13 @@ class IngressService(Open):
 
     name: str = wire("Name", default="")
     hosts: tuple[str, ...] | None = wire("Hosts", default=None)
-    tls: config_options.GatewayServiceTLSConfig | None = later("TLS", default=None)
-    request_headers: config_options.HTTPHeaderModifiers | None = later("RequestHeaders", default=None)
-    response_headers: config_options.HTTPHeaderModifiers | None = later("ResponseHeaders", default=None)
-    max_connections: int = later("MaxConnections", default=0, bits=32)
-    max_pending_requests: int = later("MaxPendingRequests", default=0, bits=32)
-    max_concurrent_requests: int = later("MaxConcurrentRequests", default=0, bits=32)
-    passive_health_check: PassiveHealthCheck | None = later("PassiveHealthCheck", default=None)
+    tls: config_options.GatewayServiceTLSConfig | None = newer_field("TLS", default=None)
+    request_headers: config_options.HTTPHeaderModifiers | None = newer_field("RequestHeaders", default=None)
+    response_headers: config_options.HTTPHeaderModifiers | None = newer_field("ResponseHeaders", default=None)
+    max_connections: int = newer_field("MaxConnections", default=0, bits=32)
+    max_pending_requests: int = newer_field("MaxPendingRequests", default=0, bits=32)
+    max_concurrent_requests: int = newer_field("MaxConcurrentRequests", default=0, bits=32)
+    passive_health_check: PassiveHealthCheck | None = newer_field("PassiveHealthCheck", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
 
 
@@ -182,7 +182,7 @@ class IngressListener(Open):
 
     port: int = wire("Port", default=0)
     protocol: str = wire("Protocol", default="")
-    tls: GatewayTLSConfig | None = later("TLS", default=None)
+    tls: GatewayTLSConfig | None = newer_field("TLS", default=None)
     services: tuple[IngressService, ...] | None = wire("Services", default=None)
 
 
@@ -193,9 +193,9 @@ class IngressGatewayConfigEntry(Open):
     name: str = wire("Name", default="")
     tls: GatewayTLSConfig = wire("TLS", default=GatewayTLSConfig())
     listeners: tuple[IngressListener, ...] | None = wire("Listeners", default=None)
-    defaults: IngressServiceConfig | None = later("Defaults", default=None)
+    defaults: IngressServiceConfig | None = newer_field("Defaults", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -204,7 +204,7 @@ class LinkedService(Open):
     """A service behind a terminating gateway, and the TLS settings that the gateway uses to connect to it."""
 
     name: str = wire("Name", default="", json_omit=True)
-    disable_auto_host_rewrite: bool = later("DisableAutoHostRewrite", default=False)
+    disable_auto_host_rewrite: bool = newer_field("DisableAutoHostRewrite", default=False)
     ca_file: str = wire("CAFile", default="", json_omit=True)
     cert_file: str = wire("CertFile", default="", json_omit=True)
     key_file: str = wire("KeyFile", default="", json_omit=True)
@@ -218,6 +218,6 @@ class TerminatingGatewayConfigEntry(Open):
     name: str = wire("Name", default="")
     services: tuple[LinkedService, ...] | None = wire("Services", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import Duration, Open, later, wire
+from pyconsul_agent.structs.base import Duration, Open, newer_field, wire
 
 
 class LocalJWKS(Open):
@@ -136,6 +136,6 @@ class JWTProviderConfigEntry(Open):
     clock_skew_seconds: int = wire("ClockSkewSeconds", default=0, json_omit=True)
     cache_config: JWTCacheConfig | None = wire("CacheConfig", default=None, json_omit=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

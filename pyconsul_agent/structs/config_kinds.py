@@ -43,7 +43,7 @@ if TYPE_CHECKING:
         | UnknownConfigEntry
     )
 else:
-    LaterEntry = Open  # their modules are loaded by `form_of`
+    LaterEntry = Open  # their modules are loaded by `struct_for_kind`
 
 SERVICE_DEFAULTS = "service-defaults"
 PROXY_DEFAULTS = "proxy-defaults"
@@ -276,7 +276,7 @@ REFERENCE_KINDS = tuple(row.name for row in _ROWS if not row.needs)
 _KIND_OF = {row.form: row.name for row in _ROWS if isinstance(row.form, type)}
 
 
-def form_of(kind: str) -> type[ConfigEntry] | None:
+def struct_for_kind(kind: str) -> type[ConfigEntry] | None:
     """Return the struct of a kind, or None for an unknown kind."""
     if kind not in KINDS:
         return None
@@ -288,7 +288,7 @@ def form_of(kind: str) -> type[ConfigEntry] | None:
     return form
 
 
-def rights_of(kind: str) -> Rights:
+def rights_for_kind(kind: str) -> Rights:
     """Return the ACL permissions that a kind requires.
 
     Unknown kinds from later Consul versions require mesh permissions.
@@ -296,19 +296,19 @@ def rights_of(kind: str) -> Rights:
     return KINDS[kind].rights if kind in KINDS else Rights.OF_MESH
 
 
-def kind_of(entry: Any) -> str:
+def entry_kind(entry: Any) -> str:
     """Return an entry's kind. Its `Kind` field is used only for unknown kinds."""
     return _KIND_OF.get(type(entry)) or getattr(entry, "KIND", "") or str(entry.kind)
 
 
-def name_of(entry: ConfigEntry) -> str:
+def entry_name(entry: ConfigEntry) -> str:
     """Return an entry's name. The single `mesh` entry has a fixed name."""
     return MESH if isinstance(entry, MeshConfigEntry) else entry.name
 
 
 def related_services(entry: ConfigEntry) -> set[str]:
     """Return the services that an entry of the discovery chain, or an ingress gateway, refers to."""
-    row = KINDS.get(kind_of(entry))
+    row = KINDS.get(entry_kind(entry))
     if row is None or row.related is None:
         return set()
     return row.related(entry)

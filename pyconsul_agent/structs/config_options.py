@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Open, later, wire
+from pyconsul_agent.structs.base import Open, newer_field, wire
 
 ESCAPED_SLASHES_ACTIONS = (
     "IMPLEMENTATION_SPECIFIC_DEFAULT",
@@ -93,7 +93,7 @@ class MeshHTTPConfig(Open):
     """The mesh's HTTP settings."""
 
     sanitize_x_forwarded_client_cert: bool = wire("SanitizeXForwardedClientCert", default=False)
-    incoming: MeshDirectionalHTTPConfig | None = later("Incoming", default=None)
+    incoming: MeshDirectionalHTTPConfig | None = newer_field("Incoming", default=None)
 
     @property
     def normalization(self) -> RequestNormalizationMeshConfig:

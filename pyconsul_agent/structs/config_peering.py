@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import Open, later, wire
+from pyconsul_agent.structs.base import Open, newer_field, wire
 
 
 class ServiceConsumer(Open):
@@ -32,7 +32,7 @@ class ExportedServicesConfigEntry(Open):
     name: str = wire("Name", default="")
     services: tuple[ExportedService, ...] | None = wire("Services", default=None, json_omit=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -54,6 +54,6 @@ class SamenessGroupConfigEntry(Open):
     include_local: bool = wire("IncludeLocal", default=False, json_omit=True)
     members: tuple[SamenessGroupMember, ...] | None = wire("Members", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

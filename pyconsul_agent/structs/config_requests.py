@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.structs.base import Deferred, GoStruct, later, own_form, wire
+from pyconsul_agent.structs.base import Deferred, GoStruct, newer_field, own_form, wire
 from pyconsul_agent.structs.catalog import (
     AccessLogsConfig,
     EnvoyExtension,
@@ -56,7 +56,7 @@ class ConfigEntryListAllRequest(QueryOptions):
 
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
     datacenter: str = wire("Datacenter", default="")
-    knows_header_fields: bool = later("KnowsHeaderFields", default=False)
+    knows_header_fields: bool = newer_field("KnowsHeaderFields", default=False)
     """A pyconsul extension. Senders that do not set it receive `Contains` and `IgnoreCase` as regular expressions."""
 
 
@@ -101,7 +101,7 @@ class ServiceConfigRequest(QueryOptions):
     mode: str = wire("Mode", default="")
     upstream_ids: tuple[ServiceID, ...] | None = wire("UpstreamIDs", default=None)
     upstreams: tuple[str, ...] | None = wire("Upstreams", default=None)
-    upstream_service_names: tuple[PeeredServiceName, ...] | None = later("UpstreamServiceNames", default=None)
+    upstream_service_names: tuple[PeeredServiceName, ...] | None = newer_field("UpstreamServiceNames", default=None)
     """The upstreams to resolve.
 
     None means that the sender's version lacks this field, which determines the reply format that it can read.
@@ -115,21 +115,21 @@ class ServiceConfigResponse(QueryMeta):
     proxy_config: Mapping[str, Any] | None = wire("ProxyConfig", default=None)
     upstream_configs: Mapping[str, Mapping[str, Any] | None] | None = wire("UpstreamConfigs", default=None)
     upstream_id_configs: tuple[OpaqueUpstreamConfig, ...] | None = wire("UpstreamIDConfigs", default=None)
-    named_upstream_configs: tuple[NamedUpstreamConfig, ...] | None = later("NamedUpstreamConfigs", default=None)
+    named_upstream_configs: tuple[NamedUpstreamConfig, ...] | None = newer_field("NamedUpstreamConfigs", default=None)
     """The upstream settings in the Consul 1.16 list format. Encoded under the name `UpstreamConfigs`."""
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
     expose: ExposeConfig = wire("Expose", default=ExposeConfig())
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())
     mode: str = wire("Mode", default="")
-    mutual_tls_mode: str = later("MutualTLSMode", default="")
-    destination: config_options.DestinationConfig | None = later("Destination", default=None)
+    mutual_tls_mode: str = newer_field("MutualTLSMode", default="")
+    destination: config_options.DestinationConfig | None = newer_field("Destination", default=None)
     """The service's `Destination` block. Consul sends an empty block if the service is not a destination."""
-    access_logs: AccessLogsConfig = later("AccessLogs", default=AccessLogsConfig())
-    meta: Mapping[str, str] | None = later("Meta", default=None)
-    envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None)
+    access_logs: AccessLogsConfig = newer_field("AccessLogs", default=AccessLogsConfig())
+    meta: Mapping[str, str] | None = newer_field("Meta", default=None)
+    envoy_extensions: tuple[EnvoyExtension, ...] | None = newer_field("EnvoyExtensions", default=None)
 
 
 class ConfigEntryDeleteResponse(GoStruct):
     """The reply of `ConfigEntry.Delete`. As in 1.10 it is empty, unless a conditional delete succeeded."""
 
-    deleted: bool = later("Deleted", default=False)
+    deleted: bool = newer_field("Deleted", default=False)

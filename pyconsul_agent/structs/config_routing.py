@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.structs.base import Deferred, Duration, Float32, Open, later, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Float32, Open, newer_field, wire
 
 if TYPE_CHECKING:
     from pyconsul_agent.structs import config_options
@@ -40,7 +40,7 @@ class ServiceRouteHTTPMatch(Open):
     path_exact: str = wire("PathExact", default="", json_omit=True)
     path_prefix: str = wire("PathPrefix", default="", json_omit=True)
     path_regex: str = wire("PathRegex", default="", json_omit=True)
-    case_insensitive: bool = later("CaseInsensitive", default=False)
+    case_insensitive: bool = newer_field("CaseInsensitive", default=False)
     header: tuple[ServiceRouteHTTPMatchHeader, ...] | None = wire("Header", default=None, json_omit=True)
     query_param: tuple[ServiceRouteHTTPMatchQueryParam, ...] | None = wire("QueryParam", default=None, json_omit=True)
     methods: tuple[str, ...] | None = wire("Methods", default=None, json_omit=True)
@@ -56,18 +56,18 @@ class ServiceRouteDestination(Open):
     """The destination of a route's requests, with rewrites, timeouts and retries."""
 
     request_timeout: Duration = wire("RequestTimeout", default=Duration(0), json_omit=True, json_duration=True)
-    idle_timeout: Duration = later("IdleTimeout", default=Duration(0), json_duration=True)
+    idle_timeout: Duration = newer_field("IdleTimeout", default=Duration(0), json_duration=True)
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
     namespace: str = wire("Namespace", default="", json_omit=True)
-    partition: str = later("Partition", default="")
+    partition: str = newer_field("Partition", default="")
     prefix_rewrite: str = wire("PrefixRewrite", default="", json_omit=True)
     num_retries: int = wire("NumRetries", default=0, json_omit=True, bits=32)
     retry_on_connect_failure: bool = wire("RetryOnConnectFailure", default=False, json_omit=True)
-    retry_on: tuple[str, ...] | None = later("RetryOn", default=None)
+    retry_on: tuple[str, ...] | None = newer_field("RetryOn", default=None)
     retry_on_status_codes: tuple[int, ...] | None = wire("RetryOnStatusCodes", default=None, json_omit=True, bits=32)
-    request_headers: config_options.HTTPHeaderModifiers | None = later("RequestHeaders", default=None)
-    response_headers: config_options.HTTPHeaderModifiers | None = later("ResponseHeaders", default=None)
+    request_headers: config_options.HTTPHeaderModifiers | None = newer_field("RequestHeaders", default=None)
+    response_headers: config_options.HTTPHeaderModifiers | None = newer_field("ResponseHeaders", default=None)
 
 
 class ServiceRoute(Open):
@@ -84,7 +84,7 @@ class ServiceRouterConfigEntry(Open):
     name: str = wire("Name", default="")
     routes: tuple[ServiceRoute, ...] | None = wire("Routes", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -96,9 +96,9 @@ class ServiceSplit(Open):
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
     namespace: str = wire("Namespace", default="", json_omit=True)
-    partition: str = later("Partition", default="")
-    request_headers: config_options.HTTPHeaderModifiers | None = later("RequestHeaders", default=None)
-    response_headers: config_options.HTTPHeaderModifiers | None = later("ResponseHeaders", default=None)
+    partition: str = newer_field("Partition", default="")
+    request_headers: config_options.HTTPHeaderModifiers | None = newer_field("RequestHeaders", default=None)
+    response_headers: config_options.HTTPHeaderModifiers | None = newer_field("ResponseHeaders", default=None)
 
 
 class ServiceSplitterConfigEntry(Open):
@@ -108,7 +108,7 @@ class ServiceSplitterConfigEntry(Open):
     name: str = wire("Name", default="")
     splits: tuple[ServiceSplit, ...] | None = wire("Splits", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -126,10 +126,10 @@ class ServiceResolverRedirect(Open):
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
     namespace: str = wire("Namespace", default="", json_omit=True)
-    partition: str = later("Partition", default="")
+    partition: str = newer_field("Partition", default="")
     datacenter: str = wire("Datacenter", default="", json_omit=True)
-    peer: str = later("Peer", default="")
-    sameness_group: str = later("SamenessGroup", default="")
+    peer: str = newer_field("Peer", default="")
+    sameness_group: str = newer_field("SamenessGroup", default="")
 
 
 class ServiceResolverFailover(Open):
@@ -139,9 +139,9 @@ class ServiceResolverFailover(Open):
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
     namespace: str = wire("Namespace", default="", json_omit=True)
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None, json_omit=True)
-    targets: tuple[config_options.ServiceResolverFailoverTarget, ...] | None = later("Targets", default=None)
-    policy: config_options.ServiceResolverFailoverPolicy | None = later("Policy", default=None)
-    sameness_group: str = later("SamenessGroup", default="")
+    targets: tuple[config_options.ServiceResolverFailoverTarget, ...] | None = newer_field("Targets", default=None)
+    policy: config_options.ServiceResolverFailoverPolicy | None = newer_field("Policy", default=None)
+    sameness_group: str = newer_field("SamenessGroup", default="")
 
 
 class RingHashConfig(Open):
@@ -188,18 +188,18 @@ class ServiceResolverConfigEntry(Open):
     """The `service-resolver` config entry: subsets, redirect, failover and load balancing of a service."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
-    request_timeout: Duration = later("RequestTimeout", default=Duration(0), json_duration=True)
+    request_timeout: Duration = newer_field("RequestTimeout", default=Duration(0), json_duration=True)
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
     default_subset: str = wire("DefaultSubset", default="", json_omit=True)
     subsets: Mapping[str, ServiceResolverSubset] | None = wire("Subsets", default=None, json_omit=True)
     redirect: ServiceResolverRedirect | None = wire("Redirect", default=None, json_omit=True)
     failover: Mapping[str, ServiceResolverFailover] | None = wire("Failover", default=None, json_omit=True)
-    prioritize_by_locality: config_options.ServiceResolverPrioritizeByLocality | None = later(
+    prioritize_by_locality: config_options.ServiceResolverPrioritizeByLocality | None = newer_field(
         "PrioritizeByLocality", default=None
     )
     load_balancer: LoadBalancer | None = wire("LoadBalancer", default=None, json_omit=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

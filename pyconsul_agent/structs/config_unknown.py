@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyconsul_agent.structs.base import Open, later, wire
+from pyconsul_agent.structs.base import Open, newer_field, wire
 
 
 class UnknownConfigEntry(Open):
@@ -15,7 +15,7 @@ class UnknownConfigEntry(Open):
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
-    status: Any = later("Status", default=None)
-    hash: int = later("Hash", default=0)
+    status: Any = newer_field("Status", default=None)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import GoStruct, GoTime, later, wire
+from pyconsul_agent.structs.base import GoStruct, GoTime, newer_field, wire
 from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 
 NOT_INITIALIZED = "CA has not finished initializing"
@@ -107,9 +107,9 @@ class IssuedCert(GoStruct):
     service_uri: str = wire("ServiceURI", default="", json_omit=True)
     agent: str = wire("Agent", default="", json_omit=True)
     agent_uri: str = wire("AgentURI", default="", json_omit=True)
-    server_uri: str = later("ServerURI", default="")
-    kind: str = later("Kind", default="")
-    kind_uri: str = later("KindURI", default="")
+    server_uri: str = newer_field("ServerURI", default="")
+    kind: str = newer_field("Kind", default="")
+    kind_uri: str = newer_field("KindURI", default="")
     valid_after: GoTime = wire("ValidAfter", default=GoTime())
     valid_before: GoTime = wire("ValidBefore", default=GoTime())
     create_index: int = wire("CreateIndex", default=0)

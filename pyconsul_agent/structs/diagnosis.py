@@ -6,7 +6,7 @@ This endpoint is a pyconsul extension.
 from __future__ import annotations
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import GoStruct, later, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
 """The finding severities.
@@ -58,7 +58,7 @@ class Diagnosis(GoStruct):
     bootstrapped: bool = wire("Bootstrapped", default=False)
     quorum: int = wire("Quorum", default=0)
     servers: tuple[DiagnosedServer, ...] = wire("Servers", default=())
-    divergence: tuple[str, ...] = later("Divergence", default=())
+    divergence: tuple[str, ...] = newer_field("Divergence", default=())
     """The reasons why the servers' data has diverged or may diverge. Omitted if there are none."""
     release: str = wire("Release", default="")
     findings: tuple[Finding, ...] = wire("Findings", default=())

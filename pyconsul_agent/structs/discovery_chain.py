@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.structs.base import Deferred, Duration, Float32, GoStruct, later, wire
+from pyconsul_agent.structs.base import Deferred, Duration, Float32, GoStruct, newer_field, wire
 from pyconsul_agent.structs.catalog import EnvoyExtension, Locality, MeshGatewayConfig, TransparentProxyConfig
 from pyconsul_agent.structs.config_routing import LoadBalancer, ServiceResolverSubset, ServiceRoute, ServiceSplit
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
@@ -20,8 +20,8 @@ class DiscoveryFailover(GoStruct):
     """The targets that a resolver falls back to, in order."""
 
     targets: tuple[str, ...] | None = wire("Targets", default=None, json_omit=True)
-    policy: config_options.ServiceResolverFailoverPolicy | None = later("Policy", default=None)
-    regions: tuple[str, ...] | None = later("Regions", default=None)
+    policy: config_options.ServiceResolverFailoverPolicy | None = newer_field("Policy", default=None)
+    regions: tuple[str, ...] | None = newer_field("Regions", default=None)
 
 
 class DiscoveryResolver(GoStruct):
@@ -29,7 +29,7 @@ class DiscoveryResolver(GoStruct):
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     default: bool = wire("Default", default=False, json_omit=True)
-    request_timeout: Duration = later("RequestTimeout", default=Duration(0))
+    request_timeout: Duration = newer_field("RequestTimeout", default=Duration(0))
     target: str = wire("Target", default="", json_omit=True)
     failover: DiscoveryFailover | None = wire("Failover", default=None, json_omit=True)
 
@@ -44,7 +44,7 @@ class DiscoveryRoute(GoStruct):
 class DiscoverySplit(GoStruct):
     """A share of traffic, and the node of the graph that it leads to."""
 
-    definition: ServiceSplit | None = later("Definition", default=None)
+    definition: ServiceSplit | None = newer_field("Definition", default=None)
     weight: Float32 = wire("Weight", default=Float32(0.0), json_omit=True)
     next_node: str = wire("NextNode", default="", json_omit=True)
 
@@ -68,13 +68,13 @@ class DiscoveryTarget(GoStruct):
     service: str = wire("Service", default="", json_omit=True)
     service_subset: str = wire("ServiceSubset", default="", json_omit=True)
     namespace: str = wire("Namespace", default="", json_omit=True)
-    partition: str = later("Partition", default="")
+    partition: str = newer_field("Partition", default="")
     datacenter: str = wire("Datacenter", default="", json_omit=True)
-    peer: str = later("Peer", default="")
-    locality: Locality | None = later("Locality", default=None)
+    peer: str = newer_field("Peer", default="")
+    locality: Locality | None = newer_field("Locality", default=None)
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
     subset: ServiceResolverSubset = wire("Subset", default=ServiceResolverSubset())
-    transparent_proxy: TransparentProxyConfig | None = later("TransparentProxy", default=None)
+    transparent_proxy: TransparentProxyConfig | None = newer_field("TransparentProxy", default=None)
     external: bool = wire("External", default=False, json_omit=True)
     sni: str = wire("SNI", default="", json_omit=True)
     name: str = wire("Name", default="", json_omit=True)
@@ -85,18 +85,18 @@ class CompiledDiscoveryChain(GoStruct):
 
     service_name: str = wire("ServiceName", default="")
     namespace: str = wire("Namespace", default="")
-    partition: str = later("Partition", default="")
+    partition: str = newer_field("Partition", default="")
     datacenter: str = wire("Datacenter", default="")
     customization_hash: str = wire("CustomizationHash", default="", json_omit=True)
-    default: bool = later("Default", default=False)
+    default: bool = newer_field("Default", default=False)
     protocol: str = wire("Protocol", default="", json_omit=True)
-    service_meta: Mapping[str, str] | None = later("ServiceMeta", default=None)
-    envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None)
+    service_meta: Mapping[str, str] | None = newer_field("ServiceMeta", default=None)
+    envoy_extensions: tuple[EnvoyExtension, ...] | None = newer_field("EnvoyExtensions", default=None)
     start_node: str = wire("StartNode", default="", json_omit=True)
     nodes: Mapping[str, DiscoveryGraphNode] | None = wire("Nodes", default=None, json_omit=True)
     targets: Mapping[str, DiscoveryTarget] | None = wire("Targets", default=None, json_omit=True)
-    auto_virtual_ips: tuple[str, ...] | None = later("AutoVirtualIPs", default=None)
-    manual_virtual_ips: tuple[str, ...] | None = later("ManualVirtualIPs", default=None, keep_empty=True)
+    auto_virtual_ips: tuple[str, ...] | None = newer_field("AutoVirtualIPs", default=None)
+    manual_virtual_ips: tuple[str, ...] | None = newer_field("ManualVirtualIPs", default=None, keep_empty=True)
 
 
 class DiscoveryChainRequest(QueryOptions):
@@ -105,7 +105,7 @@ class DiscoveryChainRequest(QueryOptions):
     name: str = wire("Name", default="")
     evaluate_in_datacenter: str = wire("EvaluateInDatacenter", default="")
     evaluate_in_namespace: str = wire("EvaluateInNamespace", default="")
-    evaluate_in_partition: str | None = later("EvaluateInPartition", default=None)
+    evaluate_in_partition: str | None = newer_field("EvaluateInPartition", default=None)
     """The partition to evaluate the chain in, or None if the sender does not support partitions.
 
     If set, the chain is returned in the Consul 1.16 format.

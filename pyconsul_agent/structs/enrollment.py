@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.base import GoStruct, later, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.structs.requests import WriteRequest
 
@@ -227,9 +227,9 @@ class Greeting(GoStruct):
     has_followers: bool = wire("Followers", default=False)
     """Whether any machine has joined this cluster since its restore."""
     leader_spans: tuple[Span, ...] = wire("LeaderSpans", default=())
-    lacks_log: bool = later("LacksLog", default=False)
+    lacks_log: bool = newer_field("LacksLog", default=False)
     """Whether the server's log is damaged or new, so that its vote alone cannot help to elect a leader."""
-    can_recover: bool = later("Recover", default=False)
+    can_recover: bool = newer_field("Recover", default=False)
     """Whether the server supports `cluster recover`. It is not a gossip tag, because the caller is no member."""
 
 

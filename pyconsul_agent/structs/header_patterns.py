@@ -17,7 +17,7 @@ from pyconsul_agent.structs.intention import (
     IntentionPermission,
     ServiceIntentionsConfigEntry,
     SourceIntention,
-    later_header_field,
+    newer_header_field,
 )
 
 ANY_BYTES = r"\C*"
@@ -36,7 +36,7 @@ Source = TypeVar("Source", Intention, SourceIntention)
 
 def for_earlier_agents(source: Source) -> Source:
     """Return an equivalent intention without `Contains` and `IgnoreCase`, or a deny intention if none exists."""
-    if not later_header_field(source.permissions or ()):
+    if not newer_header_field(source.permissions or ()):
         return source
     try:
         return replace(source, permissions=tuple(_rewritten(source.permissions or ())))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, newer_field, wire
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
 from pyconsul_agent.structs.checks import Expectation
 from pyconsul_agent.structs.slices import HoldsRows
@@ -32,11 +32,11 @@ class HealthCheckDefinition(GoStruct):
     body: str = wire("Body", default="", json_omit=True)
     disable_redirects: bool = wire("DisableRedirects", default=False, json_omit=True)
     tcp: str = wire("TCP", default="", json_omit=True)
-    tcp_use_tls: bool = later("TCPUseTLS", default=False)
-    udp: str = later("UDP", default="")
+    tcp_use_tls: bool = newer_field("TCPUseTLS", default=False)
+    udp: str = newer_field("UDP", default="")
     h2ping: str = wire("H2PING", default="", json_omit=True)
-    os_service: str = later("OSService", default="")
-    h2ping_use_tls: bool = later("H2PingUseTLS", default=False)
+    os_service: str = newer_field("OSService", default="")
+    h2ping_use_tls: bool = newer_field("H2PingUseTLS", default=False)
     script_args: tuple[str, ...] | None = wire("ScriptArgs", default=None, json_omit=True)
     docker_container_id: str = wire("DockerContainerID", default="", json_omit=True)
     shell: str = wire("Shell", default="", json_omit=True)
@@ -45,12 +45,12 @@ class HealthCheckDefinition(GoStruct):
     alias_node: str = wire("AliasNode", default="", json_omit=True)
     alias_service: str = wire("AliasService", default="", json_omit=True)
     ttl: Duration = wire("TTL", default=Duration(0), json_omit=True)
-    session_name: str = later("SessionName", default="")
-    expect: Expectation | None = later("Expect", default=None)
-    success_before_passing: int = later("SuccessBeforePassing", default=0)
+    session_name: str = newer_field("SessionName", default="")
+    expect: Expectation | None = newer_field("Expect", default=None)
+    success_before_passing: int = newer_field("SuccessBeforePassing", default=0)
     """A threshold that the catalog never stores, like the next two fields. The leader decodes it only to reject it."""
-    failures_before_warning: int = later("FailuresBeforeWarning", default=0)
-    failures_before_critical: int = later("FailuresBeforeCritical", default=0)
+    failures_before_warning: int = newer_field("FailuresBeforeWarning", default=0)
+    failures_before_critical: int = newer_field("FailuresBeforeCritical", default=0)
 
 
 class HealthCheck(GoStruct):
@@ -69,7 +69,7 @@ class HealthCheck(GoStruct):
     interval: str = wire("Interval", default="")
     timeout: str = wire("Timeout", default="")
     exposed_port: int = wire("ExposedPort", default=0)
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     definition: HealthCheckDefinition = wire("Definition", default=HealthCheckDefinition())
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
@@ -105,7 +105,7 @@ class NodeInfo(GoStruct, HoldsRows):
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
     address: str = wire("Address", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     tagged_addresses: Mapping[str, str] | None = wire("TaggedAddresses", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None)
     services: tuple[NodeService, ...] | None = wire("Services", default=None)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import Deferred, GoStruct, GoTime, Open, later, wire
+from pyconsul_agent.structs.base import Deferred, GoStruct, GoTime, Open, newer_field, wire
 from pyconsul_agent.structs.catalog import ServiceName
 
 if TYPE_CHECKING:
@@ -26,10 +26,10 @@ class IntentionHTTPHeaderPermission(Open):
     exact: str = wire("Exact", default="", json_omit=True)
     prefix: str = wire("Prefix", default="", json_omit=True)
     suffix: str = wire("Suffix", default="", json_omit=True)
-    contains: str = later("Contains", default="")
+    contains: str = newer_field("Contains", default="")
     regex: str = wire("Regex", default="", json_omit=True)
     invert: bool = wire("Invert", default=False, json_omit=True)
-    ignore_case: bool = later("IgnoreCase", default=False)
+    ignore_case: bool = newer_field("IgnoreCase", default=False)
 
     @property
     def comparisons(self) -> int:
@@ -52,7 +52,7 @@ class IntentionPermission(Open):
 
     action: str = wire("Action", default="")
     http: IntentionHTTPPermission | None = wire("HTTP", default=None, json_omit=True)
-    jwt: config_options.IntentionJWTRequirement | None = later("JWT", default=None)
+    jwt: config_options.IntentionJWTRequirement | None = newer_field("JWT", default=None)
 
 
 class Intention(Open):
@@ -62,8 +62,8 @@ class Intention(Open):
     updated_at: GoTime = wire("UpdatedAt", default=GoTime(), json_omit=True)
     id: str = wire("ID", default="", json_omit=True)
     description: str = wire("Description", default="", json_omit=True)
-    source_peer: str = later("SourcePeer", default="")
-    source_sameness_group: str = later("SourceSamenessGroup", default="")
+    source_peer: str = newer_field("SourcePeer", default="")
+    source_sameness_group: str = newer_field("SourceSamenessGroup", default="")
     source_ns: str = wire("SourceNS", default="")
     source_name: str = wire("SourceName", default="")
     destination_ns: str = wire("DestinationNS", default="")
@@ -71,7 +71,7 @@ class Intention(Open):
     source_type: str = wire("SourceType", default="")
     action: str = wire("Action", default="", json_omit=True)
     permissions: tuple[IntentionPermission, ...] | None = wire("Permissions", default=None, json_omit=True)
-    jwt: config_options.IntentionJWTRequirement | None = later("JWT", default=None)
+    jwt: config_options.IntentionJWTRequirement | None = newer_field("JWT", default=None)
     default_addr: str = wire("DefaultAddr", default="", json_omit=True, omit_zero=True)
     default_port: int = wire("DefaultPort", default=0, json_omit=True, omit_zero=True)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
@@ -94,8 +94,8 @@ class SourceIntention(Open):
     legacy_meta: Mapping[str, str] | None = wire("LegacyMeta", default=None, json_omit=True)
     legacy_create_time: GoTime | None = wire("LegacyCreateTime", default=None, json_omit=True)
     legacy_update_time: GoTime | None = wire("LegacyUpdateTime", default=None, json_omit=True)
-    peer: str = later("Peer", default="")
-    sameness_group: str = later("SamenessGroup", default="")
+    peer: str = newer_field("Peer", default="")
+    sameness_group: str = newer_field("SamenessGroup", default="")
 
 
 class ServiceIntentionsConfigEntry(Open):
@@ -104,9 +104,9 @@ class ServiceIntentionsConfigEntry(Open):
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
     sources: tuple[SourceIntention, ...] | None = wire("Sources", default=None)
-    jwt: config_options.IntentionJWTRequirement | None = later("JWT", default=None)
+    jwt: config_options.IntentionJWTRequirement | None = newer_field("JWT", default=None)
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
-    hash: int = later("Hash", default=0)
+    hash: int = newer_field("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
 
@@ -130,7 +130,7 @@ class IntentionDecisionSummary(GoStruct):
     has_exact: bool = wire("HasExact", default=False)
 
 
-def enforced(rows: Iterable[Intention]) -> list[Intention]:
+def enforceable_intentions(rows: Iterable[Intention]) -> list[Intention]:
     """Return the intentions for authorizing local callers without JWT checks. They never allow more than `rows`.
 
     Sources at a peer are omitted. An intention or permission with a JWT or an unknown condition denies.
@@ -138,7 +138,7 @@ def enforced(rows: Iterable[Intention]) -> list[Intention]:
     return [_denying(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
-def understood(row: Intention) -> Intention:
+def deny_if_unknown(row: Intention) -> Intention:
     """Return the intention, or a deny intention if it has an unknown field that might be a condition."""
     if row.unknown or any(map(_has_unknown, row.permissions or ())):
         return _denial(row)
@@ -150,7 +150,7 @@ def _denial(row: Intention) -> Intention:
 
 
 def _denying(row: Intention) -> Intention:
-    row = understood(row)
+    row = deny_if_unknown(row)
     permissions = row.permissions or ()
     if needs_jwt(row):
         return _denial(row)
@@ -176,7 +176,7 @@ def local_sources(rows: Iterable[Intention]) -> list[Intention]:
 
     An intention with an unknown condition denies access.
     """
-    return [understood(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
+    return [deny_if_unknown(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
 def _has_unknown(permission: IntentionPermission) -> bool:
@@ -186,7 +186,7 @@ def _has_unknown(permission: IntentionPermission) -> bool:
     return is_incomplete or any(each.unknown for each in (permission, http, *(http.header or ())))
 
 
-def later_header_field(permissions: Iterable[IntentionPermission]) -> str:
+def newer_header_field(permissions: Iterable[IntentionPermission]) -> str:
     """Return the name of the first header condition field that is set but unknown to Consul 1.16, or "" if none."""
     for permission in permissions:
         for header in (permission.http.header if permission.http else None) or ():

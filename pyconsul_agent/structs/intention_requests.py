@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.structs.base import GoStruct, later, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.intention import Intention, IntentionMutation
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, WriteRequest
 
@@ -17,14 +17,14 @@ class IntentionListRequest(QueryOptions):
 class IntentionMatchEntry(GoStruct):
     """A service whose intentions are requested."""
 
-    partition: str | None = later("Partition", default=None)
+    partition: str | None = newer_field("Partition", default=None)
     """The service's partition, or None if the sender does not support peers and JWTs.
 
     Such a sender receives intentions filtered through `enforced`.
     """
     namespace: str = wire("Namespace", default="")
     name: str = wire("Name", default="")
-    knows_header_fields: bool = later("KnowsHeaderFields", default=False)
+    knows_header_fields: bool = newer_field("KnowsHeaderFields", default=False)
     """A pyconsul extension. Senders that do not set it receive `Contains` and `IgnoreCase` as regular expressions."""
 
 
@@ -52,7 +52,7 @@ class IntentionQueryExact(GoStruct):
     source_name: str = wire("SourceName", default="")
     destination_ns: str = wire("DestinationNS", default="")
     destination_name: str = wire("DestinationName", default="")
-    source_peer: str = later("SourcePeer", default="")
+    source_peer: str = newer_field("SourcePeer", default="")
 
 
 class IntentionQueryRequest(QueryOptions):

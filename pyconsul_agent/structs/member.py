@@ -18,7 +18,7 @@ class MemberStatus(enum.IntEnum):
     FAILED = 4
 
     @property
-    def word(self) -> str:
+    def label(self) -> str:
         """The status as `consul members` prints it."""
         return self.name.lower()
 

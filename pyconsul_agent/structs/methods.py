@@ -62,6 +62,7 @@ from pyconsul_agent.structs.intention_requests import (
 from pyconsul_agent.structs.key_expiry import IndexedKeyExpiries, KeyExpiryRequest
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.metrics_history import MetricsHistory
+from pyconsul_agent.structs.node_operations import OrderOutcome, OrderReport, OrderRequest, Orders
 from pyconsul_agent.structs.notifications import DismissRequest, NotificationTest, NotificationTestRequest, ProblemList
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
@@ -70,7 +71,6 @@ from pyconsul_agent.structs.operator import (
     RaftConfigurationResponse,
     RaftStats,
 )
-from pyconsul_agent.structs.orders import OrderOutcome, OrderReport, OrderRequest, Orders
 from pyconsul_agent.structs.peering import (
     ExchangeOutcome,
     ExchangeRequest,

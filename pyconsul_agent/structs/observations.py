@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent.record import Record, field
-from pyconsul_agent.structs.base import GoStruct, later, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.peering import Peering
 
@@ -38,13 +38,13 @@ class Report(GoStruct):
     faults: tuple[ReportedFault, ...] = wire("Findings", default=())
     omitted: int = wire("Omitted", default=0)
     """The number of additional faults that did not fit into the packet."""
-    certificate_ends: int = later("CertificateEnds", default=0)
+    certificate_ends: int = newer_field("CertificateEnds", default=0)
     """When the sender's cluster-issued certificate expires, in Unix seconds. Omitted if it has none."""
-    has_probes: bool = later("Probes", default=False)
+    has_probes: bool = newer_field("Probes", default=False)
     """Whether the sender's release checks commits, links and disk writes. 0.3.0 does not."""
-    notifications: str = later("Notifications", default="")
+    notifications: str = newer_field("Notifications", default="")
     """A digest of a server's receivers and heartbeat. Omitted by clients and by earlier releases."""
-    has_orders: bool = later("Orders", default=False)
+    has_orders: bool = newer_field("Orders", default=False)
     """Whether this packet asks the agent to fetch pending operator requests, instead of asking for its findings."""
 
 
@@ -78,7 +78,7 @@ class Lifetime(Record):
     warned_s: float
 
 
-class JudgedServer(Record):
+class EvaluatedServer(Record):
     """The leader's latest view of a Raft server: why it is not responding, or how far it lags behind."""
 
     name: str
@@ -137,7 +137,7 @@ class ServerObservations(Record, kw_only=True):
     """The observations that only a server can make."""
 
     leads: bool = False
-    judged: tuple[JudgedServer, ...] = ()
+    judged: tuple[EvaluatedServer, ...] = ()
     """The leader's view of the servers. Empty unless this server is the leader and has polled them."""
     expected_servers: int = 0
     enrolled_servers: tuple[str, ...] = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, newer_field, wire
 
 
 class AutopilotConfig(GoStruct):
@@ -107,7 +107,7 @@ class RaftServer(GoStruct):
     leader: bool = wire("Leader", default=False)
     protocol_version: str = wire("ProtocolVersion", default="")
     voter: bool = wire("Voter", default=False)
-    last_index: int = later("LastIndex", default=0)
+    last_index: int = newer_field("LastIndex", default=0)
 
 
 class RaftConfigurationResponse(GoStruct):
@@ -134,7 +134,7 @@ class ServerEvidence(GoStruct):
     links: Mapping[str, str] | None = wire("Links", default=None)
     """The recent connection attempts to other servers by ID: an error, or an empty string for success."""
     commits_stalled: bool = wire("CommitsStalled", default=False)
-    headroom: Headroom | None = later("Headroom", default=None)
+    headroom: Headroom | None = newer_field("Headroom", default=None)
 
 
 class RaftStats(GoStruct):
@@ -143,7 +143,7 @@ class RaftStats(GoStruct):
     last_contact: str = wire("LastContact", default="")
     last_term: int = wire("LastTerm", default=0)
     last_index: int = wire("LastIndex", default=0)
-    evidence: ServerEvidence | None = later("Evidence", default=None)
+    evidence: ServerEvidence | None = newer_field("Evidence", default=None)
 
 
 class KeyringResponse(GoStruct):

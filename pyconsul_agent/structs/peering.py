@@ -178,7 +178,7 @@ class IndexedMessages(QueryMeta):
     messages: tuple[bytes, ...] = wire("Messages", default=())
 
 
-class Farewell(Record, kw_only=True):
+class PendingTermination(Record, kw_only=True):
     """A record of a locally deleted peering, kept until the peer has been notified."""
 
     peering: Peering = Peering()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import GoStruct, later, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 
 
 class QueryFailoverTarget(GoStruct):
@@ -19,7 +19,7 @@ class QueryDatacenterOptions(GoStruct):
 
     nearest_n: int = wire("NearestN", default=0)
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None)
-    targets: tuple[QueryFailoverTarget, ...] | None = later("Targets", default=None)
+    targets: tuple[QueryFailoverTarget, ...] | None = newer_field("Targets", default=None)
 
 
 class QueryDNSOptions(GoStruct):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Duration, GoStruct, later, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, newer_field, wire
 from pyconsul_agent.structs.catalog import (
     GatewayService,
     Locality,
@@ -63,7 +63,7 @@ class QueryMeta(GoStruct, HoldsRows):
     consistency_level: str = wire("ConsistencyLevel", default="")
     not_modified: bool = wire("NotModified", default=False)
     backend: int = wire("Backend", default=0)
-    results_filtered_by_acls: bool = later("ResultsFilteredByACLs", default=False)
+    results_filtered_by_acls: bool = newer_field("ResultsFilteredByACLs", default=False)
 
 
 class WriteRequest(GoStruct):
@@ -93,7 +93,7 @@ class ChecksInStateRequest(QueryOptions):
     """Arguments of `Health.ChecksInState`."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
     state: str = wire("State", default="")
     source: QuerySource = wire("Source", default=QuerySource())
@@ -112,7 +112,7 @@ class DCSpecificRequest(QueryOptions):
     """Arguments of read RPCs that query a whole datacenter."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
     source: QuerySource = wire("Source", default=QuerySource())
 
@@ -125,7 +125,7 @@ class DeregisterRequest(WriteRequest):
     """Arguments of `Catalog.Deregister`."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     node: str = wire("Node", default="")
     service_id: str = wire("ServiceID", default="")
     check_id: str = wire("CheckID", default="")
@@ -298,9 +298,9 @@ class NodeSpecificRequest(QueryOptions):
     """Arguments of read RPCs that query one node."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     node: str = wire("Node", default="")
-    merge_central_config: bool = later("MergeCentralConfig", default=False)
+    merge_central_config: bool = newer_field("MergeCentralConfig", default=False)
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions):
@@ -330,9 +330,9 @@ class PreparedQueryExecuteResponse(QueryMeta):
     nodes: tuple[CheckServiceNode, ...] | None = wire("Nodes", default=None)
     dns: QueryDNSOptions = wire("DNS", default=QueryDNSOptions())
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     failovers: int = wire("Failovers", default=0)
-    is_incomplete: bool = later("Incomplete", default=False)
+    is_incomplete: bool = newer_field("Incomplete", default=False)
     """A pyconsul extension: whether a failover datacenter did not respond, and may have instances."""
 
 
@@ -376,7 +376,7 @@ class RegisterRequest(WriteRequest):
     """Arguments of `Catalog.Register`."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     id: str = wire("ID", default="")
     node: str = wire("Node", default="")
     address: str = wire("Address", default="")
@@ -385,7 +385,7 @@ class RegisterRequest(WriteRequest):
     service: NodeService | None = wire("Service", default=None)
     check: HealthCheck | None = wire("Check", default=None)
     checks: tuple[HealthCheck, ...] | None = wire("Checks", default=None)
-    locality: Locality | None = later("Locality", default=None)
+    locality: Locality | None = newer_field("Locality", default=None)
     skip_node_update: bool = wire("SkipNodeUpdate", default=False)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
@@ -395,7 +395,7 @@ class ServiceDumpRequest(QueryOptions):
     """Arguments of `Internal.ServiceDump`."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     service_kind: str = wire("ServiceKind", default="")
     use_service_kind: bool = wire("UseServiceKind", default=False)
     source: QuerySource = wire("Source", default=QuerySource())
@@ -405,7 +405,7 @@ class ServiceSpecificRequest(QueryOptions):
     """Arguments of read RPCs that query one service."""
 
     datacenter: str = wire("Datacenter", default="")
-    peer_name: str = later("PeerName", default="")
+    peer_name: str = newer_field("PeerName", default="")
     node_meta_filters: Mapping[str, str] | None = wire("NodeMetaFilters", default=None)
     service_name: str = wire("ServiceName", default="")
     service_kind: str = wire("ServiceKind", default="")
@@ -416,9 +416,9 @@ class ServiceSpecificRequest(QueryOptions):
     source: QuerySource = wire("Source", default=QuerySource())
     connect: bool = wire("Connect", default=False)
     ingress: bool = wire("Ingress", default=False)
-    health_filter_type: int = later("HealthFilterType", default=0)
+    health_filter_type: int = newer_field("HealthFilterType", default=0)
     """The health filter for the server to apply. Consul 1.19 and later agents send it instead of filtering locally."""
-    merge_central_config: bool = later("MergeCentralConfig", default=False)
+    merge_central_config: bool = newer_field("MergeCentralConfig", default=False)
 
 
 class SessionRequest(WriteRequest):
@@ -444,14 +444,14 @@ class SnapshotRequest(GoStruct):
     token: str = wire("Token", default="")
     allow_stale: bool = wire("AllowStale", default=False)
     op: int = wire("Op", default=0)
-    skip_backup: bool = later("SkipBackup", default=False)
+    skip_backup: bool = newer_field("SkipBackup", default=False)
 
 
 class SnapshotResponse(QueryMeta):
     """The header of the reply to a `SnapshotRequest`; a saved archive follows it."""
 
     error: str = wire("Error", default="")
-    backup: str = later("Backup", default="")
+    backup: str = newer_field("Backup", default="")
     """After a restore, `NODE:PATH` of the backup of the replaced state."""
 
 

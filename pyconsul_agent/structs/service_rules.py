@@ -1,7 +1,7 @@
 """Pure functions that validate a service definition from a file or the API and convert it to a service.
 
-`faults` finds all validation errors. The final message depends on where the definition came from, so each fault has an
-`about` field in addition to its text.
+`definition_faults` finds all validation errors. The final message depends on where the definition came from, so each
+fault has an `about` field in addition to its text.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Literal
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     NodeService,
@@ -24,7 +24,7 @@ from pyconsul_agent.structs.catalog import (
 )
 from pyconsul_agent.structs.checks import STATUSES, CheckType, check_problem
 from pyconsul_agent.structs.proxy_rules import service_problems
-from pyconsul_agent.structs.sidecars import SUFFIX, sidecar_of, typed
+from pyconsul_agent.structs.sidecars import SUFFIX, build_sidecar, with_default_type
 
 META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
 META_RESERVED_PREFIX = "consul-"
@@ -34,7 +34,7 @@ ANY_PORT = (1, 1)
 _META_KEY = patterns.pattern(r"[a-zA-Z0-9_-]+")
 _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
-About = Literal[
+FaultSubject = Literal[
     "name", "address", "meta", "weights", "status", "socket", "ports", "proxy", "sidecar", "tagged address", "check"
 ]
 
@@ -42,11 +42,11 @@ About = Literal[
 class Fault(Record):
     """A validation error in a service definition, with Consul's message."""
 
-    about: About
+    about: FaultSubject
     text: str
 
 
-def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator[Fault]:
+def definition_faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator[Fault]:
     """Yield a definition's validation errors in order of precedence. `reworded` selects Consul 1.16.4's messages."""
     if not definition.name:
         yield Fault("name", "Service name missing")
@@ -56,14 +56,14 @@ def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator
         yield Fault("meta", problem)
     if definition.weights is not None and (problem := weight_problem(definition.weights)):
         yield Fault("weights", problem)
-    checks = checks_of(definition)
+    checks = definition_checks(definition)
     if any(check.status and check.status not in STATUSES for check in checks):
         yield Fault("status", "Status for checks must 'passing', 'warning', 'critical'")
     if definition.socket_path and (definition.port or definition.address):
         yield Fault("socket", f"cannot have both socket path {definition.socket_path} and address/port")
     if problem := ports_problem(definition.ports, definition.port):
         yield Fault("ports", problem)
-    yield from _proxy_faults(service_of(definition), reworded)
+    yield from _proxy_faults(to_node_service(definition), reworded)
     if problem := tagged_address_problem(definition.tagged_addresses):
         yield Fault("tagged address", problem)
     for check in checks:
@@ -82,7 +82,7 @@ def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
     if problem := meta_problem(asked.meta):
         yield Fault("sidecar", problem)
     try:
-        sidecar = sidecar_of(service, asked, "", taken=(), ports=ANY_PORT)
+        sidecar = build_sidecar(service, asked, "", taken=(), ports=ANY_PORT)
     except ValueError as error:
         yield Fault("proxy", str(error))
         return
@@ -91,28 +91,28 @@ def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
             yield Fault("check", problem)
 
 
-def service_of(definition: ServiceDefinition) -> NodeService:
+def to_node_service(definition: ServiceDefinition) -> NodeService:
     """Return the service to register for a definition."""
     proxy = definition.proxy or ConnectProxyConfig()
-    return converted(
+    return convert_struct(
         definition,
         NodeService,
         id=definition.id or definition.name,
         service=definition.name,
         port=definition.port or default_port(definition.ports),
         ports=definition.ports or None,
-        proxy=replace(proxy, upstreams=tuple(map(typed, proxy.upstreams))) if proxy.upstreams else proxy,
+        proxy=replace(proxy, upstreams=tuple(map(with_default_type, proxy.upstreams))) if proxy.upstreams else proxy,
         connect=definition.connect or ServiceConnect(),
     )
 
 
-def checks_of(definition: ServiceDefinition) -> tuple[CheckType, ...]:
+def definition_checks(definition: ServiceDefinition) -> tuple[CheckType, ...]:
     """Return a definition's checks. An empty `check` block is ignored."""
     alone = () if definition.check == CheckType() else (definition.check,)
     return (*(definition.checks or ()), *alone)
 
 
-def ids_of(definition: ServiceDefinition) -> tuple[str, ...]:
+def service_ids(definition: ServiceDefinition) -> tuple[str, ...]:
     """Return the IDs of the services that a definition registers: its own and its sidecar's."""
     identity = definition.id or definition.name
     asked = definition.connect.sidecar_service if definition.connect is not None else None

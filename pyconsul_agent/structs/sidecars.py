@@ -40,7 +40,7 @@ def without_sidecar(service: NodeService) -> NodeService:
     return replace(service, connect=replace(service.connect, sidecar_service=None))
 
 
-def sidecar_of(
+def build_sidecar(
     parent: NodeService, asked: ServiceDefinition, token: str, taken: Collection[int], ports: tuple[int, int] = PORTS
 ) -> Sidecar:
     """Build the sidecar of `parent`. Raises ValueError if it is invalid or no port in the range is free."""
@@ -54,7 +54,9 @@ def sidecar_of(
         destination_service_id=proxy.destination_service_id or parent.id,
         local_service_address=proxy.local_service_address or ("" if proxy.local_service_socket_path else LOOPBACK),
         local_service_port=proxy.local_service_port or (0 if proxy.local_service_socket_path else parent.port),
-        upstreams=None if proxy.upstreams is None else tuple(typed(upstream) for upstream in proxy.upstreams),
+        upstreams=None
+        if proxy.upstreams is None
+        else tuple(with_default_type(upstream) for upstream in proxy.upstreams),
     )
     service = NodeService(
         kind=CONNECT_PROXY,
@@ -79,7 +81,7 @@ def sidecar_of(
     return Sidecar(service, checks or _default_checks(service, parent), asked.token or token)
 
 
-def typed(upstream: Upstream) -> Upstream:
+def with_default_type(upstream: Upstream) -> Upstream:
     """Return the upstream with its type defaulted to `service`."""
     return upstream if upstream.destination_type else replace(upstream, destination_type="service")
 

@@ -1,8 +1,8 @@
 """Splits work on many rows into slices, so that no request blocks the event loop.
 
 Such work is a generator (`Steps`) that yields between slices and returns its result. `env.pacing.run_paced` returns
-control to the event loop at each yield, while `whole` runs it without pausing. Work on at most `LARGE` rows never
-yields. Slices are counted in rows, not in time, so simulations are deterministic.
+control to the event loop at each yield, while `run_steps` runs it without pausing. Work on at most `LARGE_ROW_COUNT`
+rows never yields. Slices are counted in rows, not in time, so simulations are deterministic.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ RowT = TypeVar("RowT")
 
 Steps: TypeAlias = Generator[None, None, T]
 
-LARGE = 1024
-SLICE = 256
+LARGE_ROW_COUNT = 1024
+SLICE_ROWS = 256
 """The rows per slice. The most expensive rows, instances with their checks, take about 60 µs each to decode."""
 
 
-def whole(steps: Steps[T]) -> T:
+def run_steps(steps: Steps[T]) -> T:
     """Run all steps without pausing and return the result."""
     try:
         while True:
@@ -34,9 +34,11 @@ def whole(steps: Steps[T]) -> T:
         return result
 
 
-def in_slices(rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE) -> Steps[list[T]]:
+def in_slices(
+    rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE_ROWS
+) -> Steps[list[T]]:
     """Apply `work` to each slice of `rows` and return the concatenated results."""
-    if len(rows) <= LARGE or len(rows) <= size:
+    if len(rows) <= LARGE_ROW_COUNT or len(rows) <= size:
         return list(work(rows))
     done: list[T] = []
     for start in range(0, len(rows), size):
@@ -45,14 +47,14 @@ def in_slices(rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]
     return done
 
 
-def mapped(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[list[T]]:
+def map_in_slices(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[list[T]]:
     """Apply `convert` to each row, in slices."""
     return in_slices(rows, lambda part: map(convert, part))
 
 
-def selected(rows: Sequence[RowT], passes: Callable[[RowT], object]) -> Steps[list[RowT]]:
+def filter_in_slices(rows: Sequence[RowT], passes: Callable[[RowT], object]) -> Steps[list[RowT]]:
     """Return the rows that pass a cheap test, in slices."""
-    return in_slices(rows, lambda part: filter(passes, part), LARGE)
+    return in_slices(rows, lambda part: filter(passes, part), LARGE_ROW_COUNT)
 
 
 # --- the size of answers ----------------------------------------------------------------------------------------
@@ -74,28 +76,30 @@ ROW_BYTES = 1024
 _VALUE = attrgetter("value")
 
 
-def rows_in(value: Any) -> int:
+def count_rows(value: Any) -> int:
     """Return the number of rows in a value, descending into `HoldsRows` and small maps."""
     kind: Any = type(value)
     if kind is tuple or kind is list:
-        if value and isinstance(value[0], HoldsValue) and len(value) <= LARGE:
+        if value and isinstance(value[0], HoldsValue) and len(value) <= LARGE_ROW_COUNT:
             return len(value) + sum(map(len, filter(None, map(_VALUE, value)))) // ROW_BYTES
-        return sum(map(rows_in, value)) if value and isinstance(value[0], HoldsRows) else len(value)
+        return sum(map(count_rows, value)) if value and isinstance(value[0], HoldsRows) else len(value)
     if isinstance(value, dict):
-        return len(value) if len(value) > _FEW else sum(map(rows_in, value.values()))
+        return len(value) if len(value) > _FEW else sum(map(count_rows, value.values()))
     count = 1
     if isinstance(value, HoldsRows):
         for name in _holding(kind):
             inner = getattr(value, name)
-            count += 1 if inner is None else rows_in(inner)
+            count += 1 if inner is None else count_rows(inner)
     return count
 
 
 def weight_of(rows: Sequence[Any]) -> int:
-    """Return `rows_in` of a list, but count the bytes of values even if the list is longer than `LARGE`."""
-    if len(rows) > LARGE and isinstance(rows[0], HoldsValue):
+    """Return `count_rows` of a list, but count the bytes of values even if the list is longer than
+    `LARGE_ROW_COUNT`.
+    """
+    if len(rows) > LARGE_ROW_COUNT and isinstance(rows[0], HoldsValue):
         return len(rows) + sum(map(len, filter(None, map(_VALUE, rows)))) // ROW_BYTES
-    return rows_in(rows)
+    return count_rows(rows)
 
 
 def _weight(row: Any) -> int:
@@ -103,7 +107,10 @@ def _weight(row: Any) -> int:
 
 
 _FEW = 16
-"""The largest map that `rows_in` descends into. It covers transaction and prepared query responses, which nest rows."""
+"""The largest map that `count_rows` descends into.
+
+It covers transaction and prepared query responses, which nest rows.
+"""
 _SCALARS = frozenset({"int", "bool", "str", "Duration"})
 
 
@@ -113,14 +120,14 @@ def _holding(kind: Any) -> tuple[str, ...]:
 
 
 def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
-    """Yield `rows` in batches of at most `SLICE`, as counted by `rows_in`. A larger row forms its own batch."""
+    """Yield `rows` in batches of at most `SLICE_ROWS`, as counted by `count_rows`. A larger row forms its own batch."""
     if rows and not isinstance(rows[0], HoldsRows | HoldsValue):
-        yield from (rows[start : start + SLICE] for start in range(0, len(rows), SLICE))
+        yield from (rows[start : start + SLICE_ROWS] for start in range(0, len(rows), SLICE_ROWS))
         return
     start = count = 0
     for at, row in enumerate(rows):
-        size = rows_in(row) if isinstance(row, HoldsRows) else _weight(row) if isinstance(row, HoldsValue) else 1
-        if count and count + size > SLICE:
+        size = count_rows(row) if isinstance(row, HoldsRows) else _weight(row) if isinstance(row, HoldsValue) else 1
+        if count and count + size > SLICE_ROWS:
             yield rows[start:at]
             start, count = at, 0
         count += size

@@ -53,7 +53,7 @@ class SnapshotAnswer(Record):
     archive: ArchiveStream
 
 
-def nothing() -> ArchiveStream:
+def empty_archive() -> ArchiveStream:
     """Return an empty archive stream."""
 
     async def pieces() -> AsyncGenerator[bytes, None]:

@@ -52,7 +52,7 @@ class ManualIPsResponse(GoStruct):
     unassigned_from: tuple[PeeredServiceName, ...] | None = wire("UnassignedFrom", default=None)
 
 
-def without_assigned(stored: NodeService, registered: NodeService) -> NodeService:
+def without_virtual_ips(stored: NodeService, registered: NodeService) -> NodeService:
     """Return a catalog instance without the virtual IPs that the servers added to its registration."""
     own, tagged = registered.tagged_addresses or {}, stored.tagged_addresses or {}
     kept = {tag: each for tag, each in tagged.items() if tag in own or tag.partition(":")[0] != VIRTUAL_TAG}

@@ -26,7 +26,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry
-from pyconsul_agent.structs.config_kinds import BOUND_API_GATEWAY, ConfigEntry, form_of, kind_of
+from pyconsul_agent.structs.config_kinds import BOUND_API_GATEWAY, ConfigEntry, entry_kind, struct_for_kind
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryRequest,
     ConfigEntryResponse,
@@ -88,7 +88,7 @@ def entry_of(kind: str, value: Any) -> ConfigEntry | None:
     """Build a config entry of the given kind from its unpacked value. Raises DecodeError."""
     if value is None:
         return None
-    if form := form_of(kind):
+    if form := struct_for_kind(kind):
         return build(form, value)
     if not kind:
         raise DecodeError("invalid config entry kind: ")
@@ -125,7 +125,7 @@ def _bound(value: Any) -> Any:
             for key, routes in services.items()
         }
         value = value | {b"Services": named}
-    form: Any = form_of(BOUND_API_GATEWAY)
+    form: Any = struct_for_kind(BOUND_API_GATEWAY)
     return fields_builder(form)(value)
 
 
@@ -161,7 +161,7 @@ def _service_response(value: Any) -> Any:
 
 
 def _plain_request(value: ConfigEntryRequest) -> bytes:
-    return pack("" if value.entry is None else kind_of(value.entry)) + pack(plain_fields(value))
+    return pack("" if value.entry is None else entry_kind(value.entry)) + pack(plain_fields(value))
 
 
 def _request(data: Any) -> ConfigEntryRequest:
@@ -186,7 +186,7 @@ def _plain_response(value: ConfigEntryResponse) -> bytes:
     del fields["Entry"]
     if value.entry is None:
         return pack("") + pack(fields)
-    return pack(kind_of(value.entry)) + pack(plain(value.entry)) + pack(fields)
+    return pack(entry_kind(value.entry)) + pack(plain(value.entry)) + pack(fields)
 
 
 def _response(data: Any) -> ConfigEntryResponse:
@@ -218,7 +218,7 @@ def _plain_generic(value: IndexedGenericConfigEntries) -> bytes:
     fields = plain_fields(value)
     del fields["Entries"]
     entries = [entry for entry in value.entries or () if entry is not None]
-    pairs = b"".join(pack(kind_of(entry)) + pack(plain(entry)) for entry in entries)
+    pairs = b"".join(pack(entry_kind(entry)) + pack(plain(entry)) for entry in entries)
     return pack(len(entries)) + pairs + pack(fields)
 
 

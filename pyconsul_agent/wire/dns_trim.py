@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.slices import SLICE, Steps
+from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 from pyconsul_agent.wire.dns import CNAME, HEADER_BYTES, OPT, SRV, UDP_BYTES, Edns, Message, Record, pack
 
 UDP_ANSWERS_MAX = 8
@@ -42,7 +42,7 @@ class _Trimmer:
 
     def size(self) -> Steps[int]:
         size = len(pack(self.message, compress=self.compress))
-        if len(self.message.answers) > SLICE:
+        if len(self.message.answers) > SLICE_ROWS:
             yield
         return size
 

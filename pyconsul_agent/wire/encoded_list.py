@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.structs.catalog import ServiceNode
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import HoldsRows, rows_in
+from pyconsul_agent.structs.slices import HoldsRows, count_rows
 
 LIST_ROWS_MIN = 128
 RUN_ROWS = 32
@@ -57,7 +57,7 @@ class EncodedList:
             if run is None:
                 end, weight = start, 0
                 while end < len(rows) and weight < RUN_ROWS and self._known_run(rows, end) is None:
-                    weight += rows_in(rows[end : end + 1])
+                    weight += count_rows(rows[end : end + 1])
                     end += 1
                 run = rows[start:end], self._encode_rows(rows[start:end])
             yield run

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.structs.checks import CheckType, Expectation, kinds_of
+from pyconsul_agent.structs.checks import CheckType, Expectation, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.wire.go.regexp import STEPS_PER_SEARCH, BadRegexp, Budget, compile_regexp
 
@@ -36,7 +36,9 @@ def expectation_problem(check: CheckType) -> str | None:
     """Return why the expectations of an agent's check cannot be used, or None if they can."""
     if check.expect is None:
         return None
-    return _problem(check.expect, is_http=[kind.name for kind in kinds_of(check)][:1] == ["http"], method=check.method)
+    return _problem(
+        check.expect, is_http=[kind.name for kind in check_kinds(check)][:1] == ["http"], method=check.method
+    )
 
 
 def new_expectation_problem(check: CheckType) -> str | None:

@@ -176,7 +176,7 @@ def member_row(member: Member) -> MemberRow:
         address=address,
         port=member.port,
         tags={name: text for name, text in member.tags.items() if name not in (CAPABILITIES_TAG, RELEASE_TAG)},
-        status=member.status.word,
+        status=member.status.label,
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,
         protocol_current=member.protocol_current,

@@ -22,7 +22,7 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
-from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, written_if
+from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, write_condition
 from pyconsul_agent.structs.slices import HoldsRows
 from pyconsul_agent.wire.field_shapes import keeping_unknown, shape
 from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, hints_of
@@ -190,7 +190,7 @@ def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
     members = []
     for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
         item = f"Single(value.{field.name})" if hints[field.name] is Float32 else f"value.{field.name}"
-        members.append((field.metadata["wire"], item, written_if(field, hints[field.name], "omit_zero")))
+        members.append((field.metadata["wire"], item, write_condition(field, hints[field.name], "omit_zero")))
     lines = dict_lines(members)
     if issubclass(kind, Open):
         lines.append("if '' in result: result = dict(sorted((result.pop('') | result).items()))")

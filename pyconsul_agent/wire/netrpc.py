@@ -22,7 +22,7 @@ import msgpack
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import UNSENT_PREFIX, DecodeError, RPCError, bounded
 from pyconsul_agent.record import Record
-from pyconsul_agent.structs.base import later, wire
+from pyconsul_agent.structs.base import newer_field, wire
 from pyconsul_agent.wire.msgpack import decode, encode
 
 HeaderT = TypeVar("HeaderT")
@@ -70,7 +70,7 @@ class ResponseHeader(Record):
     error: str = wire("Error", "")
     seq: int = wire("Seq", 0)
     method: str = wire("ServiceMethod", "")
-    code: str = later("Code", "")
+    code: str = newer_field("Code", "")
     """The code of an error that pyconsul defines."""
 
 

@@ -11,10 +11,10 @@ from pyconsul_agent.structs.catalog import Locality
 from pyconsul_agent.structs.peering import (
     ExchangeOutcome,
     ExchangeRequest,
-    Farewell,
     Peering,
     PeeringRequest,
     PeeringToken,
+    PendingTermination,
     RemoteInfo,
     StreamStatus,
     TrustBundle,
@@ -211,4 +211,4 @@ def decode_token(text: str) -> PeeringToken:
         raise ValueError("the token is truncated, or is not the output of `peering generate-token`") from None
 
 
-FAREWELL = Message(Farewell, Sub(1, "peering", PEERING), Text(2, "secret"), Unsigned(3, "until_s"))
+FAREWELL = Message(PendingTermination, Sub(1, "peering", PEERING), Text(2, "secret"), Unsigned(3, "until_s"))

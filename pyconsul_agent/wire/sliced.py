@@ -13,7 +13,7 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
-from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, Steps, batches, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows, Steps, batches, count_rows
 from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, opened
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ _ARRAY_32 = b"\xdd"
 
 def encode_in_steps(value: object) -> Steps[bytes]:
     """Encode like `msgpack.encode`, yielding between slices."""
-    if rows_in(value) <= LARGE:
+    if count_rows(value) <= LARGE_ROW_COUNT:
         return encode(value)
     # This buffer grows in place and returns its bytes without a copy. Copying 50 MB would take a whole slice.
     out = BytesIO()
@@ -40,13 +40,13 @@ def encode_in_steps(value: object) -> Steps[bytes]:
 
 
 def _write(value: object, out: BytesIO) -> Steps[None]:
-    if rows_in(value) <= LARGE:
+    if count_rows(value) <= LARGE_ROW_COUNT:
         out.write(encode_rows(value))
     elif isinstance(value, list | tuple):
         out.write(msgpack.Packer().pack_array_header(len(value)))
         for batch in batches(value):
             yield
-            if rows_in(batch) <= SLICE and is_record(batch[0]):
+            if count_rows(batch) <= SLICE_ROWS and is_record(batch[0]):
                 out.writelines(map(encode_rows, batch))
                 continue
             for row in batch:
@@ -55,7 +55,7 @@ def _write(value: object, out: BytesIO) -> Steps[None]:
         items = value if isinstance(value, dict) else opened(value)
         out.write(msgpack.Packer().pack_map_header(len(items)))
         for at, (key, item) in enumerate(items.items()):
-            if not at % SLICE:
+            if not at % SLICE_ROWS:
                 yield
             out.write(encode(key))
             yield from _write(item, out)

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Raw
 
 from pyconsul_agent.record import fields, is_record
-from pyconsul_agent.structs.base import Float32, written_if
+from pyconsul_agent.structs.base import Float32, write_condition
 from pyconsul_agent.wire.field_shapes import is_plain_struct
 from pyconsul_agent.wire.go.compiled import ByType, compile_function, hints_of
 
@@ -90,7 +90,7 @@ class TypedEncoder:
                 )
             elif hint in (int, bool):
                 prepared = f"{item} if type({item}) is {hint.__name__} else {prepared}"
-            if condition := written_if(field, hint, "omit_zero"):
+            if condition := write_condition(field, hint, "omit_zero"):
                 lines += [f"if {condition}: result[{key!r}] = {prepared}", f"else: del result[{key!r}]"]
             else:
                 differs = "!=" if is_record(default) else "is not"

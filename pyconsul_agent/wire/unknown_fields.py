@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import Open
-from pyconsul_agent.structs.config_kinds import form_of
+from pyconsul_agent.structs.config_kinds import struct_for_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.wire.field_shapes import is_set, shape
 from pyconsul_agent.wire.msgpack import MayLoseFields, build, build_strictly
@@ -36,7 +36,7 @@ def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
         from pyconsul_agent.wire.config_entry import open_request
 
         kind, value = open_request(value)
-        if (form := form_of(kind)) is None:  # an entry of an unknown kind is kept whole
+        if (form := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
             return []
     found: set[str] = set()
     _walk(form, value, found, lost_only)

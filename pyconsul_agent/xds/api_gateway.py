@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.structs.api_gateway_rules import services_of
+from pyconsul_agent.structs.api_gateway_rules import route_services
 from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.config_api_gateway import (
     HEADERS_KB_MAX,
@@ -21,7 +21,7 @@ from pyconsul_agent.structs.config_api_gateway import (
     HTTPService,
     Route,
 )
-from pyconsul_agent.structs.config_effect import unserved
+from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_entry import GatewayTLSConfig, UpstreamLimits
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import api_routes, elements, listeners, outbound, tls
@@ -69,7 +69,7 @@ def upstreams_of(gateway: APIGateway) -> list[Upstream]:
     for port in ports_of(gateway):
         if port.has_conflict:
             continue
-        for service in (each for route in port.routes for each in services_of(route)):
+        for service in (each for route in port.routes for each in route_services(route)):
             of_service = given.setdefault(service.name, [])
             if isinstance(service, HTTPService) and service.limits is not None:
                 of_service.append(service.limits)
@@ -123,9 +123,9 @@ def _require_known_fields(snapshot: ProxySnapshot, port: Port) -> None:
     It may be a restriction, such as a listener's JWT policy.
     """
     assert snapshot.api_gateway is not None
-    unknown = unserved(replace(snapshot.api_gateway.entry, listeners=tuple(port.listeners)))
+    unknown = unserved_features(replace(snapshot.api_gateway.entry, listeners=tuple(port.listeners)))
     if port.protocol == "tcp":
-        unknown += [part for route in port.routes for part in unserved(route)]
+        unknown += [part for route in port.routes for part in unserved_features(route)]
     if unknown:
         raise ValueError(f"{unknown[0]} cannot be honored, so the port is closed")
 
@@ -152,7 +152,7 @@ def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | No
     if port.has_conflict:
         names = ", ".join(route.name for route in port.routes)
         raise ValueError(f"a TCP listener supports only one route, but this one has several: {names}")
-    wanted = [service.name for service in services_of(port.routes[0])]
+    wanted = [service.name for service in route_services(port.routes[0])]
     for resolved in snapshot.upstreams:
         if resolved.upstream.destination_name in wanted:
             forward = outbound.tcp_filter(snapshot, resolved.upstream, resolved.chain)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.structs.api_gateway_rules import hosts_of
+from pyconsul_agent.structs.api_gateway_rules import route_hosts
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayListener,
     HTTPHeaderFilter,
@@ -19,7 +19,7 @@ from pyconsul_agent.structs.config_api_gateway import (
     RetryFilter,
     TimeoutFilter,
 )
-from pyconsul_agent.structs.config_effect import unserved
+from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_kinds import WILDCARD
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination
@@ -60,7 +60,7 @@ def virtual_hosts(
         matchers, problems = _matchers(route, chains)
         for problem in problems:
             report(f"http-route {route.name}: {problem}")
-        for host in hosts_of(route, listener):
+        for host in route_hosts(route, listener):
             by_host.setdefault(host, []).extend(matchers)
     hosts = []
     # Envoy has to compare ports if any host has one. The other hosts must then still match with every port, which
@@ -79,12 +79,14 @@ def _matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matche
     Leaving the rule out would pass its requests to another rule with a shorter prefix.
     """
     # An unknown field may be a restriction, such as a JWT filter.
-    unknown = unserved(replace(route, rules=None))
+    unknown = unserved_features(replace(route, rules=None))
     problems = [f"{part} cannot be honored, so the route is closed" for part in unknown]
     matchers = []
     for place, rule in enumerate(route.rules or ()):
         causes = list(envoy_routes.rule_problems(rule))
-        causes += [f"{part} cannot be honored" for part in unserved(replace(route, rules=(rule,))) if not unknown]
+        causes += [
+            f"{part} cannot be honored" for part in unserved_features(replace(route, rules=(rule,))) if not unknown
+        ]
         problems += [f"Rule[{place}] is closed: {cause}" for cause in causes]
         usable = {} if unknown or causes else chains
         matchers += [

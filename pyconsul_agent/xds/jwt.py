@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.structs.config_effect import unserved
+from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry, LocalJWKS, RemoteJWKS
 from pyconsul_agent.structs.config_options import IntentionJWTProvider, IntentionJWTRequirement
 from pyconsul_agent.structs.intention import Intention, required_providers
@@ -150,7 +150,7 @@ def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
 
     Raises ValueError if Envoy would reject the provider or enforce it only in part.
     """
-    if unknown := unserved(entry):
+    if unknown := unserved_features(entry):
         raise ValueError(f"this agent does not know the {unknown[0]}")
     if not entry.issuer:
         raise ValueError("the provider has no Issuer")

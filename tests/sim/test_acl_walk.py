@@ -20,12 +20,12 @@ from pyconsul_agent.acl.methods import METHODS
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.structs.subscribe import Topic
 from pyconsul_agent.wire import msgpack, netrpc
 from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
@@ -147,7 +147,7 @@ class Walk:
     async def subscribe(self, topic):
         feeds = self.server._streaming.feeds
         with feeds.read(topic, "web", (await self.server.tokens.resolve("")).authorizer) as (feed, _):
-            assert whole(feed.snapshot())[1] == []
+            assert run_steps(feed.snapshot())[1] == []
         feeds.close()
 
     def ordinary(self):
@@ -221,7 +221,7 @@ class Walk:
                 await self.api.ok(line, body)
             await self.api.token(rule("key", name, "read"))
             gateway = CheckServiceNode(node=Node(node=name), service=NodeService(service=name, kind="mesh-gateway"))
-            state = FederationState(datacenter=name, mesh_gateways=(gateway,), updated_at=instant(1))
+            state = FederationState(datacenter=name, mesh_gateways=(gateway,), updated_at=to_go_time(1))
             request = FederationStateRequest(op="upsert", state=state, token=ROOT)
             await self.server._dispatcher.call(methods.FEDERATION_STATE_APPLY, request)
         await asyncio.sleep(10)  # coordinates and the agent's services reach the catalog

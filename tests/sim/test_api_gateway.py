@@ -12,7 +12,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_api_gateway import HTTPFilters
-from pyconsul_agent.structs.config_effect import needed_row
+from pyconsul_agent.structs.config_effect import required_feature
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.version import DEFAULT
 from pyconsul_agent.wire import xds
@@ -400,7 +400,7 @@ def test_a_route_that_envoy_would_reject_is_refused():
 )
 def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part):
     gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
-    refusal = gate.refusal(*needed_row(decode_entry(entry)))
+    refusal = gate.refusal(*required_feature(decode_entry(entry)))
     assert refusal == (f"{part} is not supported by server c, which is Consul 1.16.4" if part else None)
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.structs.later_fields import as_presented, unavailable
 from pyconsul_agent.structs.requests import RegisterRequest
+from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields, unsupported_field_error
 from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.sim.later_fields_support import restart
@@ -78,8 +78,8 @@ def test_beside_a_server_of_consul_the_catalog_refuses_expectations(version):
     request = decode(RegisterRequest, {"Node": "ext", "Checks": [ROW]})
     servers = [SimpleNamespace(name="ours", build=(1, 10, 11), is_ours=True)]
     gate = VersionGate(PRESENTABLE[version], lambda: servers)
-    assert as_presented(request, gate) == request
+    assert drop_unsupported_fields(request, gate) == request
     servers.append(SimpleNamespace(name="theirs", build=(1, 22, 0), is_ours=False))
-    assert unavailable(request, gate) == "Expect is not supported by server theirs, which is Consul"
+    assert unsupported_field_error(request, gate) == "Expect is not supported by server theirs, which is Consul"
     with pytest.raises(RPCError, match="Expect is not supported by server theirs"):
-        as_presented(request, gate)
+        drop_unsupported_fields(request, gate)

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state.config_rules import validate_entry
-from pyconsul_agent.structs.config_effect import later_part
+from pyconsul_agent.structs.config_effect import first_newer_part
 from tests.sim.single import send, with_agents
 
 CHECK = {"PassiveHealthCheck": {"EnforcingConsecutive5xx": 0}}
@@ -56,7 +56,7 @@ def test_an_explicit_reference_version_refuses_them_as_that_release_does():
 )
 def test_the_empty_blocks_that_nomad_sends_need_no_later_server(service, part):
     listener = {"Port": 80, "Services": [{"Name": "api", **service}]}
-    assert later_part(decode_entry({"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})) == part
+    assert first_newer_part(decode_entry({"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})) == part
 
 
 @pytest.mark.parametrize(

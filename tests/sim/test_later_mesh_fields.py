@@ -17,7 +17,7 @@ from pyconsul_agent.structs.intention import (
     IntentionHTTPHeaderPermission,
     IntentionHTTPPermission,
     IntentionPermission,
-    understood,
+    deny_if_unknown,
 )
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
 from pyconsul_agent.version import DEFAULT, PRESENTABLE
@@ -150,4 +150,4 @@ def test_a_text_without_a_safe_expression_denies_at_earlier_agents(text):
 
 
 def test_a_header_whose_comparison_a_server_has_dropped_denies():
-    assert understood(with_header()) == replace(with_header(), action="deny", permissions=None)
+    assert deny_if_unknown(with_header()) == replace(with_header(), action="deny", permissions=None)

@@ -23,7 +23,7 @@ from pyconsul_agent.state import health, read_log
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.requests import RegisterRequest
-from pyconsul_agent.structs.slices import LARGE
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 from pyconsul_agent.structs.system import TombstoneRequest
 from pyconsul_agent.wire import dns, encoded_list, sliced
 from tests.support.acl_cluster import ROOT, rule
@@ -271,7 +271,7 @@ def test_request_without_a_token_does_not_inherit_one_from_the_cached_request():
 @pytest.mark.heavy
 def test_reply_that_needs_slices_is_requested_once():
     async def scenario(site):
-        for first in range(0, LARGE + 1, 64):
+        for first in range(0, LARGE_ROW_COUNT + 1, 64):
             await site.api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": f"k/{first + n}"}} for n in range(64)])
         expected = await site.api.ok("GET /v1/kv/k/?keys")
         line, pool = await site.line(site.client), site.client.agent.delegate._pool

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
-from pyconsul_agent.structs.checks import CheckType, type_of
+from pyconsul_agent.structs.checks import CheckType, check_type_name
 from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -39,7 +39,7 @@ def catalog_row(
         status=check.status or "critical",
         notes=check.notes,
         service_id=service_id,
-        type="" if from_config and not of_service else type_of(check),
+        type="" if from_config and not of_service else check_type_name(check),
         interval="" if of_service else format_duration(check.interval),
         timeout="" if of_service else format_duration(check.timeout),
         definition=HealthCheckDefinition(),

@@ -27,11 +27,11 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
-from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.methods import CATALOG_LIST_NODES, CATALOG_NODE_SERVICES, HEALTH_CHECKS_IN_STATE, TXN_APPLY
 from pyconsul_agent.structs.requests import ChecksInStateRequest, DCSpecificRequest, NodeSpecificRequest, TxnRequest
-from pyconsul_agent.structs.slices import SLICE, Steps
+from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 from pyconsul_agent.structs.txn import TxnOp
+from pyconsul_agent.structs.versioned_fields import unsupported_field_error
 from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import Report, needs_runner, owner, row_digest
 from pyconsul_agent.wire.msgpack import encode
@@ -203,7 +203,7 @@ class ExternalChecks:
 
     def _problem(self, shared: SharedCheck) -> str:
         """Return why a check's results do not reach the catalog, or "" if they do."""
-        if unavailable(shared.row, self._gate, ignored=()):
+        if unsupported_field_error(shared.row, self._gate, ignored=()):
             return external.HELD
         return shared.problem or (external.REFUSED if shared.is_refused else "")
 
@@ -280,7 +280,7 @@ class ExternalChecks:
                 )
             elif is_own[row.node] and self._keep_running(row, expecting):
                 kept.add((row.node, row.check_id))
-            if count % SLICE == 0:
+            if count % SLICE_ROWS == 0:
                 yield
         for key in [key for key in self._running if key not in kept]:
             self._stop(key)
@@ -393,7 +393,9 @@ class ExternalChecks:
         while self._unwritten and rows < WRITES_MAX and size < WRITE_BYTES_MAX:
             del self._unwritten[key := next(iter(self._unwritten))]
             operations = self._running[key].operations(self._tools.clock.monotonic())
-            if problem := unavailable(operations, self._gate, ignored=()):  # the write would strip the definition
+            if problem := unsupported_field_error(
+                operations, self._gate, ignored=()
+            ):  # the write would strip the definition
                 self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=problem)
             elif operations:
                 batch += [(key, operation) for operation in operations]

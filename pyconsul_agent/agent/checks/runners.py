@@ -29,7 +29,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.checks import CheckType, kinds_of
+from pyconsul_agent.structs.checks import CheckType, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
 
 TIMEOUT_S = 10.0
@@ -79,7 +79,7 @@ MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]
 
 def create_probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a periodic check."""
-    module = import_module(f"{__package__}.{kinds_of(check)[0].name}")
+    module = import_module(f"{__package__}.{check_kinds(check)[0].name}")
     return cast(MakeProbe, module.probe)(check, tools, output_bytes_max)
 
 

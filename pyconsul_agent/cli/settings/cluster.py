@@ -16,7 +16,7 @@ from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.structs.acl_builtin import RESERVED_IDS
-from pyconsul_agent.structs.config_kinds import Rights, rights_of
+from pyconsul_agent.structs.config_kinds import Rights, rights_for_kind
 from pyconsul_agent.wire import runtime_keys
 
 Document = dict[str, Any]
@@ -84,7 +84,7 @@ def read_entries(api: API) -> list[Document]:
 
 def may_read_all_entries(api: API, kind: str) -> bool:
     """Return whether the token may read every config entry of a kind."""
-    rights = rights_of(kind)
+    rights = rights_for_kind(kind)
     if rights is Rights.PUBLIC:
         return True
     if rights is Rights.OF_INTENTIONS:

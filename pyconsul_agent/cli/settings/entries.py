@@ -31,7 +31,7 @@ from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_api_gateway import HIDDEN_KEY
-from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, rights_of
+from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, rights_for_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_DELETE
 from pyconsul_agent.wire.go import gojson
@@ -216,7 +216,7 @@ def _check_rights(api: API, writes: Sequence[_Write], stored: dict[Identity, Doc
 
 
 def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
-    if rights_of(kind) is Rights.MESH_OR_ANY_WRITER:  # the agent cannot say whether a token writes any service
+    if rights_for_kind(kind) is Rights.MESH_OR_ANY_WRITER:  # the agent cannot say whether a token writes any service
         return authorizer.mesh_read()
     return can_read_config_entry(authorizer, kind, name)
 

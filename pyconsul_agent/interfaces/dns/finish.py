@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext, service_answer
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import Steps, whole
+from pyconsul_agent.structs.slices import Steps, run_steps
 from pyconsul_agent.wire.dns import (
     AA,
     CD,
@@ -86,7 +86,7 @@ class Instances:
 
 def pack_outcome(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> bytes:
     """Pack an outcome into a reply that fits its transport. Raises CannotPack."""
-    return whole(pack_outcome_in_steps(query, outcome, config, tcp=tcp, may_trim=may_trim))
+    return run_steps(pack_outcome_in_steps(query, outcome, config, tcp=tcp, may_trim=may_trim))
 
 
 def pack_outcome_in_steps(

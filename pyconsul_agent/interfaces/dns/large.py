@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext, ResolvedHosts
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import SLICE, Steps, in_slices
+from pyconsul_agent.structs.slices import SLICE_ROWS, Steps, in_slices
 from pyconsul_agent.wire.dns import SRV, UDP_BYTES, Query
 from pyconsul_agent.wire.dns_trim import TCP_ANSWERS_MAX, TCP_SRV_ANSWERS_MAX, UDP_ANSWERS_MAX
 
@@ -51,9 +51,9 @@ def service_answer(
 ) -> Steps[AnswerRecords]:
     """Build the records of distinct instances like `resolve.service_answer`, one slice at a time."""
     built, ranks = AnswerRecords([], []), dict[str, int]()
-    for start in range(0, len(rows), SLICE):
+    for start in range(0, len(rows), SLICE_ROWS):
         yield
-        part = resolve.service_answer(rows[start : start + SLICE], asked, chased, ranks)
+        part = resolve.service_answer(rows[start : start + SLICE_ROWS], asked, chased, ranks)
         built.answers += part.answers
         built.additional += part.additional
     return built

@@ -43,7 +43,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
-from pyconsul_agent.structs.slices import LARGE, SLICE, in_slices
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, in_slices
 from pyconsul_agent.telemetry.net_meters import STALE_S
 from pyconsul_agent.wire.dns import AAAA, ANY, IN, NOERROR, NOTIMP, NXDOMAIN, SERVFAIL, SOA, TXT, A, Query, Record
 
@@ -356,7 +356,7 @@ class Lookups:
             raise Failed(NXDOMAIN, by_catalog=True)
         config = plans.config_for_zone(self._zone(query), self.config) if self.config.alt_domain else self.config
         asked = RecordContext(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
-        if len(rows) > LARGE:
+        if len(rows) > LARGE_ROW_COUNT:
             return await self._many_rows(query, rows, asked, depth)
         hosts = resolve.hosts_to_resolve(rows, asked)
         outcome = Outcome(NOERROR, resolve.service_answer(rows, asked, await self._chase(hosts, asked.type, depth)))
@@ -380,7 +380,7 @@ class Lookups:
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = True
-        elif not hosts and (enough <= SLICE + 1 or asked.is_ranked):  # building a cached reply cannot pause
+        elif not hosts and (enough <= SLICE_ROWS + 1 or asked.is_ranked):  # building a cached reply cannot pause
             outcome.made_of = Instances(rows, asked, enough)
         return outcome
 

@@ -20,7 +20,7 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.wire.go.gotypes import quote
 

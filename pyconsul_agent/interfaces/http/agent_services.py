@@ -47,16 +47,16 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import STATUSES, CheckDefinition, CheckType
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.orders import NODE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import NATIVE_WITHOUT_PORT
 from pyconsul_agent.structs.requests import WAIT_DEFAULT
-from pyconsul_agent.structs.service_rules import About, checks_of, faults, service_of
+from pyconsul_agent.structs.service_rules import FaultSubject, definition_checks, definition_faults, to_node_service
 from pyconsul_agent.structs.sidecars import NoSidecarPort
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import mismatch, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 
-FAULTS: Mapping[About, tuple[int, str]] = {
+FAULTS: Mapping[FaultSubject, tuple[int, str]] = {
     "name": (400, "Missing service name"),
     "address": (400, "{text}"),
     "meta": (400, "Invalid Service Meta: {text}"),
@@ -177,17 +177,17 @@ class AgentServices(Handlers):
         body = decode_body(request, ServiceDefinition)
         reject_unsupported_fields(body, self._defaults)
         reworded = self._defaults.presented.reworded_registration_errors
-        for fault in faults(body, reworded=reworded):
+        for fault in definition_faults(body, reworded=reworded):
             if fault.about in FAULTS:
                 status, text = FAULTS[fault.about]
                 if fault.about == "proxy" and reworded:
                     text = "Validation failed: {text}"
                 raise HTTPError(status, text.format(text=fault.text))
         if self._defaults.presented.rejects_negative_failures:
-            _refuse_negative_failures(checks_of(body))
+            _refuse_negative_failures(definition_checks(body))
         if self._defaults.presented.native_service_needs_port:
             _refuse_native_without_port(body)
-        service, checks = service_of(body), checks_of(body)
+        service, checks = to_node_service(body), definition_checks(body)
         replace_checks = _flag(request, "replace-existing-checks")
         token = request_secret(request.query, request.headers)
         if request.caller is not UNRESTRICTED:

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered

@@ -13,7 +13,7 @@ from pyconsul_agent.interfaces.http.params import Defaults, request_datacenter, 
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.base import GoStruct, wire
-from pyconsul_agent.structs.intention import Intention, enforced
+from pyconsul_agent.structs.intention import Intention, enforceable_intentions
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
 from pyconsul_agent.structs.methods import INTENTION_MATCH
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -55,7 +55,7 @@ class Authorization:
             match=IntentionQueryMatch(type="destination", entries=(target,)),
         )
         found = await self._cache.get(MATCHES, asked)
-        rows = enforced((found.value.matches or ((),))[0] or ())
+        rows = enforceable_intentions((found.value.matches or ((),))[0] or ())
         row = next((row for row in rows if row.source_name in ("*", source)), None)
         allowed, reason = self._by_default(request) if row is None else _by_intention(row)
         answer = Ordered(Authorized=allowed, Reason=reason)

@@ -28,7 +28,7 @@ from pyconsul_agent.interfaces.http.reads import read, read_cached, translate_ad
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.methods import (
@@ -162,7 +162,7 @@ class Catalog(CachingHandlers):
         complaint = b""
         asked = DatacentersRequest()
         try:
-            asked = converted(datacenter_read(request, self._defaults), DatacentersRequest)
+            asked = convert_struct(datacenter_read(request, self._defaults), DatacentersRequest)
         except HTTPError as error:
             complaint = error.text.encode("utf-8", "surrogateescape")
         if asked.use_cache:

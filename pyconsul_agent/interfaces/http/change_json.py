@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from pyconsul_agent.interfaces.http.config import entry_json
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
 from pyconsul_agent.structs.history import UNKNOWN, Change, RollbackReply
 from pyconsul_agent.version import Presented
@@ -26,7 +26,7 @@ class RenderOptions(NamedTuple):
 
 @lru_cache(maxsize=1)  # all rows of a commit share one timestamp
 def _time(time_ns: int) -> str:
-    return format_time(instant(time_ns))
+    return format_time(to_go_time(time_ns))
 
 
 def _text(key: bytes) -> str:

@@ -42,7 +42,7 @@ from pyconsul_agent.structs.methods import (
     HISTORY_ROLLBACK,
 )
 from pyconsul_agent.structs.requests import DCSpecificRequest
-from pyconsul_agent.structs.slices import LARGE, SLICE, batches, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, batches, count_rows
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotime import parse_time
@@ -186,13 +186,13 @@ class Changes(ServerHandlers):
         if streams:
             return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(asked, reply, style))
         form = _pretty_page if pretty or "pretty" in request.query else _page
-        if _is_large(reply, SLICE if form is _page else LARGE):
+        if _is_large(reply, SLICE_ROWS if form is _page else LARGE_ROW_COUNT):
             return Response(200, b"", JSON, headers, self._document(asked, reply, style), finite=True)
         return Response(200, await self._rendered(form, reply, style), JSON, headers)
 
     async def _rendered(self, form: Form, reply: IndexedChanges, style: RenderOptions) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
-        if rows_in(reply.changes) > FEW_ROWS:
+        if count_rows(reply.changes) > FEW_ROWS:
             await self._pacer.wait_turn()
         last = self._last.get(how := (form, style.values, style.histories))
         if last is None or last[0] is not reply:
@@ -308,7 +308,7 @@ class Changes(ServerHandlers):
         wait = min(asked.max_query_time, HEARTBEAT) if asked.max_query_time > 0 else HEARTBEAT
         asked = replace(asked, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
-            if _is_large(reply, SLICE):
+            if _is_large(reply, SLICE_ROWS):
                 await self._pacer.wait_turn()
                 for piece in _event_pieces(reply, style):
                     yield piece
@@ -421,7 +421,7 @@ def _line(shown: Ordered) -> bytes:
 
 
 def _is_large(reply: IndexedChanges, rows: int) -> bool:
-    return bool(reply.rest) or rows_in(reply.changes) > rows
+    return bool(reply.rest) or count_rows(reply.changes) > rows
 
 
 def _head(reply: IndexedChanges) -> Ordered:

@@ -11,7 +11,7 @@ from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.config_entry import MeshConfigEntry, ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
     API_GATEWAY,
@@ -20,8 +20,8 @@ from pyconsul_agent.structs.config_kinds import (
     MESH,
     REFERENCE_KINDS,
     ConfigEntry,
-    form_of,
-    kind_of,
+    entry_kind,
+    struct_for_kind,
 )
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryListAllRequest,
@@ -61,7 +61,7 @@ def _form(kind: str, presented: Presented) -> type[ConfigEntry] | None:
 
     Newer kinds are decoded under 1.16 too, so the error can name the version they need.
     """
-    return form_of(kind) if presented.later_entries or kind in REFERENCE_KINDS else None
+    return struct_for_kind(kind) if presented.later_entries or kind in REFERENCE_KINDS else None
 
 
 def _is_hidden(kind: str, presented: Presented) -> bool:
@@ -126,8 +126,8 @@ def _has_null(value: Any) -> bool:
 
 def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
     """Return the JSON form of an entry. Consul 1.16 shows two of its newer fields even when they are empty."""
-    if kind_of(entry) in WITHOUT_KIND:
-        return Ordered({"Kind": kind_of(entry), **_ordered(render(entry))})
+    if entry_kind(entry) in WITHOUT_KIND:
+        return Ordered({"Kind": entry_kind(entry), **_ordered(render(entry))})
     if not presented.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return entry
     shown = _ordered(render(entry))
@@ -184,9 +184,9 @@ class ConfigEntries(ServerHandlers):
 
     def _require_stored(self, entry: ConfigEntry) -> None:
         """Raise HTTPError for a kind or field that a server would drop, or reject with a less helpful error."""
-        from pyconsul_agent.structs.config_effect import needed_row
+        from pyconsul_agent.structs.config_effect import required_feature
 
-        if needed := needed_row(entry):
+        if needed := required_feature(entry):
             require_of_servers(*needed, self._defaults)
 
     async def read(self, request: Request) -> Response:
@@ -218,7 +218,7 @@ class ConfigEntries(ServerHandlers):
             return await read(self._caller, CONFIG_ENTRY_LIST, asked, error_headers=False)
         gate = self._defaults.gate
         kinds = tuple(kind for kind, row in KINDS.items() if not (row.needs and gate.refusal(row.needs, "")))
-        of_all = converted(asked, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
+        of_all = convert_struct(asked, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
         return await read(self._caller, CONFIG_ENTRY_LIST_ALL, of_all, error_headers=False)
 
     async def delete(self, request: Request) -> Response:

@@ -33,7 +33,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     ServiceSpecificRequest,
 )
-from pyconsul_agent.structs.slices import LARGE, Steps, mapped, whole
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, map_in_slices, run_steps
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
@@ -128,7 +128,7 @@ class Health(CachingHandlers):
         nodes = of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
         each = _later_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
-        if len(nodes) > LARGE or rendering is None:
+        if len(nodes) > LARGE_ROW_COUNT or rendering is None:
             rows = await run_paced(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=each)
         render = partial(_instances_json, nodes, passing, pretty, each)
@@ -151,7 +151,7 @@ class Health(CachingHandlers):
 def _instances_json(
     nodes: Sequence[CheckServiceNode], passing: bool, pretty: bool, each: Callable[[CheckServiceNode], object]
 ) -> bytes:
-    return gojson.encode(list(map(each, whole(only_passing(nodes)) if passing else nodes)), pretty=pretty)
+    return gojson.encode(list(map(each, run_steps(only_passing(nodes)) if passing else nodes)), pretty=pretty)
 
 
 def _instance_json(node: CheckServiceNode) -> CheckServiceNode:
@@ -177,7 +177,7 @@ def _passing(request: Request, headers: dict[str, str]) -> bool:
 
 def only_passing(nodes: Sequence[CheckServiceNode]) -> Steps[list[CheckServiceNode]]:
     """Return the instances whose checks all pass. As in Consul, the last instance takes the place of a dropped one."""
-    passes = yield from mapped(nodes, lambda node: all(check.status == "passing" for check in node.checks or ()))
+    passes = yield from map_in_slices(nodes, lambda node: all(check.status == "passing" for check in node.checks or ()))
     kept = list(range(len(nodes)))
     position = 0
     while position < len(kept):

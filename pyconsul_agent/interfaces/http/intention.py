@@ -9,7 +9,7 @@ from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.intention import Intention, later_header_field
+from pyconsul_agent.structs.intention import Intention, newer_header_field
 from pyconsul_agent.structs.intention_requests import (
     IndexedIntentions,
     IntentionListRequest,
@@ -187,7 +187,7 @@ class Intentions(ServerHandlers):
 
     async def _apply(self, request: Request, op: str, row: Intention) -> str:
         refuse_namespaces(request)
-        if field := later_header_field(row.permissions or ()):
+        if field := newer_header_field(row.permissions or ()):
             require_of_servers("later_mesh_fields", field, self._defaults)
         asked = IntentionRequest(op=op, intention=row, **self._write_fields(request))
         return await self._caller.call(INTENTION_APPLY, asked)

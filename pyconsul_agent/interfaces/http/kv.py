@@ -26,7 +26,7 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Re
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.interfaces.http.session import UUID
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import Duration, converted
+from pyconsul_agent.structs.base import Duration, convert_struct
 from pyconsul_agent.structs.key_expiry import (
     EXPIRE_AFTER_MAX,
     EXPIRE_AFTER_MIN,
@@ -299,12 +299,12 @@ async def read_page(caller: Caller, asked: KeyPageRequest) -> KeyPage:
     with suppress(UnknownMethod):
         return await read(caller, KVS_PAGE, asked, error_headers=False)
     if asked.names_only:
-        names = await read(caller, KVS_LIST_KEYS, converted(asked, KeyListRequest), error_headers=False)
+        names = await read(caller, KVS_LIST_KEYS, convert_struct(asked, KeyListRequest), error_headers=False)
         keys = _cut(names.keys, asked, lambda name: name.encode("utf-8", "surrogateescape"))
-        return converted(names, KeyPage, keys=keys)
-    whole = converted(asked, KeyRequest, key=asked.prefix)
+        return convert_struct(names, KeyPage, keys=keys)
+    whole = convert_struct(asked, KeyRequest, key=asked.prefix)
     tree = await read(caller, KVS_LIST, whole, error_headers=False)
-    return converted(tree, KeyPage, entries=_cut(tree.entries, asked, lambda entry: entry.key))
+    return convert_struct(tree, KeyPage, entries=_cut(tree.entries, asked, lambda entry: entry.key))
 
 
 def _cut(rows: tuple[RowT, ...] | None, asked: KeyPageRequest, key: Callable[[RowT], bytes]) -> tuple[RowT, ...]:

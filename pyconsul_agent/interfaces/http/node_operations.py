@@ -7,7 +7,13 @@ from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parame
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.methods import ORDER_GIVE
-from pyconsul_agent.structs.orders import DEREGISTER, DISABLE_MAINTENANCE, ENABLE_MAINTENANCE, Order, OrderRequest
+from pyconsul_agent.structs.node_operations import (
+    DEREGISTER,
+    DISABLE_MAINTENANCE,
+    ENABLE_MAINTENANCE,
+    Order,
+    OrderRequest,
+)
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import parse_bool
 

@@ -12,7 +12,6 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, ba
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.later_fields import IGNORED, THRESHOLDS, unavailable
 from pyconsul_agent.structs.requests import (
     WAIT_DEFAULT,
     WAIT_MAX,
@@ -21,6 +20,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
 )
+from pyconsul_agent.structs.versioned_fields import IGNORED, THRESHOLDS, unsupported_field_error
 from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.expectations import catalog_expectation_problem, cost_problem
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
@@ -99,7 +99,7 @@ def request_peer(request: Request, defaults: Defaults) -> str:
 
 def reject_unsupported_fields(body: object, defaults: Defaults) -> None:
     """Raise HTTPError if a registration has a field that cannot be stored."""
-    if problem := unavailable(
+    if problem := unsupported_field_error(
         body, defaults.gate, THRESHOLDS if defaults.presented.is_default else THRESHOLDS + IGNORED
     ):
         raise HTTPError(400, f"Request decode failed: {problem}")

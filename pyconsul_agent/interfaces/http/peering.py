@@ -16,7 +16,7 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Re
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import GoStruct, converted, seconds, wire
+from pyconsul_agent.structs.base import GoStruct, convert_struct, seconds, wire
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.peering import (
     IndexedPeerings,
@@ -149,7 +149,7 @@ class PeeringEndpoints(ServerHandlers):
             raise HTTPError(400, f"Body decoding failed: {error}") from None
         if not given.peer_name:
             raise HTTPError(400, f"PeerName is required in the payload when {doing}.")
-        return converted(given, PeeringRequest, **self._write_fields(request))
+        return convert_struct(given, PeeringRequest, **self._write_fields(request))
 
 
 def _shown(peering: Peering) -> Rendered:

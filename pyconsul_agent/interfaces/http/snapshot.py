@@ -9,7 +9,7 @@ from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, reques
 from pyconsul_agent.interfaces.http.server.message import Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.requests import SnapshotRequest
-from pyconsul_agent.structs.snapshot import BACKUP_HEADER, RESTORE, SAVE, nothing
+from pyconsul_agent.structs.snapshot import BACKUP_HEADER, RESTORE, SAVE, empty_archive
 
 
 class Snapshot:
@@ -34,7 +34,7 @@ class Snapshot:
 
     async def save(self, request: Request) -> Response:
         """Return a snapshot of the whole state; with `stale`, from any server."""
-        answer = await self._snapshotter.snapshot(self._asked(request, SAVE), nothing())
+        answer = await self._snapshotter.snapshot(self._asked(request, SAVE), empty_archive())
         headers = meta_headers(answer.response)
         return Response(200, content_type="application/x-gzip", headers=headers, stream=answer.archive, finite=True)
 

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import TXN_APPLY, TXN_READ
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
-from pyconsul_agent.structs.slices import mapped
+from pyconsul_agent.structs.slices import map_in_slices
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnNodeOp, TxnOp, TxnResult, TxnServiceOp
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
@@ -120,7 +120,7 @@ class Transactions:
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Return each result under the name of its kind, or None if the transaction failed."""
         shown = partial(_result, self._defaults.presented.empty_peer_fields)
-        return None if reply.errors else await run_paced(mapped(reply.results or (), shown))
+        return None if reply.errors else await run_paced(map_in_slices(reply.results or (), shown))
 
     def _answer(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if shown["Errors"] else 200

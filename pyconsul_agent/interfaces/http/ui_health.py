@@ -13,7 +13,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.structs.catalog import NodeService, Upstream
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
-from pyconsul_agent.structs.slices import Steps, mapped
+from pyconsul_agent.structs.slices import Steps, map_in_slices
 from pyconsul_agent.wire.go.gojson import Ordered
 
 OUTPUT_CHARS_MAX = 1000
@@ -92,10 +92,10 @@ class _Catalog:
 def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
     """Return `Services`, sorted by name, and the `Failing` instances without their node checks."""
     catalog = _Catalog()
-    yield from mapped(rows, catalog.gather)
-    yield from mapped(catalog.proxies, catalog.attach)
-    yield from mapped(catalog.instances, catalog.judge)
-    services = yield from mapped(sorted(catalog.services), lambda name: _row(name, catalog.services[name]))
+    yield from map_in_slices(rows, catalog.gather)
+    yield from map_in_slices(catalog.proxies, catalog.attach)
+    yield from map_in_slices(catalog.instances, catalog.judge)
+    services = yield from map_in_slices(sorted(catalog.services), lambda name: _row(name, catalog.services[name]))
     return Ordered(Services=services, Failing=catalog.failing)
 
 

@@ -40,7 +40,7 @@ from pyconsul_agent.structs.requests import (
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
-from pyconsul_agent.structs.slices import LARGE, Steps, mapped, whole
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, map_in_slices, run_steps
 from pyconsul_agent.structs.topology import ServiceTopology
 from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -133,7 +133,7 @@ class InternalUI(ServerHandlers):
         for state in ("critical", "warning"):
             asked = ChecksInStateRequest(**fields, state=state)
             found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
-            node_checks += await run_paced(mapped(found.health_checks or (), check_json))
+            node_checks += await run_paced(map_in_slices(found.health_checks or (), check_json))
         shown = Ordered(await _summarize(request, service_health, reply.nodes or ()))
         shown.update(NodeChecks=node_checks, **rights)
         return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
@@ -275,12 +275,12 @@ def summarize_services(
                 by_name.setdefault(row.service.proxy.destination_service_name, [])
                 proxies.setdefault(row.service.proxy.destination_service_name, []).append(row)
 
-    yield from mapped(rows, note)
+    yield from map_in_slices(rows, note)
     found, count = [], 0
     for name in sorted(by_name):
         found.append(_summary(name, by_name[name], proxies.get(name, ()), presented))
         count += len(by_name.pop(name)) + len(proxies.pop(name, ()))
-        if count > LARGE:
+        if count > LARGE_ROW_COUNT:
             count = 0
             yield
     return found
@@ -298,7 +298,7 @@ def _note_gateways(found: Sequence[Ordered], links: Sequence[GatewayService]) ->
             if (service := by_name.get(link.service.name)) is not None and service["InstanceCount"]:
                 service["ConnectedWithGateway"] = True
 
-    return mapped(links, note)
+    return map_in_slices(links, note)
 
 
 def _gateway_addresses(
@@ -325,7 +325,7 @@ def _neighbors(
     """
     found = [
         each
-        for each in whole(summarize_services(rows or (), presented=presented))
+        for each in run_steps(summarize_services(rows or (), presented=presented))
         if each.get("Kind") != "connect-proxy"
     ]
     for each in found:

@@ -25,7 +25,7 @@ from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.protocols import Endpoint, Run
 from pyconsul_agent.state.rights import RightsBasis, empty_basis
 from pyconsul_agent.structs.requests import QueryMeta
-from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, batches, count_rows
 
 DenialCallback = Callable[[str, str], None]
 """A callback for denied calls. It receives the method and the token's accessor, which is empty if there is none."""
@@ -112,7 +112,7 @@ class Guard:
             filtered = False
             is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
-                is_large = rights is not MANAGE and rows_in(reply) > LARGE
+                is_large = rights is not MANAGE and count_rows(reply) > LARGE_ROW_COUNT
                 reply, filtered = await run_paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
             if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):
                 fill(reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(caller, request))
@@ -158,7 +158,7 @@ def _as_actor(run: Run, actor: str) -> Run:
 
 def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:
     """Apply `hide` to a large reply, one slice of its longest list at a time."""
-    name = max((each.name for each in fields(reply)), key=lambda each: rows_in(getattr(reply, each)))
+    name = max((each.name for each in fields(reply)), key=lambda each: count_rows(getattr(reply, each)))
     if type(getattr(reply, name)) is not tuple:
         return hide(reply, rights)
     rows: list[Any] = []

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.federation import FederationState
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import QueryMeta
-from pyconsul_agent.structs.slices import LARGE, Steps, in_slices, whole
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, in_slices, run_steps
 
 RowT = TypeVar("RowT")
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
@@ -59,19 +59,19 @@ class VisibleRows(Generic[RowT]):
         return row if row is not None and self._kept([row]) else None
 
     def scan(self, prefix: bytes = b"") -> list[RowT]:
-        return whole(self.scan_in_steps(prefix))
+        return run_steps(self.scan_in_steps(prefix))
 
     def lookup(self, index: str, key: bytes) -> list[RowT]:
-        return whole(self.lookup_in_steps(index, key))
+        return run_steps(self.lookup_in_steps(index, key))
 
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
         if self._is_blind_below(prefix):
             self._view.has_hidden |= self._table.has_prefix(prefix)
             return []
-        return (yield from in_slices((yield from self._table.scan_in_steps(prefix)), self._kept, LARGE))
+        return (yield from in_slices((yield from self._table.scan_in_steps(prefix)), self._kept, LARGE_ROW_COUNT))
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
-        return in_slices(self._candidates(index, key), self._kept, LARGE)
+        return in_slices(self._candidates(index, key), self._kept, LARGE_ROW_COUNT)
 
     def _candidates(self, index: str, key: bytes) -> list[RowT]:
         if not self._blind:
@@ -106,7 +106,7 @@ class _Keys(VisibleRows[Any]):
 class _Instances(VisibleRows[ServiceRow]):
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[ServiceRow]]:
         rows = self._candidates(index, key)
-        kept = yield from in_slices(rows, self._kept, LARGE)
+        kept = yield from in_slices(rows, self._kept, LARGE_ROW_COUNT)
         if len(kept) < len(rows):
             self._view.hidden_services.update(row.service.service for row in rows)
         return kept

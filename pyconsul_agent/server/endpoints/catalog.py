@@ -29,7 +29,6 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServiceList, NodeServices, ServiceNode
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.proxy_rules import native_problem, service_problems
 from pyconsul_agent.structs.requests import (
@@ -48,7 +47,8 @@ from pyconsul_agent.structs.requests import (
     ServiceSpecificRequest,
 )
 from pyconsul_agent.structs.service_rules import META_RESERVED_PREFIX, default_port, meta_problem, ports_problem
-from pyconsul_agent.structs.slices import Steps, mapped, selected
+from pyconsul_agent.structs.slices import Steps, filter_in_slices, map_in_slices
+from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
 
 IMPORTS_ARE_READ_ONLY = "cannot register requests with PeerName in them"
@@ -205,7 +205,7 @@ class Catalog(StoreService):
         """Register a node, together with the service and checks in the request."""
         given = (*(request.checks or ()), *((request.check,) if request.check else ()))
         reworded = self._gate.presented.reworded_registration_errors
-        request = validate_registration(as_presented(request, self._gate), reworded=reworded)
+        request = validate_registration(drop_unsupported_fields(request, self._gate), reworded=reworded)
         if (meta := with_external_markers(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
@@ -296,10 +296,10 @@ class Catalog(StoreService):
         index, rows = yield from _instances(store, request, watch)
         if request.merge_central_config:
             index = merged_index(store, index)
-            rows = yield from mapped(
+            rows = yield from map_in_slices(
                 rows, lambda row: replace(row, service=merge_central_config(store, watch, row.service))
             )
-        joined = yield from mapped(rows, partial(catalog.service_node, store))
+        joined = yield from map_in_slices(rows, partial(catalog.service_node, store))
         joined = self._near.sort(request.source, joined, lambda row: row.node, caller.authorizer)
         return IndexedServiceNodes(
             index=index, service_nodes=(yield from filter_rows(request.filter, ServiceNode, joined))
@@ -375,7 +375,7 @@ def _instances(store: Store, request: ServiceSpecificRequest, watch: WatchSet) -
         index, rows = yield from catalog.instances(store, watch, request.service_name, connect=request.connect)
         index = catalog.connect_index(store, index) if request.connect else index
     if not request.connect and not request.service_address and (tags := wanted_tags(request)):
-        rows = yield from selected(rows, lambda row: catalog.has_tags(row.service, tags))
+        rows = yield from filter_in_slices(rows, lambda row: catalog.has_tags(row.service, tags))
     return index, (yield from catalog.on_nodes(store, rows, request.node_meta_filters))
 
 

@@ -35,8 +35,8 @@ from pyconsul_agent.structs.config_kinds import (
     SERVICE_DEFAULTS,
     SERVICE_INTENTIONS,
     ConfigEntry,
-    kind_of,
-    name_of,
+    entry_kind,
+    entry_name,
 )
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryDeleteResponse,
@@ -51,7 +51,7 @@ from pyconsul_agent.structs.config_requests import (
 )
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry, ServiceSplitterConfigEntry
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -86,12 +86,12 @@ class ConfigEntries(StoreService):
         """Return the request's entry after checking that it may be written here. Raises RPCError."""
         if request.entry is None:
             raise RPCError("the request contains no config entry")
-        kind = kind_of(request.entry)
+        kind = entry_kind(request.entry)
         if kind in KINDS and not KINDS[kind].written_by_users:
             raise PermissionDenied("Permission denied: only writeable by controller")
         if kind not in REFERENCE_KINDS:
             self._require_stored(request.entry)
-        _, known = config_entry.get(self._store, WatchSet(), kind, name_of(request.entry))
+        _, known = config_entry.get(self._store, WatchSet(), kind, entry_name(request.entry))
         authorize_replacement(caller.authorizer, request.entry, known)
         if kind == SERVICE_INTENTIONS:
             if not self._connect_enabled():
@@ -139,7 +139,7 @@ class ConfigEntries(StoreService):
         """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
         if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
             problem := self._gate.own_refusal(
-                f"spelling one service name as both {quote(name_of(entry))} and {quote(other)}"
+                f"spelling one service name as both {quote(entry_name(entry))} and {quote(other)}"
             )
         ):
             raise RPCError(problem)
@@ -156,9 +156,9 @@ class ConfigEntries(StoreService):
 
     def _require_stored(self, entry: ConfigEntry) -> None:
         """Raise RPCError for a kind or field that some server in this datacenter cannot store."""
-        from pyconsul_agent.structs.config_effect import needed_row
+        from pyconsul_agent.structs.config_effect import required_feature
 
-        if (needed := needed_row(entry)) and (problem := self._gate.refusal(*needed)):
+        if (needed := required_feature(entry)) and (problem := self._gate.refusal(*needed)):
             raise RPCError(problem)
 
     def _checked(self, given: ConfigEntry) -> ConfigEntry:
@@ -167,7 +167,7 @@ class ConfigEntries(StoreService):
         if isinstance(entry, ServiceResolverConfigEntry):
             # compat: Consul 1.10 accepts any filter, and 1.16 any that parses. An invalid filter then matches nothing.
             _check_subsets(entry)
-        if kind_of(entry) == INLINE_CERTIFICATE:
+        if entry_kind(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.server.ca.key_pair import check_key_pair
 
             check_key_pair(entry.certificate, entry.private_key)
@@ -184,17 +184,17 @@ class ConfigEntries(StoreService):
     def _shown(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
         """Return a stored entry as the caller may see it."""
         shown: Any = self._hashed(entry)
-        if kind_of(entry) == INLINE_CERTIFICATE:
+        if entry_kind(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.acl.certificate_keys import may_read_private_key
 
             kinds = (API_GATEWAY, BOUND_API_GATEWAY)
             gateways = (each for kind in kinds for each in config_entry.by_kind(self._store, watch, kind)[1])
-            if not may_read_private_key(caller.authorizer, name_of(entry), gateways):
+            if not may_read_private_key(caller.authorizer, entry_name(entry), gateways):
                 shown = replace(shown, private_key=HIDDEN)
         return cast(ConfigEntry, shown)
 
     def _stored(self, entry: ConfigEntry) -> bool:
-        _, known = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
+        _, known = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
         if known is None:
             return False
         stored, given = config_entry.without_local_fields(known), config_entry.without_local_fields(entry)
@@ -213,7 +213,7 @@ class ConfigEntries(StoreService):
         if op == DELETE_CAS and (problem := self._gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)
         result = await propose(self._proposer, CommandType.CONFIG_ENTRY, replace(request, entry=entry, op=op))
-        _, left = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
+        _, left = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
         return ConfigEntryDeleteResponse(deleted=result is True or (op == DELETE_CAS and left is None))
 
     @query_handler(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
@@ -236,7 +236,7 @@ class ConfigEntries(StoreService):
         if expression and request.kind != SERVICE_DEFAULTS:
             raise RPCError(f"filtering not supported for config entry kind={request.kind}")
         index, rows = config_entry.by_kind(store, watch, request.kind)
-        kept = whole(filter_rows(expression, ServiceConfigEntry, rows)) or ()
+        kept = run_steps(filter_rows(expression, ServiceConfigEntry, rows)) or ()
         return IndexedConfigEntries(
             index=index, kind=request.kind, entries=tuple(self._shown(row, watch, caller) for row in kept)
         )
@@ -248,7 +248,7 @@ class ConfigEntries(StoreService):
         """List the entries of several kinds, by default those of Consul 1.10. An unknown kind has no entries."""
         wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
-        kept = tuple(self._shown(row, watch, caller) for row in rows if kind_of(row) in wanted)
+        kept = tuple(self._shown(row, watch, caller) for row in rows if entry_kind(row) in wanted)
         if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
             from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 

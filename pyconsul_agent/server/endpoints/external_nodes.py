@@ -15,7 +15,7 @@ from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
-from pyconsul_agent.structs.later_fields import THRESHOLDS, unavailable
+from pyconsul_agent.structs.versioned_fields import THRESHOLDS, unsupported_field_error
 
 Meta = Mapping[str, str] | None
 
@@ -51,7 +51,7 @@ def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, check
                 f'check "{check.check_id or check.name}": the catalog cannot store thresholds; '
                 "set success_before_passing and failures_before_critical in the agents' external_checks"
             )
-        if problem := unavailable(check, gate, ignored=THRESHOLDS):
+        if problem := unsupported_field_error(check, gate, ignored=THRESHOLDS):
             raise RPCError(problem)
 
 

@@ -29,7 +29,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
-from pyconsul_agent.structs.slices import Steps, mapped, selected
+from pyconsul_agent.structs.slices import Steps, filter_in_slices, map_in_slices
 
 HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
     1: lambda status: status != "critical",
@@ -101,10 +101,12 @@ class Health(StoreService):
             raise RPCError(f"unknown HealthFilterType {request.health_filter_type}")
         index, rows = yield from self._instances(store, request, watch)
         if healthy := HEALTH_FILTERS.get(request.health_filter_type):
-            rows = yield from selected(rows, lambda row: all(healthy(check.status) for check in row.checks or ()))
+            rows = yield from filter_in_slices(
+                rows, lambda row: all(healthy(check.status) for check in row.checks or ())
+            )
         if request.merge_central_config:
             index = merged_index(store, index)
-            rows = yield from mapped(
+            rows = yield from map_in_slices(
                 rows, lambda row: replace(row, service=row.service and merge_central_config(store, watch, row.service))
             )
         rows = self._near.sort(request.source, rows, lambda row: row.node.node if row.node else "", caller.authorizer)
@@ -123,7 +125,9 @@ class Health(StoreService):
             if request.connect:
                 index = connect_index(store, index)
             elif tags := wanted_tags(request):
-                rows = yield from selected(rows, lambda row: row.service is not None and has_tags(row.service, tags))
+                rows = yield from filter_in_slices(
+                    rows, lambda row: row.service is not None and has_tags(row.service, tags)
+                )
         if request.node_meta_filters:
-            rows = yield from selected(rows, lambda row: matches_meta(row.node, request.node_meta_filters))
+            rows = yield from filter_in_slices(rows, lambda row: matches_meta(row.node, request.node_meta_filters))
         return index, rows

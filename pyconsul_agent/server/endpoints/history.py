@@ -33,7 +33,7 @@ from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.history import (
     UNKNOWN,
@@ -214,7 +214,7 @@ class History(RPCService):
                 more=more,
                 rest=page.rest,
                 since_index=journal.complete_after,
-                since_time=instant(journal.complete_since_ns),
+                since_time=to_go_time(journal.complete_since_ns),
                 history=history,
                 unattributed=page.selection.unattributed,
                 knows_actors=True,

@@ -28,18 +28,18 @@ from pyconsul_agent.state.intention_rules import ACTIONS, CONSUL, NAMESPACE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import GoTime, instant
+from pyconsul_agent.structs.base import GoTime, to_go_time
 from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, WILDCARD, name_of
+from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, WILDCARD, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention import (
     Intention,
     IntentionMutation,
     ServiceIntentionsConfigEntry,
     SourceIntention,
-    enforced,
-    later_header_field,
+    enforceable_intentions,
+    newer_header_field,
 )
 from pyconsul_agent.structs.intention_requests import (
     IndexedIntentionMatches,
@@ -50,7 +50,7 @@ from pyconsul_agent.structs.intention_requests import (
     IntentionRequest,
 )
 from pyconsul_agent.structs.methods import Where
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.go.gotypes import quote
 
 NOT_FOUND = "Intention not found"
@@ -126,7 +126,7 @@ class Intentions(StoreService):
         self._refuse_disabled()
         index, rows, has_hidden = self._visible(watch, caller.authorizer)
         moved = intention.in_config_entries(store.tables)
-        kept = whole(filter_rows(request.filter, Intention, rows))
+        kept = run_steps(filter_rows(request.filter, Intention, rows))
         return IndexedIntentions(
             index=index,
             intentions=kept or (),
@@ -155,11 +155,11 @@ class Intentions(StoreService):
         index, found = 0, []
         for entry in asked.entries or ():
             index, rows = intention.match(store, watch, entry.name, by_source=asked.type == "source")
-            if not entry.knows_header_fields and any(later_header_field(row.permissions or ()) for row in rows):
+            if not entry.knows_header_fields and any(newer_header_field(row.permissions or ()) for row in rows):
                 from pyconsul_agent.structs.header_patterns import for_earlier_agents
 
                 rows = [for_earlier_agents(row) for row in rows]
-            found.append(tuple(enforced(rows) if entry.partition is None else rows) or None)
+            found.append(tuple(enforceable_intentions(rows) if entry.partition is None else rows) or None)
         return IndexedIntentionMatches(index=index, matches=tuple(found))
 
     @rpc_handler(methods.INTENTION_CHECK)
@@ -172,7 +172,7 @@ class Intentions(StoreService):
         if asked.source_type != CONSUL:
             raise RPCError(f"unsupported SourceType: {quote(asked.source_type)}")
         _, rows = intention.match(self._store, WatchSet(), asked.destination_name, by_source=False)
-        for row in enforced(rows):
+        for row in enforceable_intentions(rows):
             if row.source_name in (WILDCARD, asked.source_name):
                 return IntentionQueryCheckResponse(allowed=row.action == "allow" and not row.permissions)
         return IntentionQueryCheckResponse(allowed=self._default_allow)
@@ -197,7 +197,7 @@ class Intentions(StoreService):
         needs_jwt = any(permission.jwt for permission in row.permissions or ())
         if needs_jwt and (problem := self._gate.refusal("later_entries", "IntentionPermission.JWT")):
             raise RPCError(problem)
-        field = later_header_field(row.permissions or ())
+        field = newer_header_field(row.permissions or ())
         if field and (problem := self._gate.refusal("later_mesh_fields", field)):
             raise RPCError(problem)
         if request.op == "create":
@@ -246,11 +246,11 @@ class Intentions(StoreService):
         names = [] if known is None else [known.destination_name]
         if row.destination_name or not row.id:
             _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
-            names += [row.destination_name] if entry is None else [row.destination_name, name_of(entry)]
+            names += [row.destination_name] if entry is None else [row.destination_name, entry_name(entry)]
         require_allowed(all(map(caller.authorizer.intention_write, names)))
 
     def _now(self) -> GoTime:
-        return instant(self._wall_ns())
+        return to_go_time(self._wall_ns())
 
     def _creation(self, row: Intention) -> IntentionMutation:
         if row.id:

@@ -17,7 +17,7 @@ from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.base import duration, instant
+from pyconsul_agent.structs.base import duration, to_go_time
 from pyconsul_agent.structs.key_expiry import (
     EXPIRE_AFTER_MAX,
     EXPIRE_AFTER_MIN,
@@ -29,7 +29,7 @@ from pyconsul_agent.structs.key_expiry import (
 )
 from pyconsul_agent.structs.methods import KVS_APPLY_EXPIRING, KVS_EXPIRIES
 from pyconsul_agent.structs.requests import KVSRequest
-from pyconsul_agent.structs.slices import LARGE, in_slices
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, in_slices
 
 
 class ExpiringKeys(RPCService):
@@ -75,13 +75,13 @@ class ExpiringKeys(RPCService):
             for key in keys:
                 if key in timers.rows and may_see(key):
                     remaining = duration(timers.remaining_s(key, now))
-                    at = instant(wall_ns + remaining)
+                    at = to_go_time(wall_ns + remaining)
                     found.append(
                         KeyExpiry(key=key, expire_after=timers.rows[key].after, remaining=remaining, expires_at=at)
                     )
             return found
 
         keys = sorted(key for key in timers.rows if key.startswith(request.key)) if request.recurse else [request.key]
-        found = await run_paced(in_slices(keys, describe, LARGE))
+        found = await run_paced(in_slices(keys, describe, LARGE_ROW_COUNT))
         index = self._store.index(kv.KVS, kv.TOMBSTONES)
         return self._blocking.finish(IndexedKeyExpiries(index=index, expiries=tuple(found) or None))

@@ -33,7 +33,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import Empty
-from pyconsul_agent.structs.orders import (
+from pyconsul_agent.structs.node_operations import (
     BY_AGENT,
     BY_CATALOG,
     DEREGISTER,

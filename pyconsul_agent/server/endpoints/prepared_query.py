@@ -27,7 +27,7 @@ from pyconsul_agent.state.schema import is_template
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.prepared_query import (
@@ -49,7 +49,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
 )
 from pyconsul_agent.structs.service_rules import meta_problem
-from pyconsul_agent.structs.slices import Steps, selected
+from pyconsul_agent.structs.slices import Steps, filter_in_slices
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 AGENT = "_agent"
@@ -276,7 +276,7 @@ class PreparedQueries(StoreService):
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedCheckServiceNodes]:
             _, rows = yield from health.service_nodes_in_steps(store, watch, found.service.service, connect=connect)
-            rows = yield from selected(rows, lambda row: is_wanted(row, found.service))
+            rows = yield from filter_in_slices(rows, lambda row: is_wanted(row, found.service))
             return IndexedCheckServiceNodes(nodes=tuple(rows))
 
         read = on_frozen_view(self._store, rights, query, peer=peer)(WatchSet())
@@ -335,7 +335,7 @@ class PreparedQueries(StoreService):
                     break
                 continue
             datacenter = target.datacenter
-            asked = converted(request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found)
+            asked = convert_struct(request, PreparedQueryExecuteRemoteRequest, datacenter=datacenter, query=found)
             try:
                 reply = await self._remote(methods.PREPARED_QUERY_EXECUTE_REMOTE, asked)
             except RPCError as error:

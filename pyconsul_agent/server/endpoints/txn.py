@@ -33,9 +33,9 @@ from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
 from pyconsul_agent.structs.txn import TxnError, TxnOp, peer_of_op
+from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
 
 ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)
@@ -207,7 +207,7 @@ class Txn(RPCService):
             raise RPCError(IMPORTS_ARE_READ_ONLY)
         if op.check is not None and op.check.verb in ("set", "cas"):
             check_storable(self._store, self._gate, op.check.check.node, None, (op.check.check,))
-        op = as_presented(op, self._gate)
+        op = drop_unsupported_fields(op, self._gate)
         if read and _writes(op):
             raise RPCError("cannot write in a read-only transaction")  # otherwise the write would appear to succeed
         if op.node is not None and op.node.verb != "get":

@@ -21,7 +21,7 @@ from pyconsul_agent.structs.acl_commands import (
     ACLTokenBatchSetRequest,
     ACLTokenBootstrapRequest,
 )
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.enrollment import HTTPS, Machine, Trust
 
@@ -66,7 +66,7 @@ class EnrollmentTokens:
             await propose(self._proposer, CommandType.ACL_TOKEN_SET, batch)
 
     def _complete(self, token: ACLToken) -> ACLToken:
-        token = replace(token, accessor_id=_accessor(token.secret_id), create_time=instant(self._wall_ns()))
+        token = replace(token, accessor_id=_accessor(token.secret_id), create_time=to_go_time(self._wall_ns()))
         return replace(token, hash=acl.token_hash(token))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_agent.record import fields
-from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, kind_of, name_of
+from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson
@@ -48,7 +48,7 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
     """
     found: list[bytes] = []
     skipped = _NEVER
-    if kind_of(new or old) == "service-intentions":
+    if entry_kind(new or old) == "service-intentions":
         skipped |= {"Sources"}
         was, now = _sources(old), _sources(new)
         differing = [name for name in sorted(was | now) if _meaning(was.get(name)) != _meaning(now.get(name))]
@@ -60,12 +60,12 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
 
 def config_names(entry: Any) -> tuple[str, str, str]:
     """Return the type, name and ID of a config entry."""
-    return kind_of(entry), name_of(entry), ""
+    return entry_kind(entry), entry_name(entry), ""
 
 
 def config_body(entry: Any) -> bytes | None:
     """Encode an entry for the journal. Returns None for the kind that contains a private key."""
-    return None if kind_of(entry) == INLINE_CERTIFICATE else msgpack.encode(ConfigEntryResponse(entry=entry))
+    return None if entry_kind(entry) == INLINE_CERTIFICATE else msgpack.encode(ConfigEntryResponse(entry=entry))
 
 
 def acl_names(table: str, row: Any) -> tuple[str, str, str]:

@@ -22,8 +22,8 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLToken
 from pyconsul_agent.structs.acl_builtin import (
     ANONYMOUS_ID,
-    LATER_MANAGEMENT_POLICY,
     MANAGEMENT_POLICY,
+    NEWER_MANAGEMENT_POLICY,
     READ_ONLY_POLICY,
     covers,
 )
@@ -33,7 +33,7 @@ from pyconsul_agent.structs.acl_commands import (
     ACLTokenBatchSetRequest,
     ACLTokenBootstrapRequest,
 )
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.version import Presented, of_release
 
@@ -83,7 +83,7 @@ class ACLDuties:
         """Write the built-in policy and tokens where they are missing. Raises RPCError."""
         if self._is_primary:
             later = self._presented.read_only_policy
-            for builtin in (LATER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if later else (MANAGEMENT_POLICY,):
+            for builtin in (NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if later else (MANAGEMENT_POLICY,):
                 await self._establish_policy(builtin)
             await self._establish_management()
             await self._establish_anonymous()
@@ -118,7 +118,7 @@ class ACLDuties:
             self._log.info("Created ACL anonymous token")
 
     def _fresh(self, token: ACLToken) -> ACLToken:
-        token = replace(token, accessor_id=token.accessor_id or self._uuid(), create_time=instant(self._wall_ns()))
+        token = replace(token, accessor_id=token.accessor_id or self._uuid(), create_time=to_go_time(self._wall_ns()))
         return replace(token, hash=acl.token_hash(token))
 
     async def _set(self, tokens: Sequence[ACLToken], *, compare: bool = False) -> None:

@@ -11,9 +11,9 @@ from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.api_gateway import Write, pending_writes
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.config_kinds import kind_of
+from pyconsul_agent.structs.config_kinds import entry_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.xds.api_routes import rule_problems
 
@@ -31,8 +31,8 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
         request = ConfigEntryRequest(op=write.op, datacenter=datacenter, entry=write.entry)
         await propose(proposer, CommandType.CONFIG_ENTRY, request)
 
-    writes = await run_paced(pending_writes(store.tables, instant(clock.wall_ns()), rule_problems))
-    for _, group in groupby(writes, key=lambda write: kind_of(write.entry)):
+    writes = await run_paced(pending_writes(store.tables, to_go_time(clock.wall_ns()), rule_problems))
+    for _, group in groupby(writes, key=lambda write: entry_kind(write.entry)):
         of_kind = list(group)
         for start in range(0, len(of_kind), BATCH_MAX):
             results = await asyncio.gather(*map(apply, of_kind[start : start + BATCH_MAX]), return_exceptions=True)

@@ -15,7 +15,7 @@ from pyconsul_agent.state.intention import in_config_entries
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry, kind_of, name_of
+from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry, entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 
 
@@ -39,7 +39,7 @@ async def establish_entries(
     RPCError if leadership is lost.
     """
     for entry in entries:
-        kind, name = kind_of(entry), name_of(entry)
+        kind, name = entry_kind(entry), entry_name(entry)
         words = f'"{kind}" / "{name}"'
         if kind == SERVICE_INTENTIONS and not connect_enabled:
             reason = "Connect must be enabled to bootstrap intentions"

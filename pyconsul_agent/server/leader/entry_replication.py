@@ -32,8 +32,8 @@ from pyconsul_agent.structs.config_kinds import (
     REFERENCE_KINDS,
     SERVICE_INTENTIONS,
     ConfigEntry,
-    kind_of,
-    name_of,
+    entry_kind,
+    entry_name,
 )
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryListAllRequest,
@@ -99,7 +99,9 @@ class EntryReplication:
         there = config_order.by_key(self._storable(each for each in reply.entries or () if each is not None))
 
         def here() -> config_order.Entries:
-            return config_order.by_key(row for row in self._store.tables.config_entries.scan() if kind_of(row) in kinds)
+            return config_order.by_key(
+                row for row in self._store.tables.config_entries.scan() if entry_kind(row) in kinds
+            )
 
         if await self._apply_all(config_order.differences(here(), there)):
             # Commit in one batch, so that no reader sees an intermediate step.
@@ -128,27 +130,27 @@ class EntryReplication:
 
         An intention that would become more permissive on an older server is changed to deny.
         """
-        from pyconsul_agent.structs.config_effect import later_part, needed_row
+        from pyconsul_agent.structs.config_effect import first_newer_part, required_feature
         from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
         kept, told, self._refused = [], self._refused, set()
         lacks_mesh_fields = self._gate.lacking_server("later_mesh_fields", "")
         for given in entries:
             entry = entry_for_earlier_agents(given) if lacks_mesh_fields else given
-            problem = (part := later_part(entry)) and self._gate.refusal("later_entries", part)
-            if not problem and (needed := needed_row(entry)) and needed[0] != "later_entries":
+            problem = (part := first_newer_part(entry)) and self._gate.refusal("later_entries", part)
+            if not problem and (needed := required_feature(entry)) and needed[0] != "later_entries":
                 problem = self._gate.lacking_server(*needed)
             if getattr(entry, "private_key", None) == HIDDEN:
                 problem = "the replication token needs mesh:write or acl:write to read the private key"
             if not problem:
                 kept.append(entry)
                 continue
-            self._refused.add(line := f"{kind_of(entry)}/{name_of(entry)}: {problem}")
+            self._refused.add(line := f"{entry_kind(entry)}/{entry_name(entry)}: {problem}")
             if line not in told:
                 self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):
                 kept.append(as_enforced(entry))
-            elif old := config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))[1]:
+            elif old := config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))[1]:
                 kept.append(old)
         return kept
 

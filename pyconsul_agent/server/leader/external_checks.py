@@ -23,9 +23,9 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import ExternalCheck
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.later_fields import unavailable
 from pyconsul_agent.structs.requests import TxnRequest
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp
+from pyconsul_agent.structs.versioned_fields import unsupported_field_error
 from pyconsul_agent.wire.external_checks import NOT_RUN, REPORTS, is_external
 
 T = TypeVar("T")
@@ -80,7 +80,7 @@ class UnattendedChecks:
             output = NOT_RUN + check.reason
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue
-            if not unavailable(row, self._gate, ignored=()):  # else the write would strip the definition
+            if not unsupported_field_error(row, self._gate, ignored=()):  # else the write would strip the definition
                 self._log.warn(
                     "an external check has no agent to run it", node=row.node, check=row.check_id, reason=check.reason
                 )

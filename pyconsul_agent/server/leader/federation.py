@@ -30,12 +30,12 @@ from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import equal_but_for_indexes, instant
+from pyconsul_agent.structs.base import equal_ignoring_indexes, to_go_time
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 
 MESH_GATEWAY = "mesh-gateway"
 FEATURE = "fs"
@@ -104,7 +104,7 @@ class Federation:
             # Watch the kind's index, which reflects every change. Watching the tables would wake us for any
             # registration.
             watch.row(INDEX_TABLE, name.encode())
-            catalog, rows = whole(health.service_dump(self._store, WatchSet(), MESH_GATEWAY))
+            catalog, rows = run_steps(health.service_dump(self._store, WatchSet(), MESH_GATEWAY))
             found[:] = [(state, tuple(rows) or None)]
             return QueryMeta(index=max(stored, catalog))
 
@@ -117,7 +117,7 @@ class Federation:
 
     async def _write(self, gateways: tuple[CheckServiceNode, ...] | None) -> None:
         state = FederationState(
-            datacenter=self._datacenters.own, mesh_gateways=gateways, updated_at=instant(self._clock.wall_ns())
+            datacenter=self._datacenters.own, mesh_gateways=gateways, updated_at=to_go_time(self._clock.wall_ns())
         )
         if self._datacenters.own == self._datacenters.primary:
             await self._apply(UPSERT, state)
@@ -210,8 +210,8 @@ def _same(one: CheckServiceNode, other: CheckServiceNode) -> bool:
         return False
     mine, theirs = one.checks or (), other.checks or ()
     return (
-        equal_but_for_indexes(one.node, other.node)
-        and equal_but_for_indexes(one.service, other.service)
+        equal_ignoring_indexes(one.node, other.node)
+        and equal_ignoring_indexes(one.service, other.service)
         and len(mine) == len(theirs)
         and all(same_check(left, right) for left, right in zip(mine, theirs, strict=True))
     )

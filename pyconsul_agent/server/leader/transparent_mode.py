@@ -17,7 +17,7 @@ from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.requests import TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
@@ -113,4 +113,4 @@ class TransparentMode:
                 if isinstance(error.__cause__, RaftError):
                     raise
                 message = "A service has no virtual IP, because its config entry is no longer valid"
-                self._log.warn(message, service=name_of(entry), kind=kind_of(entry), error=str(error))
+                self._log.warn(message, service=entry_name(entry), kind=entry_kind(entry), error=str(error))

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, best_address
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND, SIDECAR_SUFFIX
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.peering import exported_server_name
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 
@@ -81,7 +81,7 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) ->
 
 def _exported_chain(store: Store, watch: WatchSet, own: Identity) -> CompiledDiscoveryChain | None:
     has_chain = any(config_entry.get(store, watch, kind, own.name)[1] is not None for kind in CHAIN_KINDS)
-    if not has_chain and not whole(catalog.instances(store, watch, own.name, connect=True))[1]:
+    if not has_chain and not run_steps(catalog.instances(store, watch, own.name, connect=True))[1]:
         return None
     return mesh_exports.local_chain(store, watch, own.name, own.datacenter)
 

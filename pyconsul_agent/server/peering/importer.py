@@ -25,10 +25,10 @@ from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.later_fields import as_presented
 from pyconsul_agent.structs.peering import SIDECAR_SUFFIX, Peering
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields
 from pyconsul_agent.wire.peering import BUNDLE, NAMES, SERVICE, SERVICE_LIST, TRUST_BUNDLE
 from pyconsul_agent.wire.protobuf import BYTES, fields_of
 from pyconsul_agent.wire.subscribe import INSTANCE
@@ -211,7 +211,7 @@ class Importer:
 
     async def _propose(self, command: Command) -> None:
         if isinstance(command, RegisterRequest):
-            await propose(self._raft, CommandType.REGISTER, as_presented(command, self._gate))
+            await propose(self._raft, CommandType.REGISTER, drop_unsupported_fields(command, self._gate))
         else:
             await propose(self._raft, CommandType.DEREGISTER, command)
 

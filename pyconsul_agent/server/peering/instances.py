@@ -12,7 +12,7 @@ from pyconsul_agent.state.keys import peer_key
 from pyconsul_agent.state.registration import stored_form
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.virtual_ip import lacks_address
-from pyconsul_agent.structs.base import converted, equal_but_for_indexes
+from pyconsul_agent.structs.base import convert_struct, equal_ignoring_indexes
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService, ServiceAddress, ServiceConnect
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
@@ -132,8 +132,8 @@ def _store(tables: Tables, node: Node, service: NodeService, check: HealthCheck 
     is_unchanged = (
         old_node is not None
         and old_row is not None
-        and equal_but_for_indexes(old_node, node)
-        and equal_but_for_indexes(_without_virtual_ip(old_row.service), service)
+        and equal_ignoring_indexes(old_node, node)
+        and equal_ignoring_indexes(_without_virtual_ip(old_row.service), service)
         and (check is None or (old_check is not None and old_check.status == check.status))
     )
     if not is_unchanged:  # in one command, so that the instance never appears without its check
@@ -143,7 +143,7 @@ def _store(tables: Tables, node: Node, service: NodeService, check: HealthCheck 
 
 
 def _registration(node: Node) -> RegisterRequest:
-    return converted(node, RegisterRequest, node_meta=node.meta, create_index=0, modify_index=0)
+    return convert_struct(node, RegisterRequest, node_meta=node.meta, create_index=0, modify_index=0)
 
 
 def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthCheck] | None) -> HealthCheck | None:

@@ -28,7 +28,7 @@ from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.keys import peer_key
 from pyconsul_agent.state.peer_catalog import has_imports
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.peering import Farewell, Peering, PeeringState
+from pyconsul_agent.structs.peering import Peering, PeeringState, PendingTermination
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, Open, Signal, StreamMessage
 
@@ -249,7 +249,7 @@ class PeeringStreams:
             await self._rows.delete_token_expiry(peering.id)
             await self._rows.delete(peering.name)
 
-    async def _say_farewell(self, farewell: Farewell) -> None:
+    async def _say_farewell(self, farewell: PendingTermination) -> None:
         """Dial the peer to report a deletion that happened while no stream was open."""
         peering, failures = farewell.peering, 0
         while not await self._has_told(farewell):
@@ -257,7 +257,7 @@ class PeeringStreams:
             failures += 1
         await self._rows.delete_pending_termination(peering.id)
 
-    async def _has_told(self, farewell: Farewell) -> bool:
+    async def _has_told(self, farewell: PendingTermination) -> bool:
         for address in farewell.peering.dial_addresses:
             try:
                 async with self._open_stream(farewell.peering, address, farewell.secret) as (call, _):

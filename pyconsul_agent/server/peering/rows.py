@@ -19,7 +19,7 @@ from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.peering import Farewell, Peering, TokenExpiry, TrustBundle
+from pyconsul_agent.structs.peering import Peering, PendingTermination, TokenExpiry, TrustBundle
 from pyconsul_agent.wire.peering import PEERING, TRUST_BUNDLE
 from pyconsul_agent.wire.protobuf import bytes_field
 
@@ -125,11 +125,11 @@ class PeeringRows:
         if PEERING_TOKEN_EXPIRIES.entry(self._store.tables, peering_id):
             await PEERING_TOKEN_EXPIRIES.delete(self._proposer, peering_id)
 
-    def pending_terminations(self) -> list[Farewell]:
+    def pending_terminations(self) -> list[PendingTermination]:
         """Return the deleted peerings whose peers may not know of the deletion."""
         return DELETED_PEERINGS.values(self._store.tables)
 
-    async def put_pending_termination(self, farewell: Farewell) -> None:
+    async def put_pending_termination(self, farewell: PendingTermination) -> None:
         """Remember a deleted peering."""
         slim = replace(farewell, peering=replace(farewell.peering, meta=None))
         await DELETED_PEERINGS.put(self._proposer, slim, farewell.peering.id)

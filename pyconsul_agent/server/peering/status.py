@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.structs.base import GoTime, instant
+from pyconsul_agent.structs.base import GoTime, to_go_time
 from pyconsul_agent.structs.peering import StreamStatus
 
 CAUSE_CHARACTERS_MAX = 500
@@ -110,7 +110,7 @@ class LinkStatus:
         )
 
     def _now(self) -> GoTime:
-        return instant(self._clock.wall_ns())
+        return to_go_time(self._clock.wall_ns())
 
 
 def one_line(text: str) -> str:

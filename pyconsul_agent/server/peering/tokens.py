@@ -20,16 +20,16 @@ from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.dialer import DialFailed, exchange_secret
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secret_step
-from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.peering import (
     TOKEN_REFUSED,
     ExchangeOutcome,
     ExchangeRequest,
-    Farewell,
     Peering,
     PeeringRequest,
     PeeringState,
     PeeringToken,
+    PendingTermination,
     RemoteInfo,
 )
 from pyconsul_agent.structs.service_rules import meta_problem
@@ -183,7 +183,7 @@ class Tokens:
         try:
             return await self._exchange_at_any(peering, secret, gateways, is_new=True)
         except RPCError:
-            now = instant(self._core.env.clock.wall_ns())
+            now = to_go_time(self._core.env.clock.wall_ns())
             await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
             await self._rows.delete(peering.name)
             raise
@@ -231,8 +231,10 @@ class Tokens:
         secrets = self._rows.secrets(peering.id)
         if not peering.has_ended and (secret := secrets.active or secrets.pending):
             until_s = core.agreed_time.estimate_s() + TERMINATION_TTL_S
-            await self._rows.put_pending_termination(Farewell(peering=peering, secret=secret, until_s=until_s))
-        now = instant(core.env.clock.wall_ns())
+            await self._rows.put_pending_termination(
+                PendingTermination(peering=peering, secret=secret, until_s=until_s)
+            )
+        now = to_go_time(core.env.clock.wall_ns())
         await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
         self._log.info("deleting a peering", peer=peering.name)
 

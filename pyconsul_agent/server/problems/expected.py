@@ -34,6 +34,7 @@ from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from pyconsul_agent.structs.notifications import (
     CRASH_LOOP,
     SERVICES_LISTED_MAX,
@@ -43,7 +44,6 @@ from pyconsul_agent.structs.notifications import (
     MissingService,
     RevivedServices,
 )
-from pyconsul_agent.structs.orders import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 
 if TYPE_CHECKING:
     from pyconsul_agent.structs.enrollment import Machine

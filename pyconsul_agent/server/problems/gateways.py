@@ -11,7 +11,7 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.server.problems.catalog import Detection, truncate_lines
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.schema import Tables
-from pyconsul_agent.structs.api_gateway_rules import services_of
+from pyconsul_agent.structs.api_gateway_rules import route_services
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayConfigEntry,
@@ -41,7 +41,7 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
     for route in (route for kind in ROUTE_KINDS for route in _entries(tables, kind)):
         if unmet := _unmet_conditions(route):
             is_unused = all(condition.reason == "GatewayNotFound" for condition in unmet)
-            services = tuple(sorted({service.name for service in services_of(route)}))
+            services = tuple(sorted({service.name for service in route_services(route)}))
             problem = _refused(route, f"Route {route.name}", WARNING if is_unused else CRITICAL, unmet, services)
             is_valid = all(condition.type == "Bound" for condition in unmet)
             gateway_name = unmet[0].resource.name if is_valid and unmet[0].resource else ""

@@ -14,7 +14,7 @@ from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.catalog import NodeService
-from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import KVSRequest, RegisterRequest, TxnRequest
@@ -158,7 +158,7 @@ def _transaction(tables: Tables, request: TxnRequest) -> Growth:
 
 def _config_entry(tables: Tables, request: Any) -> Growth:
     entry = request.entry
-    if entry is not None and tables.config_entries.get(entry_key(kind_of(entry), name_of(entry))) is None:
+    if entry is not None and tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry))) is None:
         yield from _new_row(tables.config_entries, entry)
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.server.quota.growth import ROW_BYTES, SMALL_TABLE_ROWS
 from pyconsul_agent.state.schema import Tables
-from pyconsul_agent.structs.slices import SLICE, Steps
+from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 
 PREFIX_SEGMENTS = 2
 PREFIX_CHARACTERS_MAX = 40
@@ -42,7 +42,7 @@ class Usage:
         sizes: Counter[str] = Counter()
         for count, entry in enumerate(list(tables.kvs.rows.values()), 1):
             sizes[prefix_of(entry.key)] += len(entry.key) + len(entry.value or b"") + ROW_BYTES
-            if count % SLICE == 0:
+            if count % SLICE_ROWS == 0:
                 yield
         parts = [
             f"{prefix or 'top-level keys'} ({size_text(size)}{self._writer(True, prefix)})"

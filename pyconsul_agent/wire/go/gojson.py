@@ -22,9 +22,9 @@ from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import fields, is_record, replace
-from pyconsul_agent.structs.base import Duration, Float32, GoTime, written_if
+from pyconsul_agent.structs.base import Duration, Float32, GoTime, write_condition
 from pyconsul_agent.structs.health import HealthCheckDefinition
-from pyconsul_agent.structs.slices import LARGE, SLICE, HoldsRows, batches, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows, batches, count_rows
 from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, hints_of
 from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.go.gotypes import format_duration
@@ -65,7 +65,7 @@ def pieces(value: Any, *, pretty: bool = False, each: Render | None = None) -> I
 
 
 def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
-    if each is None and (type(value) is Rendered or rows_in(value) <= LARGE):
+    if each is None and (type(value) is Rendered or count_rows(value) <= LARGE_ROW_COUNT):
         yield dump(render(value))
     elif isinstance(value, list | tuple):
         yield b"["
@@ -88,9 +88,9 @@ def _object_pieces(value: Any) -> Iterator[bytes]:
         value = Ordered(render(replace(holder, **{each.name: (0,) for each in large})))
         value.update({each.metadata.get("json", each.metadata["wire"]): getattr(holder, each.name) for each in large})
     keys = list(value) if type(value) is Ordered else sorted(value, key=_sort_key)
-    if len(keys) > LARGE:
-        for at in range(0, len(keys), SLICE):
-            part = {_utf8(key): render(value[key]) for key in keys[at : at + SLICE]}
+    if len(keys) > LARGE_ROW_COUNT:
+        for at in range(0, len(keys), SLICE_ROWS):
+            part = {_utf8(key): render(value[key]) for key in keys[at : at + SLICE_ROWS]}
             yield (b"," if at else b"{") + dump(part)[1:-1]
     else:
         for at, key in enumerate(keys):
@@ -293,7 +293,7 @@ def _struct_renderer(kind: Any) -> Render:
             shown = f"None if {item} is None else {item}.decode() if {item}.isascii() else as_key({item})"
         else:
             shown = f"None if {item} is None else by_type[type({item})]({item})"
-        condition = written_if(field, hint, "json_omit")
+        condition = write_condition(field, hint, "json_omit")
         if is_record(hint):
             names[f"empty_{field.name}"] = hint()
             if condition:

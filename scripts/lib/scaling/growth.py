@@ -20,7 +20,7 @@ from pyconsul_agent.sim.world import World
 from pyconsul_agent.state import health, registration
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.requests import IndexedHealthChecks, QueryOptions, RegisterRequest
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.structs.subscribe import Topic
 from scripts.lib.scaling.work import FACTOR, Growth, Lines, instance
 
@@ -81,7 +81,7 @@ async def watchers(state: State, size: int) -> Costs:
     reads = (
         health.service_nodes,
         partial(health.service_nodes, connect=True),
-        lambda *given: whole(health.service_checks(*given)),
+        lambda *given: run_steps(health.service_checks(*given)),
     )
     for name, proxy in itertools.product(("web", "other"), (False, True)):
         state.register(instance("n0", name, proxy=proxy))

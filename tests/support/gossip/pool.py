@@ -58,7 +58,7 @@ class PoolAgent(MutableRecord, eq=False):
 
     def statuses(self) -> dict[str, str]:
         """Return the member statuses that `consul members` would show on this agent."""
-        return {member.name: member.status.word for member in self.serf.members()}
+        return {member.name: member.status.label for member in self.serf.members()}
 
     @property
     def present(self) -> bool:
@@ -433,7 +433,7 @@ class PoolWorld:
             for other in living:
                 member = agent.serf.member(other.name)
                 if member is None or member.status is not MemberStatus.ALIVE:
-                    found.append(f"{agent.name} holds {other.name} for {member.status.word if member else 'unknown'}")
+                    found.append(f"{agent.name} holds {other.name} for {member.status.label if member else 'unknown'}")
                 elif (member.address, member.port) != other.address:
                     found.append(f"{agent.name} thinks {other.name} is at {member.address}")
         return found
@@ -457,7 +457,7 @@ class PoolWorld:
     def zombies(self) -> list[str]:
         """List the cases where a running agent still considers a stopped agent alive."""
         return [
-            f"{agent.name} holds {name} for {member.status.word}"
+            f"{agent.name} holds {name} for {member.status.label}"
             for agent in self.living()
             for name, gone in self.agents.items()
             if not gone.running

@@ -358,7 +358,7 @@ class GossipScript:
         clocks = " ".join(f"{kind}={stats[f'{kind}_time']}" for kind in ("member", "event", "query"))
         self._say(f"{name}: {clocks}")
         for item in serf.members():
-            self._say(f"  {item.name} {item.status.word} {item.address}")
+            self._say(f"  {item.name} {item.status.label} {item.address}")
 
     def local_state(self, name: str) -> None:
         """Print the state that the member would send in a push/pull."""
@@ -408,7 +408,7 @@ class GossipScript:
             case SendUser(to, data):
                 member.swim.send_user(to, data)
             case MemberEvent(kind, about):
-                self._say(f"{member.name} ! {kind.value} {about.name} ({about.status.word})")
+                self._say(f"{member.name} ! {kind.value} {about.name} ({about.status.label})")
             case UserEvent(ltime, name, payload):
                 self._say(f"{member.name} ! event {name} ltime={ltime} {payload.decode()}".rstrip())
             case QueryReceived(ltime, number, name, payload):

@@ -22,7 +22,7 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
-from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, runs_code, type_of
+from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, check_type_name, runs_code
 from tests.support.checks import WebServer, outcome, tools_of
 from tests.support.loops import run_async, run_sim
 from tests.support.waiting import wait_for
@@ -54,7 +54,7 @@ class Names:
     ],
 )
 def test_types_of_our_own(check, kind, problem):
-    assert (type_of(check), check_problem(check)) == (kind, problem)
+    assert (check_type_name(check), check_problem(check)) == (kind, problem)
 
 
 def test_every_kind_that_repeats_has_its_probe():

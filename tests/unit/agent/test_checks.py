@@ -8,7 +8,7 @@ from pyconsul_agent.agent.checks.definition import checks_with_ids
 from pyconsul_agent.agent.checks.runners import TTLTimer, alias_result
 from pyconsul_agent.agent.checks.status import Thresholds
 from pyconsul_agent.structs.base import duration
-from pyconsul_agent.structs.checks import CheckType, check_problem, type_of
+from pyconsul_agent.structs.checks import CheckType, check_problem, check_type_name
 from pyconsul_agent.structs.health import HealthCheck
 from tests.support.loops import run_sim
 
@@ -35,9 +35,9 @@ def test_what_may_run(check, problem):
 
 
 def test_types_have_their_order():
-    assert type_of(CheckType(grpc="x", http="y")) == "grpc"
-    assert type_of(CheckType(http="y", ttl=TEN)) == "http"
-    assert type_of(CheckType(docker_container_id="d", script_args=("a",))) == "docker"
+    assert check_type_name(CheckType(grpc="x", http="y")) == "grpc"
+    assert check_type_name(CheckType(http="y", ttl=TEN)) == "http"
+    assert check_type_name(CheckType(docker_container_id="d", script_args=("a",))) == "docker"
 
 
 def test_ids_of_a_services_checks():

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceAddress, Upstream, Weights
 from pyconsul_agent.structs.checks import CheckType
-from pyconsul_agent.structs.service_rules import checks_of, faults
+from pyconsul_agent.structs.service_rules import definition_checks, definition_faults
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
 
@@ -60,7 +60,7 @@ def test_keys_match_in_any_letter_case_and_keys_of_users_stay_as_they_are():
         {"Name": "web", "PORT": 80, "Check": {"HTTP": "http://h", "Interval": "10s"}, "Meta": {"build_Id": "7"}}
     )
     assert (found.name, found.port, found.meta) == ("web", 80, {"build_Id": "7"})
-    assert checks_of(found) == (CheckType(http="http://h", interval=duration(10)),)
+    assert definition_checks(found) == (CheckType(http="http://h", interval=duration(10)),)
 
 
 def test_old_spellings_of_checks_are_known():
@@ -74,7 +74,7 @@ def test_old_spellings_of_checks_are_known():
 def test_a_services_check_may_name_a_service_and_a_token_which_mean_nothing():
     for key in ("service_id", "ServiceID", "serviceid", "token"):
         found = service({"name": "web", "check": {"ttl": "10s", key: "x"}})
-        assert checks_of(found) == (CheckType(ttl=duration(10)),)
+        assert definition_checks(found) == (CheckType(ttl=duration(10)),)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_types_are_strict(block, text):
 
 def test_null_is_what_is_not_given():
     found = service({"name": "web", "check": None, "checks": None, "meta": {"owner": None}, "tags": ["a", None]})
-    assert (checks_of(found), found.meta, found.tags) == ((), {"owner": ""}, ("a", ""))
+    assert (definition_checks(found), found.meta, found.tags) == ((), {"owner": ""}, ("a", ""))
     options = configured('{"service": null, "check": null, "services": null}')
     assert (options.services, options.checks) == ((), ())
 
@@ -166,7 +166,7 @@ def test_blocks_of_hcl_are_objects():
     assert (first.mesh_gateway.mode, second.config) == ("local", {"limits": {"max": 3}})
     assert (found.meta, found.weights.passing) == ({"zone": "a"}, 2)
     assert found.tagged_addresses == {"lan": ServiceAddress(address="10.0.0.1", port=80)}
-    assert [check.ttl for check in checks_of(found)] == [duration(10), duration(20)]
+    assert [check.ttl for check in definition_checks(found)] == [duration(10), duration(20)]
 
 
 def test_settings_of_proxies_are_unpacked_as_deep_as_blocks_go():
@@ -241,7 +241,7 @@ def test_what_depends_on_flags_or_on_the_agents_data_is_a_warning():
 def test_a_script_is_run_by_the_shell_where_scripts_are_allowed():
     block = {"name": "web", "check": {"script": "curl x | grep ok", "interval": "10s"}}
     options = configured({"service": block}, enable_local_script_checks=True)
-    assert checks_of(options.services[0])[0].script_args == ("/bin/sh", "-c", "curl x | grep ok")
+    assert definition_checks(options.services[0])[0].script_args == ("/bin/sh", "-c", "curl x | grep ok")
     assert '"service.check.script" is deprecated, use "args"' in options.warnings
     assert "invalid config key service.check.script" in refusal({"service": block})
 
@@ -260,4 +260,4 @@ def test_an_upstream_in_a_file_is_an_upstream():
         }
     )
     assert found.proxy.upstreams == (Upstream(destination_name="db", local_bind_port=5, local_bind_socket_mode="0600"),)
-    assert list(faults(found)) == []
+    assert list(definition_faults(found)) == []

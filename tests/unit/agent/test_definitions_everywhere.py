@@ -20,7 +20,7 @@ from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import request
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.catalog import ServiceDefinition
-from pyconsul_agent.structs.service_rules import checks_of, service_of
+from pyconsul_agent.structs.service_rules import definition_checks, to_node_service
 from pyconsul_agent.telemetry.logging import LogStream
 from pyconsul_agent.wire.go.gojson_reader import decode
 
@@ -281,7 +281,7 @@ def registered(files, monkeypatch):
 
 def meaning(definition):
     """What a definition registers."""
-    return service_of(definition), checks_of(definition)
+    return to_node_service(definition), definition_checks(definition)
 
 
 @pytest.mark.heavy

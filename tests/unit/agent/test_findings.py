@@ -12,7 +12,7 @@ from pyconsul_agent.agent.findings.ledger import TEXT_MAX, FindingTracker
 from pyconsul_agent.runtime.gossip.reports import REPORT_BYTES_MAX, REPORT_TYPE, Reports
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.observations import (
-    JudgedServer,
+    EvaluatedServer,
     Lifetime,
     Observations,
     Peer,
@@ -43,7 +43,7 @@ def heard(name, ahead_s=0.0, *faults, leads=False):
     return Peer(name=name, is_server=True, report=Report(leads=leads, faults=faults), clock_ahead_s=ahead_s)
 
 
-A, B, C = (JudgedServer(name, True) for name in "abc")
+A, B, C = (EvaluatedServer(name, True) for name in "abc")
 GONE = Peer(name="d", is_server=True, status=MemberStatus.LEFT)
 NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
 
@@ -55,7 +55,7 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         (leading(A, expected_servers=1), ""),
         ({**leading(A, B, C, expected_servers=3), "peers": (GONE,)}, ""),
         ({**leading(A, B, C, expected_servers=5), "peers": (GONE,)}, "warning server-missing d"),
-        (leading(A, B, JudgedServer("c", False)), "warning no-failure-tolerance "),
+        (leading(A, B, EvaluatedServer("c", False)), "warning no-failure-tolerance "),
         (leading(), "unknown not-observed a"),
         (leading(A, lacks_connect_ca=True), "critical connect-ca-missing "),
         (leading(A, lifetimes=(Lifetime("connect-ca", "It", 0, 1, 0),)), "critical connect-ca-expired "),
@@ -77,7 +77,7 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
             "critical certificate-refused a, critical no-leader a",
         ),
         (
-            leading(A, B, JudgedServer("c", True, silence="another log"), foreign_servers=("c",)),
+            leading(A, B, EvaluatedServer("c", True, silence="another log"), foreign_servers=("c",)),
             "critical foreign-log c, warning no-failure-tolerance ",
         ),
         ({"disk": (100 << 20, 128 << 20)}, ""),
@@ -100,7 +100,7 @@ def test_observations_give_findings(seen, found):
 
 
 def test_a_stalled_cluster_is_not_said_to_stop_at_the_next_failure():
-    stalled = judged(**leading(A, B, JudgedServer("c", True, lag="slow"), commit_stalled_s=9.0))
+    stalled = judged(**leading(A, B, EvaluatedServer("c", True, lag="slow"), commit_stalled_s=9.0))
     (summary,) = (each.summary for each in stalled.findings if each.kind == "no-failure-tolerance")
     assert "already stalled" in summary
 
@@ -112,7 +112,7 @@ def test_a_lone_enrolled_server_that_strangers_call_may_be_a_wiped_founder(peers
 
 
 def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
-    ledger, lagging = FindingTracker(), leading(A, B, JudgedServer("c", True, lag="slow"))
+    ledger, lagging = FindingTracker(), leading(A, B, EvaluatedServer("c", True, lag="slow"))
     for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
         ledger.evaluate(Observations(node="a", wall_s=now, **seen), now)
         assert len(ledger.findings) == count

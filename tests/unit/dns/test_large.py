@@ -59,7 +59,7 @@ def question(type_, size, name="web.service.consul."):
 def test_the_reply_is_the_one_that_is_made_at_once(kind, type_, size, tcp, limit, monkeypatch):
     query, config = question(type_, size), replace(CONFIG, a_record_limit=limit)
     in_slices = answered(KINDS[kind], query, config)
-    monkeypatch.setattr(lookup, "LARGE", 10_000)
+    monkeypatch.setattr(lookup, "LARGE_ROW_COUNT", 10_000)
     replies = [
         pack_outcome(query, each, config, tcp=tcp, may_trim=True)
         for each in (in_slices, answered(KINDS[kind], query, config))

@@ -58,7 +58,7 @@ from pyconsul_agent.structs.requests import (
     TxnReadResponse,
     TxnResponse,
 )
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.structs.txn import TxnError, TxnResult
 from pyconsul_agent.version import VERSION
 from tests.support.loops import run_sim
@@ -370,7 +370,7 @@ def test_dropped_instances_are_replaced_by_the_last():
         return CheckServiceNode(node=Node(node=name), checks=(HealthCheck(status=status),))
 
     nodes = [instance("a", "critical"), instance("b", "passing"), instance("c", "passing")]
-    assert [node.node.node for node in whole(only_passing(nodes))] == ["c", "b"]
+    assert [node.node.node for node in run_steps(only_passing(nodes))] == ["c", "b"]
 
 
 # --- transactions ---------------------------------------------------------------------------------------------

@@ -4,11 +4,11 @@ import pytest
 
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, SharedJSON
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.slices import rows_in
+from pyconsul_agent.structs.slices import count_rows
 
 
 @pytest.mark.parametrize(("value_bytes", "is_shared"), [(100, True), (64 * 1024, False)])
 def test_a_tree_is_shared_only_if_its_values_fit_the_limit(value_bytes, is_shared):
     rows = [DirEntry(key=b"a", value=bytes(value_bytes))] * (ROWS_MAX + 1)
-    stream = SharedJSON().render_tree("tree", rows, rows_in(rows), False, None)
+    stream = SharedJSON().render_tree("tree", rows, count_rows(rows), False, None)
     assert (stream is not None) == is_shared

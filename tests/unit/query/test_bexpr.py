@@ -34,7 +34,7 @@ from pyconsul_agent.structs.catalog import (
     Weights,
 )
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, NodeInfo
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.go.gojson_reader import decode
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors"
@@ -316,11 +316,11 @@ def test_all_searches_of_a_filter_together_are_bounded():
 
 def test_rows_that_pass_keep_their_order():
     rows = [NodeService(id=str(number), port=number % 3) for number in range(9)]
-    assert [row.id for row in whole(filter_rows("Port == 1", NodeService, rows))] == ["1", "4", "7"]
-    assert whole(filter_rows("", NodeService, [])) is None
-    assert whole(filter_rows("Port == 1", NodeService, [])) == ()
+    assert [row.id for row in run_steps(filter_rows("Port == 1", NodeService, rows))] == ["1", "4", "7"]
+    assert run_steps(filter_rows("", NodeService, [])) is None
+    assert run_steps(filter_rows("Port == 1", NodeService, [])) == ()
     with pytest.raises(RPCError) as error:
-        whole(filter_rows("Bogus == 1", NodeService, []))
+        run_steps(filter_rows("Bogus == 1", NodeService, []))
     assert str(error.value) == 'Failed to create boolean expression evaluator: Selector "Bogus" is not valid'
 
 

@@ -51,7 +51,7 @@ class Cluster:
             await pool.stop()
 
     def statuses(self, name):
-        return {member.name: member.status.word for member in self.pools[name].members()}
+        return {member.name: member.status.label for member in self.pools[name].members()}
 
 
 def run(scenario, seed=1):

@@ -15,7 +15,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.structs.orders import (
+from pyconsul_agent.structs.node_operations import (
     DEREGISTER,
     DISABLE_MAINTENANCE,
     ENABLE_MAINTENANCE,

@@ -12,7 +12,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.methods import KVS_LIST
 from pyconsul_agent.structs.requests import IndexedDirEntries, KeyRequest, QueryMeta
-from pyconsul_agent.structs.slices import LARGE, whole
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, run_steps
 
 
 class Tree:
@@ -31,7 +31,7 @@ class Tree:
 
     def read(self, rights=MANAGE):
         reply = self.start(rights)
-        return reply if isinstance(reply, QueryMeta) else whole(reply)
+        return reply if isinstance(reply, QueryMeta) else run_steps(reply)
 
 
 def store_with(value, keys=2):
@@ -71,9 +71,9 @@ READS = {
     "rows": lambda table: table.rows,
     "get": lambda table: table.get(b"n1"),
     "scan": lambda table: table.scan(),
-    "scan_in_steps": lambda table: whole(table.scan_in_steps()),
+    "scan_in_steps": lambda table: run_steps(table.scan_in_steps()),
     "lookup": lambda table: table.lookup("id", b"ab"),
-    "lookup_in_steps": lambda table: whole(table.lookup_in_steps("id", b"ab")),
+    "lookup_in_steps": lambda table: run_steps(table.lookup_in_steps("id", b"ab")),
 }
 
 
@@ -105,12 +105,12 @@ async def test_reaped_tombstone_changes_the_index(tree):
     assert tree.read().index == 5
 
 
-@pytest.mark.parametrize("keys", [LARGE + 1, 3 * LARGE])
+@pytest.mark.parametrize("keys", [LARGE_ROW_COUNT + 1, 3 * LARGE_ROW_COUNT])
 async def test_write_between_slices_is_visible_to_the_next_read(tree, keys):
     tree.store.restore(store_with(b"old", keys))
     rights = denying("app/unused")
     steps = tree.start(rights)
     next(steps)
     kv.set_value(tree.store, 6, b"app/0", b"new")
-    assert whole(steps).entries[0].value == b"old"
+    assert run_steps(steps).entries[0].value == b"old"
     assert tree.read(rights).entries[0].value == b"new"

@@ -38,12 +38,12 @@ from pyconsul_agent.structs.requests import (
     TxnRequest,
     TxnResponse,
 )
-from pyconsul_agent.structs.slices import LARGE, SLICE, whole
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, run_steps
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp, TxnResult
 from pyconsul_agent.wire import msgpack, netrpc, sliced
 from pyconsul_agent.wire.go import gojson
 
-MANY = LARGE + 100
+MANY = LARGE_ROW_COUNT + 100
 KEYS = [b"k/%05d" % number for number in range(MANY)]
 LONG_SCAN = [b"k/%05d" % number for number in range(SCAN_SLICE + 100)]
 
@@ -174,11 +174,11 @@ def test_msgpack_in_slices_is_the_same(reply, monkeypatch):
     monkeypatch.setattr(sliced, "LARGE_BYTES", 0)
     data = msgpack.encode(reply)
     assert len(list(sliced.encode_in_steps(reply))) > 3
-    assert whole(sliced.encode_in_steps(reply)) == data
-    assert whole(sliced.decode_in_steps(type(reply), data)) == reply
+    assert run_steps(sliced.encode_in_steps(reply)) == data
+    assert run_steps(sliced.decode_in_steps(type(reply), data)) == reply
     for broken in (data[:-1], data + b"\0"):
         with pytest.raises(DecodeError):
-            whole(sliced.decode_in_steps(type(reply), broken))
+            run_steps(sliced.decode_in_steps(type(reply), broken))
 
 
 @pytest.mark.parametrize("pretty", [False, True])
@@ -196,14 +196,14 @@ def test_json_in_pieces_is_the_same(shown, pretty):
 
 def test_the_last_check_of_a_large_reply_hides_the_same_in_slices():
     rights = authorizer([parse_rules('key_prefix "k/001" { policy = "read" }')], default_allow=False)
-    reply, filtered = whole(_hidden(filter_reply, ENTRIES, rights))
+    reply, filtered = run_steps(_hidden(filter_reply, ENTRIES, rights))
     assert (reply, filtered) == filter_reply(ENTRIES, rights)
     assert len(reply.entries) == 100
 
 
 def test_many_policies_are_parsed_in_slices_and_only_once():
     authorizers = AuthorizerCache(default_allow=False)
-    texts = [PolicyText(f'key "k{number}" {{ policy = "read" }}') for number in range(SLICE + 1)]
+    texts = [PolicyText(f'key "k{number}" {{ policy = "read" }}') for number in range(SLICE_ROWS + 1)]
     assert authorizers.is_slow(texts)
     assert len(list(authorizers.build_in_steps(texts))) == 1
     assert not authorizers.is_slow(texts)
@@ -237,7 +237,7 @@ def test_few_keys_with_long_values_go_in_slices(pretty):
     assert max(map(len, pieces)) < 500_000
     reply = IndexedDirEntries(entries=rows)
     assert sum(1 for _ in sliced.encode_in_steps(reply)) >= len(rows)
-    assert whole(sliced.encode_in_steps(reply)) == msgpack.encode(reply)
+    assert run_steps(sliced.encode_in_steps(reply)) == msgpack.encode(reply)
 
 
 @pytest.mark.parametrize("pretty", [False, True])
@@ -246,7 +246,7 @@ def test_the_rows_in_an_answer_of_several_members_go_in_slices(pretty):
     shown = gojson.Ordered(Results=results, Errors=None, Index=1, LastContact=0, KnownLeader=True, Level="", Backend=0)
     pieces = list(gojson.pieces(shown, pretty=pretty))
     assert b"".join(pieces) == gojson.encode(shown, pretty=pretty)
-    assert max(piece.count(b'"KV"') for piece in pieces) == SLICE
+    assert max(piece.count(b'"KV"') for piece in pieces) == SLICE_ROWS
 
 
 @pytest.mark.parametrize("form", [TxnResponse, TxnReadResponse])
@@ -254,7 +254,7 @@ def test_the_results_of_a_transaction_with_long_values_go_in_slices(form):
     rows = [TxnResult(kv=DirEntry(key=b"%d" % number, value=b"v" * 300_000)) for number in range(8)]
     reply = form(results=(TxnResult(node=Node(node="n")), *rows))
     assert sum(1 for _ in sliced.encode_in_steps(reply)) >= len(rows)
-    assert whole(sliced.decode_in_steps(form, whole(sliced.encode_in_steps(reply)))) == reply
+    assert run_steps(sliced.decode_in_steps(form, run_steps(sliced.encode_in_steps(reply)))) == reply
     shown = gojson.Ordered(Results=list(reply.results), Errors=None)
     pieces = list(gojson.pieces(shown))
     assert max(map(len, pieces)) < 500_000

@@ -16,7 +16,7 @@ from pyconsul_agent.server.snapshots import Snapshots, go_character
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
-from pyconsul_agent.structs.snapshot import RESTORE, SAVE, ArchiveStream, SnapshotAnswer, nothing
+from pyconsul_agent.structs.snapshot import RESTORE, SAVE, ArchiveStream, SnapshotAnswer, empty_archive
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.snapshot import write_archive
 from tests.support.formats import read_archive
@@ -378,7 +378,7 @@ def test_request_is_passed_on_unchanged_and_its_error_unwrapped(op, elsewhere):
         seen.append((server, request, b"".join([piece async for piece in archive])))
         if len(seen) > 1:
             raise RPCError("failed to decompress snapshot: EOF")
-        return SnapshotAnswer(SnapshotResponse(index=3), nothing())
+        return SnapshotAnswer(SnapshotResponse(index=3), empty_archive())
 
     servers = Servers(leader=SERVER, routes={"dc2": SERVER})
     request = asked(op, token="t", datacenter="dc1" if elsewhere == "leader" else "dc2")

@@ -25,7 +25,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import QueryMeta, QuerySource, ServiceSpecificRequest
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.version import PRESENTABLE, REFERENCE
 from pyconsul_agent.wire.msgpack import decode, pack
 from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
@@ -158,7 +158,7 @@ NOT_WALKED = {
 
 
 def finished(reply):
-    return reply if isinstance(reply, QueryMeta) else whole(reply)
+    return reply if isinstance(reply, QueryMeta) else run_steps(reply)
 
 
 class CheckedCache(QueryCache):
@@ -305,7 +305,7 @@ async def test_a_subscriber_gets_every_change_with_a_higher_index(connect, seed,
     def subscribed():
         view = HealthView(request)
         feed = Feed(server.store, view.subscribe_request.topic, "web", rights, lambda: 1 << 20)
-        index, events = whole(feed.snapshot())
+        index, events = run_steps(feed.snapshot())
         for event in (*events, encode_end_of_snapshot(index)):
             view.apply(EVENT.decode(event))
         return view, feed

@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent.state.entry_rules import EntryRules, rules_of
-from pyconsul_agent.structs.config_kinds import KINDS, Rights, form_of, kind_of, rights_of
+from pyconsul_agent.structs.config_kinds import KINDS, Rights, entry_kind, rights_for_kind, struct_for_kind
 from pyconsul_agent.version import STORED
 
 RIGHTS = {
@@ -25,8 +25,8 @@ RIGHTS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_names_in_a_row_resolve(kind):
-    row, entry = KINDS[kind], form_of(kind)()
-    assert kind_of(entry) == kind
+    row, entry = KINDS[kind], struct_for_kind(kind)()
+    assert entry_kind(entry) == kind
     assert hasattr(entry, "kind") == row.has_kind_field
     assert all(isinstance(rules, EntryRules) for rules in rules_of(kind))
     assert bool(row.rules) == row.written_by_users
@@ -34,5 +34,7 @@ def test_the_names_in_a_row_resolve(kind):
 
 
 def test_each_kind_needs_the_permissions_that_consul_asks_for():
-    assert {kind: rights_of(kind) for kind in KINDS} == {kind: each for each, kinds in RIGHTS.items() for kind in kinds}
-    assert rights_of("a-later-kind") is Rights.OF_MESH
+    assert {kind: rights_for_kind(kind) for kind in KINDS} == {
+        kind: each for each, kinds in RIGHTS.items() for kind in kinds
+    }
+    assert rights_for_kind("a-later-kind") is Rights.OF_MESH

@@ -8,8 +8,8 @@ from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_order import DELETE, by_key, plan_indirect_writes
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.config_kinds import kind_of, name_of
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
+from pyconsul_agent.structs.slices import run_steps
 
 
 def entry(kind, name, **fields):
@@ -54,13 +54,15 @@ def test_every_write_of_a_detour_is_valid_and_spares_intentions_and_unrelated_en
     with store.begin(1) as txn:
         for each in here.values():
             config_entry.insert(txn, each)
-    for index, (op, each) in enumerate(whole(plan_indirect_writes(here, there)), 2):
-        assert each != UNRELATED and (op, kind_of(each)) != (DELETE, "service-intentions")
+    for index, (op, each) in enumerate(run_steps(plan_indirect_writes(here, there)), 2):
+        assert each != UNRELATED and (op, entry_kind(each)) != (DELETE, "service-intentions")
         with store.begin(index) as txn:
-            config_entry.delete(txn, kind_of(each), name_of(each)) if op == DELETE else config_entry.put(txn, each)
+            config_entry.delete(txn, entry_kind(each), entry_name(each)) if op == DELETE else config_entry.put(
+                txn, each
+            )
     assert by_key(store.tables.config_entries.scan()) == there
 
 
 def test_entries_that_cannot_go_together_yield_no_writes():
     with pytest.raises(RPCError, match=r"upsert of ingress-gateway/in: .*does not match"):
-        whole(plan_indirect_writes(by_key(gateway("http")), by_key([gateway("grpc")[0], gateway("http")[1]])))
+        run_steps(plan_indirect_writes(by_key(gateway("http")), by_key([gateway("grpc")[0], gateway("http")[1]])))

@@ -57,11 +57,11 @@ def change(store, index, draw):
 def test_a_watch_of_a_secondary_index_wakes_whenever_its_rows_change(read):
     store, draw, woken = Store(), random.Random(1), []
     for index in range(1, STEPS):
-        _, before = slices.whole(read(store, watch := WatchSet()))
+        _, before = slices.run_steps(read(store, watch := WatchSet()))
         token = store.watchers.register(watch, partial(woken.append, index))
         change(store, index, draw)
         store.watchers.unregister(token)
-        assert index in woken or slices.whole(read(store, WatchSet()))[1] == before
+        assert index in woken or slices.run_steps(read(store, WatchSet()))[1] == before
     assert STEPS * 0.2 < len(woken) < STEPS * 0.8
 
 
@@ -82,7 +82,7 @@ async def test_a_feed_tells_the_same_as_one_that_reads_all_instances_each_time(t
             feed.refresh()
             whole.refresh()
             assert reader.take() == whole_reader.take()
-            assert slices.whole(feed.snapshot()) == slices.whole(whole.snapshot())
+            assert slices.run_steps(feed.snapshot()) == slices.run_steps(whole.snapshot())
     assert feed.end > STEPS / 4
     feed.close()
     whole.close()
@@ -92,7 +92,7 @@ async def test_a_feed_tells_the_same_as_one_that_reads_all_instances_each_time(t
 async def test_a_large_snapshot_is_encoded_in_slices_and_is_of_one_index(monkeypatch):
     def register(index, port):
         with store.begin(index) as txn:
-            for number in range(slices.LARGE + 1):
+            for number in range(slices.LARGE_ROW_COUNT + 1):
                 service = NodeService(id=f"w{number}", service="web", port=port)
                 registration.register(txn, RegisterRequest(node="n", address="10.0.0.1", service=service))
 
@@ -102,10 +102,10 @@ async def test_a_large_snapshot_is_encoded_in_slices_and_is_of_one_index(monkeyp
     feed = Feed(store, Topic.SERVICE_HEALTH, "web", MANAGE, lambda: 1 << 20)
     steps = feed.snapshot()
     next(steps), next(steps)
-    assert len(encoded) == slices.SLICE
+    assert len(encoded) == slices.SLICE_ROWS
     register(2, 81)
     feed.refresh()
-    assert slices.whole(steps) == (1, [b"\x08\x0180"] * (slices.LARGE + 1))
+    assert slices.run_steps(steps) == (1, [b"\x08\x0180"] * (slices.LARGE_ROW_COUNT + 1))
     feed.close()
 
 

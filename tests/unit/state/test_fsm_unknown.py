@@ -9,7 +9,7 @@ from pyconsul_agent.server.unsupported_requests import decode_call
 from pyconsul_agent.state import dropped_data, intention
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.intention import enforced
+from pyconsul_agent.structs.intention import enforceable_intentions
 from pyconsul_agent.version import PRESENTABLE
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
@@ -116,7 +116,7 @@ def test_an_intention_that_cannot_be_checked_allows_nothing_and_stays_whole_when
     mutation = {"Destination": {"Name": "db"}, "Source": {"Name": "f"}, "Value": {"Name": "f", "Action": "deny"}}
     assert state.apply(12, {"Op": "upsert", "Mutation": mutation}) is None
     restored = Follower(snapshot=written(state.fsm))
-    rows = enforced(intention.list_all(restored.store, WatchSet())[1])
+    rows = enforceable_intentions(intention.list_all(restored.store, WatchSet())[1])
     actions = {row.source_name: row.action or row.permissions[0].action for row in rows}
     assert actions == {"a": action, "c": "deny", "d": "deny", "e": "deny", "f": "deny"}
     kept = entries(restored)[-1]

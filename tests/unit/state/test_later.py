@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.state import catalog
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from tests.unit.state.later_support import FEATURES, NATIVE, Follower, stream
 
 
@@ -22,7 +22,7 @@ def test_without_system_metadata_a_snapshot_has_nothing_that_is_later():
 def test_a_service_takes_its_index_from_a_snapshot_that_spells_it_otherwise():
     instance = {"Node": "n", "Service": {"ID": "a", "Service": "web"}}
     state = Follower(snapshot=stream((0, instance), (16, {"Key": "peer.~:service.Web", "Value": 40})))
-    assert whole(catalog.instances(state.store, WatchSet(), "web"))[0] == 40
+    assert run_steps(catalog.instances(state.store, WatchSet(), "web"))[0] == 40
 
 
 def test_proxies_and_native_services_get_the_address_of_their_service():
@@ -108,4 +108,4 @@ def test_assignment_goes_on_from_a_snapshot_until_the_range_ends(name):
 def test_a_service_keeps_the_index_that_a_later_snapshot_has_under_another_name():
     indexes = (16, {"Key": "peer.~:service.web", "Value": 40}), (16, {"Key": "service.web", "Value": 7})
     state = Follower(snapshot=stream((0, {"Node": "n", "Service": {"ID": "web", "Service": "web"}}), *indexes))
-    assert whole(catalog.instances(state.store, WatchSet(), "web"))[0] == 40
+    assert run_steps(catalog.instances(state.store, WatchSet(), "web"))[0] == 40

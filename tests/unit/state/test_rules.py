@@ -20,7 +20,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, RegisterRequest
 from pyconsul_agent.structs.session import Session
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.msgpack import encode
 
 ID = "11111111-2222-3333-4444-%012d"
@@ -96,7 +96,7 @@ def test_the_last_instance_of_a_service_leaves_the_extinction_index():
     bench.register("a", service=web())
     bench.write(registration.deregister, "a", "web", "")
     assert bench.store.index("service.web") == 0
-    assert whole(catalog.instances(bench.store, WatchSet(), "web")) == (2, [])
+    assert run_steps(catalog.instances(bench.store, WatchSet(), "web")) == (2, [])
 
 
 def held_lock(behavior):
@@ -260,7 +260,7 @@ def test_names_that_are_not_utf8_are_kept():
     bench = Bench()
     odd = b"\xff".decode("utf-8", "surrogateescape")
     bench.register(odd, service=NodeService(id=odd, service=odd, kind=odd))
-    assert whole(catalog.instances(bench.store, WatchSet(), odd))[0] == 1
+    assert run_steps(catalog.instances(bench.store, WatchSet(), odd))[0] == 1
 
 
 # --- versions -------------------------------------------------------------------------------------------------

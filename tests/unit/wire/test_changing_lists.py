@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import IndexedHealthChecks
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.encoded_list import RUN_ROWS, EncodedList
 from pyconsul_agent.wire.sliced import DecodedRuns, decode_in_steps
@@ -46,7 +46,7 @@ def test_only_changed_runs_are_decoded(bytes_max):
     known, previous = DecodedRuns(bytes_max), ()
     for number, rows in enumerate(versions()):
         reply = IndexedHealthChecks(index=number, health_checks=rows)
-        decoded = whole(decode_in_steps(IndexedHealthChecks, msgpack.encode(reply), known))
+        decoded = run_steps(decode_in_steps(IndexedHealthChecks, msgpack.encode(reply), known))
         assert decoded == reply
         new_rows = set(map(id, decoded.health_checks)) - set(map(id, previous))
         assert (len(new_rows) < ROWS // 10) == (number > 0 and bytes_max == UNLIMITED)

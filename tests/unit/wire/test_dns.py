@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from conformance.dns.replies import packet
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import dns
 from pyconsul_agent.wire.dns_trim import trim_tcp_in_steps, trim_udp_in_steps
 
@@ -173,7 +173,7 @@ def many(count, type_=dns.A):
 def test_udp_replies_fit_what_the_client_takes(count, limit, size, has_edns, type_):
     message = many(count, type_)
     edns = dns.Edns(size) if has_edns else None
-    cut = whole(trim_udp_in_steps(message, edns, answer_limit=limit, compress=True))
+    cut = run_steps(trim_udp_in_steps(message, edns, answer_limit=limit, compress=True))
     largest = max(512, size if has_edns else 0)
     assert len(dns.pack(message)) <= largest or len(message.answers) <= 1
     assert cut == (len(message.answers) < count)
@@ -186,9 +186,9 @@ def test_udp_replies_fit_what_the_client_takes(count, limit, size, has_edns, typ
 
 def test_tcp_replies_have_at_most_4096_answers_and_64_kib():
     message = many(5000)
-    assert whole(trim_tcp_in_steps(message, compress=True))
+    assert run_steps(trim_tcp_in_steps(message, compress=True))
     assert len(dns.pack(message)) <= 65523
     srv = many(1500, 33)
-    assert whole(trim_tcp_in_steps(srv, compress=True))
+    assert run_steps(trim_tcp_in_steps(srv, compress=True))
     assert len(srv.answers) <= 1024
-    assert not whole(trim_tcp_in_steps(many(100), compress=True))
+    assert not run_steps(trim_tcp_in_steps(many(100), compress=True))

@@ -13,7 +13,7 @@ from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods, requests
 from pyconsul_agent.structs.base import Duration, Float32, GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, ServiceConnect, ServiceDefinition
-from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack, sliced
 from pyconsul_agent.wire.go.compiled import hints_of
 from pyconsul_agent.wire.typed_decoding import typed_decoder
@@ -164,4 +164,4 @@ def test_discovery_messages_do_not_need_the_lenient_decoder(form, monkeypatch):
     monkeypatch.setattr(sliced, "LARGE_BYTES", 0)
     monkeypatch.setattr(sliced, "SLICE_BYTES", 1000)
     assert [msgpack.decode(form, data) for data in messages] == expected
-    assert [whole(sliced.decode_in_steps(form, data)) for data in messages] == expected
+    assert [run_steps(sliced.decode_in_steps(form, data)) for data in messages] == expected

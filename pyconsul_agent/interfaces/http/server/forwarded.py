@@ -31,7 +31,7 @@ from pyconsul_agent.interfaces.http.server.rendering import is_packed, render_re
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.structs.slices import LARGE, ROW_BYTES, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, count_rows
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.read_shortcuts import KeptReply, split_at_token
 
@@ -113,7 +113,7 @@ class _Query:
         self.local_reply: object = None
         """The reply that `answer` shows, without `last_contact`, if it came from this server."""
         self.reply_bytes_max = REPLY_BYTES_MAX
-        self.rows_max = LARGE
+        self.rows_max = LARGE_ROW_COUNT
         """Both limits are lowered when a reply turns out to be too large, so that the next ones waste no work."""
 
 
@@ -254,7 +254,7 @@ class ForwardedReads:
 
     def _render(self, query: _Query, reply: object, reply_bytes: int = 0) -> CachedResponse | None:
         """Return the handler's response to a reply or an error, or None if it needs slices or another RPC."""
-        if (rows := rows_in(reply)) > query.rows_max:
+        if (rows := count_rows(reply)) > query.rows_max:
             self._lower_limits(query, query.rows_max, reply_bytes)
             return None
         try:
@@ -278,7 +278,7 @@ class ForwardedReads:
     def _keep(self, query: _Query, answer: CachedResponse, reply: KeptReply | None, local_reply: object) -> None:
         if query.key is not None and answer.status in CACHED_STATUSES:
             query.answer, query.reply, query.local_reply = answer, reply, local_reply
-            reply_bytes = ROW_BYTES * rows_in(local_reply) if reply is None else len(reply)
+            reply_bytes = ROW_BYTES * count_rows(local_reply) if reply is None else len(reply)
             self._queries.put(query.key, query, REQUEST_BYTES + answer.size + reply_bytes)
 
     def _for_general_path(self, query: _Query, headers: Mapping[str, str], outcome: bytes | RPCError | None) -> Head:

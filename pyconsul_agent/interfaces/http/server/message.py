@@ -14,7 +14,7 @@ from pyconsul_agent.errors import bounded
 from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
 from pyconsul_agent.record import MutableRecord, Record, field
-from pyconsul_agent.structs.slices import LARGE, rows_in
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, count_rows
 from pyconsul_agent.wire.encoded_list import LIST_ROWS_MIN, is_long_list
 from pyconsul_agent.wire.go import gojson
 
@@ -245,7 +245,7 @@ def json_response(
     `each` converts each row of a list. A large response is streamed, and rendered in slices as the client reads it.
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
-    size, index = rows_in(shown), headers.get("X-Consul-Index")
+    size, index = count_rows(shown), headers.get("X-Consul-Index")
     pieces = None
     if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(shown):
         pieces = request.lists.pieces(request.list_key, shown, each)
@@ -256,7 +256,7 @@ def json_response(
             return Response(status, made, JSON, headers)
         if made is not None:
             return Response(status, b"", JSON, headers, made, finite=True)
-    if size > LARGE:
+    if size > LARGE_ROW_COUNT:
         pieces = pieces or gojson.pieces(shown, pretty=pretty, each=each)
         return Response(status, b"", JSON, headers, _in_turns(pieces), finite=True)
     if pieces is not None:

@@ -13,11 +13,11 @@ from weakref import WeakValueDictionary
 
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
-from pyconsul_agent.structs.slices import LARGE, weight_of
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, weight_of
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
-"""The minimum number of rows to cache, as counted by `structs.slices.rows_in`. Fewer rows are faster to render."""
+"""The minimum number of rows to cache, as counted by `structs.slices.count_rows`. Fewer rows are faster to render."""
 ROWS_MAX = 16_384
 """The limit on all rows that stay cached after their responses are sent."""
 TREE_ROWS_MAX = 262_144
@@ -93,7 +93,7 @@ class SharedJSON:
         views = self._views.get(key) or ()
         made = next((made for shown, made in views if shown == rows), None)
         if made is None:
-            if size > LARGE:
+            if size > LARGE_ROW_COUNT:
                 made = _Pieces(pieces or gojson.pieces(rows, pretty=pretty, each=each))
             elif pieces is not None:
                 made = b"".join(pieces)

@@ -53,7 +53,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLLoginRequest,
     ACLLogoutRequest,
 )
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
@@ -84,7 +84,7 @@ class AuthMethods(ACLService):
         self._place.require_tokens(NO_TOKENS)
         index, rows = acl_reads.auth_methods(store, watch)
         return ACLAuthMethodListResponse(
-            index=index, auth_methods=tuple(converted(row, ACLAuthMethodListStub) for row in rows)
+            index=index, auth_methods=tuple(convert_struct(row, ACLAuthMethodListStub) for row in rows)
         )
 
     @rpc_handler(methods.AUTH_METHOD_SET)

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLPolicyResponse,
     ACLPolicySetRequest,
 )
-from pyconsul_agent.structs.base import converted
+from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -50,7 +50,9 @@ class Policies(ACLService):
     def list(self, request: ACLPolicyListRequest, store: Store, watch: WatchSet) -> ACLPolicyListResponse:
         """List all policies, without their rules."""
         index, rows = acl_reads.policies(store, watch)
-        return ACLPolicyListResponse(index=index, policies=tuple(converted(row, ACLPolicyListStub) for row in rows))
+        return ACLPolicyListResponse(
+            index=index, policies=tuple(convert_struct(row, ACLPolicyListStub) for row in rows)
+        )
 
     @query_handler(methods.POLICY_BATCH_READ)
     def batch_read(self, request: ACLPolicyBatchGetRequest, store: Store, watch: WatchSet) -> ACLPolicyBatchResponse:

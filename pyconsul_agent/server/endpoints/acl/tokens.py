@@ -46,7 +46,7 @@ from pyconsul_agent.structs.acl_requests import (
     ACLTokenResponse,
     ACLTokenSetRequest,
 )
-from pyconsul_agent.structs.base import Duration, GoTime, converted, duration, instant, unix_ns
+from pyconsul_agent.structs.base import Duration, GoTime, convert_struct, duration, to_go_time, unix_ns
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -193,7 +193,7 @@ class Tokens(ACLService):
             token,
             accessor_id=token.accessor_id or self._uuid(),
             secret_id=token.secret_id or self._uuid(),
-            create_time=instant(now_ns),
+            create_time=to_go_time(now_ns),
             expiration_time=_expiration(
                 token, now_ns, self._place.lifetime_max, reworded=self._place.presented.reworded_acl_errors
             ),
@@ -358,7 +358,7 @@ def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool)
     if ends is None or ends.is_zero:
         if not ttl:
             return None
-        ends = instant(now_ns + ttl)
+        ends = to_go_time(now_ns + ttl)
     elif ttl:
         time = "Expiration Time" if reworded else "Token Expiration Time"
         raise RPCError(f"Token Expiration TTL and {time} cannot both be set")
@@ -379,4 +379,4 @@ def _same(one: GoTime, other: GoTime | None) -> bool:
 
 
 def _stub(token: ACLToken) -> ACLTokenListStub:
-    return converted(token, ACLTokenListStub, legacy=bool(token.rules))
+    return convert_struct(token, ACLTokenListStub, legacy=bool(token.rules))

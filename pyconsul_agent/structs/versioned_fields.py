@@ -1,7 +1,8 @@
 """Catalog fields that exist only in later Consul versions.
 
 Older servers would drop them, and their state would diverge. While the `VersionGate` is closed, they are therefore
-rejected in user requests (`unavailable`), and the leader strips them from what other agents send (`as_presented`).
+rejected in user requests (`unsupported_field_error`), and the leader strips them from what other agents send
+(`drop_unsupported_fields`).
 """
 
 from __future__ import annotations
@@ -30,23 +31,23 @@ IGNORED = ("udp", "os_service", "tcp_use_tls", "h2ping_use_tls")
 """Check definition fields that are silently dropped, as in Consul 1.10."""
 THRESHOLDS = ("success_before_passing", "failures_before_warning", "failures_before_critical")
 """Fields of a check's definition that no version stores."""
-OF_PROXY = ("access_logs", "envoy_extensions", "mutual_tls_mode")
-OF_UPSTREAM = ("destination_peer", "destination_partition")
-ROWS: Mapping[str, str] = {
+PROXY_FIELDS = ("access_logs", "envoy_extensions", "mutual_tls_mode")
+UPSTREAM_FIELDS = ("destination_peer", "destination_partition")
+FEATURE_BY_FIELD: Mapping[str, str] = {
     "locality": "locality",
     "ports": "named_ports",
     "session_name": "session_checks",
     **dict.fromkeys(IGNORED, "check_definitions"),
-    **dict.fromkeys((*OF_PROXY, *OF_UPSTREAM), "later_entries"),
+    **dict.fromkeys((*PROXY_FIELDS, *UPSTREAM_FIELDS), "later_entries"),
 }
 """The `Presented` feature flag that each newer catalog field requires."""
 
-PLACES: Mapping[type, tuple[str, ...]] = {
+FIELDS_BY_STRUCT: Mapping[type, tuple[str, ...]] = {
     RegisterRequest: ("locality", "service", "check", "checks"),
     Node: ("locality",),
     NodeService: ("locality", "ports", "proxy"),
-    ConnectProxyConfig: (*OF_PROXY, "upstreams"),
-    Upstream: OF_UPSTREAM,
+    ConnectProxyConfig: (*PROXY_FIELDS, "upstreams"),
+    Upstream: UPSTREAM_FIELDS,
     ServiceDefinition: ("locality", "ports", "proxy", "connect"),
     ServiceConnect: ("sidecar_service",),
     HealthCheck: ("definition",),
@@ -59,10 +60,12 @@ PLACES: Mapping[type, tuple[str, ...]] = {
 """For each struct, its newer fields and the fields that contain them."""
 
 
-def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS) -> str | None:
+def unsupported_field_error(
+    item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS
+) -> str | None:
     """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
     for each in item if isinstance(item, tuple) else (item,):
-        for name in PLACES[type(each)]:
+        for name in FIELDS_BY_STRUCT[type(each)]:
             if not (inner := getattr(each, name)) or name in ignored:
                 continue
             if name in THRESHOLDS:
@@ -70,33 +73,33 @@ def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED
             if name == "expect":
                 if problem := gate.own_refusal("Expect"):
                     return problem
-            elif name not in ROWS:
-                if problem := unavailable(inner, gate, ignored):
+            elif name not in FEATURE_BY_FIELD:
+                if problem := unsupported_field_error(inner, gate, ignored):
                     return problem
-            elif problem := gate.refusal(ROWS[name], name):
+            elif problem := gate.refusal(FEATURE_BY_FIELD[name], name):
                 return problem
     return None
 
 
-def as_presented(item: T, gate: VersionGate) -> T:
+def drop_unsupported_fields(item: T, gate: VersionGate) -> T:
     """Return `item` without the fields that cannot be stored.
 
     Raises RPCError if that would change its meaning: for an upstream at a peer, and for a check with expectations.
     """
-    return _without(item, gate) if unavailable(item, gate, ignored=()) else item
+    return _without(item, gate) if unsupported_field_error(item, gate, ignored=()) else item
 
 
 def _without(item: Any, gate: VersionGate) -> Any:
     if isinstance(item, tuple):
         return tuple(_without(each, gate) for each in item)
-    if type(item) is Upstream and item.destination_peer and (problem := unavailable(item, gate)):
+    if type(item) is Upstream and item.destination_peer and (problem := unsupported_field_error(item, gate)):
         raise RPCError(problem)
     if type(item) is HealthCheckDefinition and item.expect and (problem := gate.own_refusal("Expect")):
         raise RPCError(problem)
     changes = {}
-    for name in PLACES[type(item)]:
-        if name in ROWS:
-            changes[name] = getattr(type(item)() if gate.refusal(ROWS[name], name) else item, name)
+    for name in FIELDS_BY_STRUCT[type(item)]:
+        if name in FEATURE_BY_FIELD:
+            changes[name] = getattr(type(item)() if gate.refusal(FEATURE_BY_FIELD[name], name) else item, name)
         elif name in THRESHOLDS:
             changes[name] = 0
         elif name != "expect" and (inner := getattr(item, name)):
