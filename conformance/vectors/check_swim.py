@@ -102,11 +102,11 @@ class Replay:
         match step["op"]:
             case "alive":
                 address, meta = address_bytes(step["Addr"]), bytes.fromhex(step["Meta_hex"])
-                members.alive(Alive(incarnation, name, address, step["Port"], meta, bytes(step["Vsn"])), now)
+                members.handle_alive(Alive(incarnation, name, address, step["Port"], meta, bytes(step["Vsn"])), now)
             case "suspect":
-                members.suspect(Suspect(incarnation, name, step["From"]), now)
+                members.handle_suspect(Suspect(incarnation, name, step["From"]), now)
             case "dead":
-                members.dead(Dead(incarnation, name, step["From"]), now)
+                members.handle_dead(Dead(incarnation, name, step["From"]), now)
             case "merge_state":
                 address, vsn = address_bytes(step["Addr"]), bytes(step["Vsn"])
                 members.merge([PushNodeState(name, address, step["Port"], None, incarnation, step["State"], vsn)], now)
@@ -116,7 +116,7 @@ class Replay:
                 node = members.nodes[name]
                 members.nodes[name] = replace(node, changed_at=node.changed_at - step["seconds"])
             case "reset_nodes":
-                members.forget_the_dead(now)
+                members.reap_dead_nodes(now)
             case "mark_local_leaving":
                 members.leaving = True
             case other:
@@ -140,9 +140,11 @@ def suspicion_timer(case: Vector, start: Vector) -> None:
     """Check how many confirmations a new suspicion needs and how long it lasts."""
     replay = Replay(start)
     for number in range(case["nodes_known_including_self"] - 1):
-        replay.members.alive(Alive(1, f"n{number}", bytes((10, 0, 1, number)), 1, None, LAN.versions), replay.now)
+        replay.members.handle_alive(
+            Alive(1, f"n{number}", bytes((10, 0, 1, number)), 1, None, LAN.versions), replay.now
+        )
     same(len(replay.members), case["nodes_known_including_self"], "nodes")
-    replay.members.suspect(Suspect(1, "n0", "first"), replay.now)
+    replay.members.handle_suspect(Suspect(1, "n0", "first"), replay.now)
     suspicion = replay.members.suspicions["n0"]
     longest = case["max_ns"] if case["k"] else case["min_ns"]
     holds(math.isclose(suspicion.deadline, replay.now + longest / NANOSECONDS), f"deadline {suspicion.deadline}")

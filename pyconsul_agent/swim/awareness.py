@@ -11,7 +11,7 @@ class Awareness:
         self._most = multiplier_max - 1
         self.score = 0
 
-    def change(self, delta: int) -> None:
+    def apply_delta(self, delta: int) -> None:
         """Add `delta` to the score, clamping it to its range."""
         self.score = min(max(0, self.score + delta), self._most)
 

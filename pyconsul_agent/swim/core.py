@@ -29,8 +29,8 @@ from pyconsul_agent.swim.effects import (
 )
 from pyconsul_agent.swim.inbox import Inbox
 from pyconsul_agent.swim.introduction import Introductions
-from pyconsul_agent.swim.members import Membership, alive_of
-from pyconsul_agent.swim.probe import Prober, answer_address
+from pyconsul_agent.swim.members import Membership, alive_message
+from pyconsul_agent.swim.probe import Prober, ack_address
 from pyconsul_agent.swim.send import USER_TYPE, Sender
 from pyconsul_agent.swim.streams import OpenedStream, Streams
 from pyconsul_agent.swim.timing import NANOSECONDS, push_pull_interval_ns
@@ -184,7 +184,7 @@ class Swim:
         self._members.postpone(forgiven)
         if self._lag_counted_at is None or now - self._lag_counted_at >= config.probe_interval_s:
             self._lag_counted_at = now
-            self._awareness.change(1)
+            self._awareness.apply_delta(1)
         return True
 
     # --- packets ------------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Swim:
             return
         if accusation.incarnation < accused.incarnation:
             self._remind_from = now + REMIND_INTERVAL_S
-            self._sender.send_bare(encode_message(alive_of(accused)), source)
+            self._sender.send_bare(encode_message(alive_message(accused)), source)
 
     def send_user(self, to: Address, data: bytes) -> None:
         """Send one upper-layer message to an address on a best-effort basis (serf's query responses and relays)."""
@@ -265,9 +265,9 @@ class Swim:
             case IndirectPing():
                 self._prober.ping_for(message, source, now)
             case Ack():
-                self._prober.acknowledged(message, now)
+                self._prober.handle_ack(message, now)
             case Nack():
-                self._prober.refused(message.sequence_number, source)
+                self._prober.handle_nack(message.sequence_number, source)
             case Alive() | Suspect() | Dead() | UserMessage():
                 if not self._inbox.put(message, source):
                     self._complain(now, "handler queue full, dropping message", source=source[0])
@@ -277,13 +277,13 @@ class Swim:
     def _handle(self, message: PacketMessage, source: Address, now: float) -> None:
         match message:
             case Alive():
-                self._members.alive(message, now)
+                self._members.handle_alive(message, now)
             case Suspect():
                 self._remind(message, source, now)
-                self._members.suspect(message, now)
+                self._members.handle_suspect(message, now)
             case Dead():
                 self._remind(message, source, now)
-                self._members.dead(message, now)
+                self._members.handle_dead(message, now)
             case UserMessage():
                 self._effects.append(Deliver(message.data, source))
 
@@ -291,7 +291,7 @@ class Swim:
         if ping.node and ping.node != self._members.name:
             self._complain(now, "Got ping for unexpected node", node=ping.node, source=source[0])
             return
-        to = answer_address(ping.source_address, ping.source_port, source)
+        to = ack_address(ping.source_address, ping.source_port, source)
         if ping.node and ping.source_node and ping.source_node not in self._members.nodes:
             self._ask_for_news(now)
         self._sender.send(encode_message(Ack(ping.sequence_number, self._delegate.ack_payload())), to)
@@ -332,7 +332,7 @@ class Swim:
             self._streams.finish_push_pull(id, stream, message, now)
             self._finish_waiting(now)
         elif stream.purpose is StreamPurpose.PING and isinstance(message, Ack):
-            self._prober.tcp_answered(stream.sequence, message.sequence_number)
+            self._prober.handle_tcp_ack(stream.sequence, message.sequence_number)
         else:
             reason = getattr(message, "error", f"unexpected {type(message).__name__}")
             self._stream_lost(id, stream, f"remote error: {reason}")
@@ -376,7 +376,7 @@ class Swim:
         if not self._members.leaving:
             self._members.leaving = True
             me = self._members.local
-            self._members.dead(Dead(me.incarnation, me.name, me.name), now, ticket=ticket)
+            self._members.handle_dead(Dead(me.incarnation, me.name, me.name), now, ticket=ticket)
             self._wait_for(ticket, now + timeout_s)
         else:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))

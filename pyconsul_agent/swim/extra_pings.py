@@ -78,12 +78,12 @@ class ExtraPings:
         node = nodes.get(self._watched.pop()) if self._watched else None
         return [] if node is None or node.is_gone or node.name == but else [node]
 
-    def acknowledged(self, sequence_number: int, now: float) -> bool:
+    def handle_ack(self, sequence_number: int, now: float) -> bool:
         """Handle an ack, and return whether it belonged to an extra ping."""
         ping = self._waiting.pop(sequence_number, None)
         if ping is None:
             return False
-        self._members.note_answer(ping.node, now)
+        self._members.record_response(ping.node, now)
         return True
 
     def unanswered(self, now: float) -> Iterator[tuple[Node, float]]:

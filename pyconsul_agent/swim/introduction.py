@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from pyconsul_agent.swim.config import SwimConfig
 from pyconsul_agent.swim.effects import Node
-from pyconsul_agent.swim.members import Membership, alive_of
+from pyconsul_agent.swim.members import Membership, alive_message
 from pyconsul_agent.swim.send import Sender
 from pyconsul_agent.wire.gossip import NodeState, encode_message
 
@@ -50,7 +50,7 @@ class Introductions:
         chosen = members.choose(self._config.gossip_nodes, self._listens)
         for node in chosen:
             self._told.add(node.name)
-            self._sender.send_to_node([encode_message(alive_of(members.local))], node)
+            self._sender.send_to_node([encode_message(alive_message(members.local))], node)
         if not self._steps_left:
             self._told.clear()
 

@@ -168,7 +168,7 @@ class Membership:
             meta=meta or None,
             versions=self._versions,
         )
-        self.alive(alive, now, ours=True, ticket=ticket)
+        self.handle_alive(alive, now, ours=True, ticket=ticket)
 
     def _refute(self, accused: int) -> None:
         """Broadcast an alive message with an incarnation above the accusation's.
@@ -177,12 +177,12 @@ class Membership:
         """
         me = replace(self.local, incarnation=self.next_incarnation(accused))
         self.nodes[self.name] = me
-        self._awareness.change(1)
-        self._queue.queue(encode_message(alive_of(me)), name=me.address)
+        self._awareness.apply_delta(1)
+        self._queue.queue(encode_message(alive_message(me)), name=me.address)
 
     # --- alive --------------------------------------------------------------------------------------------------
 
-    def alive(self, message: Alive, now: float, *, ours: bool = False, ticket: int | None = None) -> None:
+    def handle_alive(self, message: Alive, now: float, *, ours: bool = False, ticket: int | None = None) -> None:
         """Handle an alive message. `ours` means that this node is announcing itself."""
         local = message.node == self.name
         if (local and self.leaving) or self._is_old_news(message):
@@ -352,7 +352,7 @@ class Membership:
                 self._trust_refusal(suspicion)
             self._accept_remembered_move(node.name, now)
 
-    def note_silence(self, name: str, since: float, now: float) -> None:
+    def backdate_suspicion(self, name: str, since: float, now: float) -> None:
         """Backdate the suspicion of `name` to the start of its silence if its host refused a connection.
 
         Some time is always left for a refutation.
@@ -361,13 +361,13 @@ class Membership:
         if suspicion is not None and suspicion.is_hastened:
             suspicion.backdate(max(since, now - self._least_ns(1) * BACKDATED_PART_MAX / NANOSECONDS))
 
-    def note_answer(self, node: Node, now: float) -> None:
+    def record_response(self, node: Node, now: float) -> None:
         """Record a response from `node`, provided that it still has the address that was pinged."""
         current = self.nodes.get(node.name)
         if current is not None and current.endpoint == node.endpoint:
-            self.note_life(node.name, now)
+            self.record_alive(node.name, now)
 
-    def note_life(self, name: str, now: float) -> None:
+    def record_alive(self, name: str, now: float) -> None:
         """Record that `name` responded from its known address.
 
         This discards other claims to its name, and restarts any suspicion so that it is not declared dead on hearsay.
@@ -381,11 +381,11 @@ class Membership:
     def _accept_remembered_move(self, name: str, now: float) -> None:
         message, heard_at = self._moves.pop(name, (None, 0.0))
         if message is not None and now - heard_at <= MOVE_MEMORY_S:
-            self.alive(message, now)
+            self.handle_alive(message, now)
 
     # --- suspect ------------------------------------------------------------------------------------------------
 
-    def suspect(self, message: Suspect, now: float) -> None:
+    def handle_suspect(self, message: Suspect, now: float) -> None:
         """Handle a suspect message."""
         known = self.nodes.get(message.node)
         if known is None or message.incarnation < known.incarnation:
@@ -423,7 +423,7 @@ class Membership:
         unnecessary.
         """
         if self._config.refusal_shortens_suspicion:
-            suspicion.hasten(self._least_ns(1))
+            suspicion.shorten_timeout(self._least_ns(1))
 
     def _least_ns(self, node_count: int) -> int:
         """Return the minimum suspicion timeout for a pool of this size."""
@@ -444,7 +444,7 @@ class Membership:
         if suspicion is None or node is None or node.state != NodeState.SUSPECT:
             return
         self._emit(log_event("marked_failed", name=name, confirmations=suspicion.confirmations))
-        self.dead(Dead(node.incarnation, name, self.name), now)
+        self.handle_dead(Dead(node.incarnation, name, self.name), now)
 
     def postpone(self, seconds: float) -> None:
         """Extend all suspicions after a local stall, so that none expires because of the stall alone."""
@@ -453,7 +453,7 @@ class Membership:
 
     # --- dead ---------------------------------------------------------------------------------------------------
 
-    def dead(self, message: Dead, now: float, *, ticket: int | None = None) -> None:
+    def handle_dead(self, message: Dead, now: float, *, ticket: int | None = None) -> None:
         """Handle a dead message. If the node sent it about itself, it has left."""
         known = self.nodes.get(message.node)
         if known is None or message.incarnation < known.incarnation:
@@ -496,17 +496,17 @@ class Membership:
         for state in states:
             match state.state:
                 case NodeState.ALIVE:
-                    self.alive(
+                    self.handle_alive(
                         Alive(state.incarnation, state.name, state.address, state.port, state.meta, state.versions), now
                     )
                 case NodeState.LEFT:
-                    self.dead(Dead(state.incarnation, state.name, state.name), now)
+                    self.handle_dead(Dead(state.incarnation, state.name, state.name), now)
                 case NodeState.DEAD | NodeState.SUSPECT:
-                    self.suspect(Suspect(state.incarnation, state.name, self.name), now)
+                    self.handle_suspect(Suspect(state.incarnation, state.name, self.name), now)
 
     # --- forgetting ---------------------------------------------------------------------------------------------
 
-    def forget_the_dead(self, now: float) -> None:
+    def reap_dead_nodes(self, now: float) -> None:
         """Drop records that have long been dead or left, and shuffle the rest.
 
         Called whenever the ring wraps around.
@@ -528,6 +528,6 @@ class Membership:
         self._emit(log_line(LogLevel.WARN, message, **pairs))
 
 
-def alive_of(node: Node) -> Alive:
+def alive_message(node: Node) -> Alive:
     """Build the alive message for a record."""
     return Alive(node.incarnation, node.name, address_bytes(node.address), node.port, node.meta, node.versions)

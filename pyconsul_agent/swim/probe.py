@@ -213,7 +213,7 @@ class Prober:
         for _ in range(len(members.ring) + 1):
             if self._place >= len(members.ring):
                 self._place = 0
-                members.forget_the_dead(now)
+                members.reap_dead_nodes(now)
                 continue
             node = members.nodes[members.ring[self._place]]
             self._place += 1
@@ -278,15 +278,15 @@ class Prober:
             self._members.contested.add(node.name)
             return
         missing = probe.nacks_expected - len(probe.nacks)
-        self._awareness.change(max(0, missing) if probe.nacks_expected else 1)
+        self._awareness.apply_delta(max(0, missing) if probe.nacks_expected else 1)
         self._emit(log_event("suspect", name=node.name))
-        self._members.suspect(Suspect(node.incarnation, node.name, self._members.name), now)
-        self._members.note_silence(node.name, probe.silent_since, now)
+        self._members.handle_suspect(Suspect(node.incarnation, node.name, self._members.name), now)
+        self._members.backdate_suspicion(node.name, probe.silent_since, now)
 
     def _succeed(self, probe: _Probe, now: float) -> None:
         self._finish(probe)
-        self._awareness.change(-1)
-        self._members.note_answer(probe.node, now)
+        self._awareness.apply_delta(-1)
+        self._members.record_response(probe.node, now)
 
     def _finish(self, probe: _Probe) -> None:
         del self._probes[probe.sequence_number]
@@ -295,9 +295,9 @@ class Prober:
 
     # --- answers ------------------------------------------------------------------------------------------------
 
-    def acknowledged(self, ack: Ack, now: float) -> None:
+    def handle_ack(self, ack: Ack, now: float) -> None:
         """Handle an ack for one of our own pings, or for one that we relayed."""
-        if self._extra.acknowledged(ack.sequence_number, now):
+        if self._extra.handle_ack(ack.sequence_number, now):
             return
         probe = self._probes.get(ack.sequence_number)
         if probe is not None:
@@ -309,13 +309,13 @@ class Prober:
         if relay is not None:
             self._sender.send(encode_message(Ack(relay.sequence_number)), relay.asker)
 
-    def refused(self, sequence_number: int, source: Address) -> None:
+    def handle_nack(self, sequence_number: int, source: Address) -> None:
         """Handle a nack from `source`, which received our request but got no ack from the target."""
         probe = self._probes.get(sequence_number)
         if probe is not None and len(probe.nacks) < probe.nacks_expected:
             probe.nacks.add(source)
 
-    def tcp_answered(self, sequence_number: int, ack_number: int) -> None:
+    def handle_tcp_ack(self, sequence_number: int, ack_number: int) -> None:
         """Record the ack for a probe's TCP ping."""
         probe = self._probes.get(sequence_number)
         if probe is not None and sequence_number == ack_number:
@@ -340,7 +340,7 @@ class Prober:
 
     def ping_for(self, request: IndirectPing, source: Address, now: float) -> None:
         """Ping the target on behalf of a member that cannot reach it. Raises DecodeError for an invalid address."""
-        asker = answer_address(request.source_address, request.source_port, source)
+        asker = ack_address(request.source_address, request.source_port, source)
         target = (address_text(request.target), request.port or self._members.advertise[1])
         if len(self._relays) >= PENDING_ACKS_MAX:
             self._emit(log_line(LogLevel.WARN, "Too many indirect pings are waiting, dropping one", source=source[0]))
@@ -379,6 +379,6 @@ class Prober:
         return self._sequence_number
 
 
-def answer_address(address: bytes, port: int, source: Address) -> Address:
+def ack_address(address: bytes, port: int, source: Address) -> Address:
     """Return where to send a ping's ack: the address that it names, or else its sender's. Raises DecodeError."""
     return (address_text(address), port) if address and port else source

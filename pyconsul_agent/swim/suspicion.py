@@ -14,7 +14,7 @@ class Suspicion:
         self._needed = needed
         """The number of confirmations that reduces the timeout to `_least_ns`.
 
-        Further confirmations are ignored. `hasten` sets this to 0.
+        Further confirmations are ignored. `shorten_timeout` sets this to 0.
         """
         self._least_ns = least_ns
         self._most_ns = most_ns
@@ -40,7 +40,7 @@ class Suspicion:
         self._set_deadline()
         return True
 
-    def hasten(self, least_ns: int) -> None:
+    def shorten_timeout(self, least_ns: int) -> None:
         """Use the minimum timeout, capped at `least_ns`, because there is stronger evidence than confirmations."""
         self._needed = 0
         self._least_ns = min(self._least_ns, least_ns)

@@ -43,7 +43,7 @@ def push_pull_interval_ns(interval_ns: int, node_count: int) -> int:
     return steps * interval_ns
 
 
-def overlooked_chance(node_count: int, extra: int) -> float:
+def unprobed_probability(node_count: int, extra: int) -> float:
     """Return the probability that no node pings a given member within `LOOKED_AT_INTERVALS`.
 
     Each other node probes in its own order, and pings `extra` random members with each probe.
@@ -62,4 +62,6 @@ def extra_pings(node_count: int, most: int) -> int:
     """
     if node_count < 3 or most < 1:
         return 0
-    return next((extra for extra in range(most) if overlooked_chance(node_count, extra) < OVERLOOKED_CHANCE_MAX), most)
+    return next(
+        (extra for extra in range(most) if unprobed_probability(node_count, extra) < OVERLOOKED_CHANCE_MAX), most
+    )

@@ -137,7 +137,7 @@ def test_a_suspicion_lasts_between_its_bounds_and_only_shrinks_by_confirmations(
         before = suspicion.deadline
         assert 4.0 - 1e-6 <= before - started <= 24.0 + 1e-6
     assert suspicion.confirmations == min(needed, len(set(suspectors) - {"a"}))
-    suspicion.hasten(least)
+    suspicion.shorten_timeout(least)
     assert abs(suspicion.deadline - started - 4.0) < 1e-6
 
 

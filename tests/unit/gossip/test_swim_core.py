@@ -146,10 +146,10 @@ def test_a_bounced_ping_asks_the_others_at_once():
 
 def test_sick_members_probe_slower():
     awareness = Awareness(8)
-    awareness.change(20)
+    awareness.apply_delta(20)
     assert awareness.score == 7
     assert awareness.scaled(1.0) == 8.0
-    awareness.change(-30)
+    awareness.apply_delta(-30)
     assert awareness.score == 0
 
 

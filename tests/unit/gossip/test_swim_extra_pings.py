@@ -8,7 +8,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberEventKind
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import OpenStream, PingComplete
-from pyconsul_agent.swim.timing import OVERLOOKED_CHANCE_MAX, extra_pings, overlooked_chance
+from pyconsul_agent.swim.timing import OVERLOOKED_CHANCE_MAX, extra_pings, unprobed_probability
 from pyconsul_agent.wire.gossip import Ack, IndirectPing, NodeState, Ping, Suspect
 from tests.support.gossip.day import DETECTION_S_MAX, PoolDay
 from tests.support.gossip.pool import PoolWorld, lan_without_compression
@@ -32,8 +32,8 @@ def test_an_interval_brings_a_probe_and_extra_pings_to_different_members():
 def test_as_many_as_leave_a_dead_member_overlooked_once_in_a_million_and_no_more(members, extra):
     assert extra_pings(members, 10) == extra
     if members > 2:
-        assert overlooked_chance(members, extra) < OVERLOOKED_CHANCE_MAX
-        assert extra == 0 or overlooked_chance(members, extra - 1) >= OVERLOOKED_CHANCE_MAX
+        assert unprobed_probability(members, extra) < OVERLOOKED_CHANCE_MAX
+        assert extra == 0 or unprobed_probability(members, extra - 1) >= OVERLOOKED_CHANCE_MAX
 
 
 def test_a_configured_limit_holds_whatever_it_is():
@@ -126,7 +126,7 @@ def test_who_was_deaf_makes_nothing_of_silence():
 
 def test_a_sick_member_waits_longer_for_answers():
     rig = Rig(others=8, config=replace(LAN, probe_interval_s=5.0))
-    rig.swim._awareness.change(3)
+    rig.swim._awareness.apply_delta(3)
     pings = [ping for _, ping in rig.until(Ping)[0]]
     started = rig.now
     rig.tell(Ack(pings[0].sequence_number))  # the probe's; health is 2 from here, the pings were sent before
@@ -162,7 +162,7 @@ def test_a_refused_suspicion_leaves_time_to_be_refuted_however_long_the_silence(
     rig = Rig(others=12, config=LAN)
     rig.swim.note_refused(rig.swim.node("n3").endpoint, rig.now)
     rig.tell(Suspect(1, "n3", "x"))
-    rig.swim._members.note_silence("n3", rig.now - 60.0, rig.now)
+    rig.swim._members.backdate_suspicion("n3", rig.now - 60.0, rig.now)
     assert rig.swim.suspicion_ends_at("n3") == pytest.approx(rig.now + 2.0)
 
 
