@@ -145,7 +145,7 @@ class LeafCertificates:
             if old is None or isinstance(error, Refused) or old.valid_before.unix_seconds <= self._now():
                 entry.leaf = None
                 raise
-            self._failures.say((service, str(error)), service=service, error=str(error))
+            self._failures.emit((service, str(error)), service=service, error=str(error))
             entry.renew_at = min(self._now() + self._draw.uniform(RETRY_S, SPREAD_S), old.valid_before.unix_seconds)
             return old
 

@@ -243,7 +243,7 @@ async def keep_ca_copy(path: str, identity_store: IdentityStore, env: Env, log: 
             if wanted != written:
                 await env.blocking(partial(env.files.write_atomic, path, wanted, mode=0o644))
         except OSError as error:
-            throttled.say(log.error, "cannot write enrollment.ca_copy, trying again", file=path, error=error.strerror)
+            throttled.emit(log.error, "cannot write enrollment.ca_copy, trying again", file=path, error=error.strerror)
             await sleep(CA_COPY_RETRY_S)
         else:
             written = wanted

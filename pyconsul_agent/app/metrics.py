@@ -81,8 +81,8 @@ class Metrics:
                 self._lag_s = max(self._lag_s, late_s)
                 self._was_full = self._was_full or not has_descriptors
                 self.strain.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
-                self.http.settle()
-                self.parts.dns.settle()
+                self.http.flush_cache_hits()
+                self.parts.dns.flush_cache_hits()
                 self.registry.roll()
             self._record(diagnosis())
 

@@ -201,7 +201,7 @@ class Router:
 
     def _count_call(self) -> None:
         if not self._admit():
-            self.limit_log.met("this agent", "limits.rpc_rate")
+            self.limit_log.record_hit("this agent", "limits.rpc_rate")
             raise RPCRateExceeded
 
     def should_retry(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:

@@ -107,7 +107,7 @@ class Discovery:
             await stream.run(first, receive, send)
         except GRPCError as error:
             proxy, text = first.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
-            self._refusals.say((proxy, text), proxy=proxy, error=text)
+            self._refusals.emit((proxy, text), proxy=proxy, error=text)
             if self.state.service(first.node.id) is not None:
                 self._refused[first.node.id] = self._now(), text
             raise
@@ -240,7 +240,7 @@ class _Stream:
         if request.error is not None and len(names := self._delta.answered_by(request)) <= 1:
             proxy, reason = self.proxy_id[:STATUS_TEXT_MAX], rejection_reason(request.error)
             name = "".join(names)[:STATUS_TEXT_MAX]
-            self._discovery.rejections.say((proxy, name, reason), proxy=proxy, resource=name, error=reason)
+            self._discovery.rejections.emit((proxy, name, reason), proxy=proxy, resource=name, error=reason)
         self._delta.receive(request)
 
     def _rebuild(self, service: NodeService, *, is_review: bool) -> None:

@@ -62,7 +62,9 @@ class LeaderRecord:
             try:
                 await self._env.blocking(lambda: self._env.files.write_atomic(self._path, data))
             except OSError as error:
-                self._throttled.say(self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=reason_of(error))
+                self._throttled.emit(
+                    self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=reason_of(error)
+                )
             else:
                 self._stored = spans
 

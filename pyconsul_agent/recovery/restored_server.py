@@ -246,7 +246,7 @@ class RestoreRejoin:
             try:
                 await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(awaited)))
             except OSError as error:
-                self._throttled.say(
+                self._throttled.emit(
                     self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=reason_of(error)
                 )
             else:
@@ -273,7 +273,7 @@ class RestoreRejoin:
         if self.has_followers or self._returned():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
-            self._throttled.say(self._log.error, f"{cause}, and some machines have left it: {fix}")
+            self._throttled.emit(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:
             fix = "empty the data directory, then enroll this machine in the original cluster or rehearse with -trial"
             self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))

@@ -158,7 +158,7 @@ class SurvivingNode:
                 elif self._options.server and greeted.is_vouched and not is_recovering:
                     await self._stop_if_removed(server, greeted)
             except ConsulError as error:
-                self._throttled.say(self._log.warn, "cannot query a server", server=server, error=str(error))
+                self._throttled.emit(self._log.warn, "cannot query a server", server=server, error=str(error))
 
     async def _agree(self, server: str, greeted: ServerGreeting) -> None:
         """Adopt another survivor's trust record if it ranks higher.
@@ -193,10 +193,10 @@ class SurvivingNode:
                 "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
                 "`cluster recover` on the restored server"
             )
-            self._throttled.say(self._log.warn, message, server=server)
+            self._throttled.emit(self._log.warn, message, server=server)
         elif verdict is Verdict.OBJECT:
             message = "not joining a restored cluster: the current cluster has had a leader since that restore"
-            self._throttled.say(self._log.warn, message, server=server)
+            self._throttled.emit(self._log.warn, message, server=server)
             reply = await self._ask(server, offer, replace(self._own.request(), objects=True))
             if reply.is_removed and rules.is_removal_binding(offer, evidence):
                 self._fatal(Removed(reply.refusal))
@@ -238,7 +238,7 @@ class SurvivingNode:
             authorities=[],
             pinned=[greeted.fingerprint],
             restored=greeted.greeting.restored,
-            wrong_clock=partial(self._throttled.say, self._log.error),
+            wrong_clock=partial(self._throttled.emit, self._log.error),
         )
 
     async def _join(self, server: str, grant: Grant) -> None:

@@ -172,7 +172,7 @@ class RemoteTokens:
             self._off_until = self._clock.monotonic() + ACLS_OFF_S
             return UNRESTRICTED
         text = "cannot resolve a token, applying the down policy"
-        self._throttled.say(self._log.error, text, policy=self._down_policy, error=str(error))
+        self._throttled.emit(self._log.error, text, policy=self._down_policy, error=str(error))
         known = self._known.get(secret)
         if known is None or self._down_policy not in CACHE_EXTENDING_POLICIES:
             return self._down

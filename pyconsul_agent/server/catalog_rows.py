@@ -69,6 +69,6 @@ class CatalogRows:
         if len(named) > LARGE_ROW_COUNT:
             return None
         rows = [health.with_checks(store, row) for row in named if not tags or catalog.has_tags(row.service, tags)]
-        self._meter.looked_up("health.service", service, tags, old_tag=False, found=bool(rows))
+        self._meter.record_lookup("health.service", service, tags, old_tag=False, found=bool(rows))
         self._meter.own_reads(1, False)
         return rows

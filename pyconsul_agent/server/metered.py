@@ -54,7 +54,7 @@ class MeteredDispatch:
             meter = self._meter
             meter.own_call(failed=failed, exceeded=exceeded)
             consistent = read and request.require_consistent  # type: ignore[attr-defined]
-            meter.answered(self._now() - began, read=read, consistent=consistent, failed=failed)
+            meter.record_request(self._now() - began, read=read, consistent=consistent, failed=failed)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Rate-limit and measure `Dispatcher.serve`."""
@@ -68,7 +68,7 @@ class MeteredDispatch:
             return reply
         finally:
             read = self._inner.is_read(method_name)
-            self._meter.answered(self._now() - began, read=read, consistent=False, failed=failed)
+            self._meter.record_request(self._now() - began, read=read, consistent=False, failed=failed)
 
 
 LOOKUPS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE_NODES.name: "health"}
@@ -108,4 +108,4 @@ def _count_lookup(meter: RPCMeter, name: str, request: Any, reply: Any) -> None:
     kind = f"{area}.{'connect' if request.connect else 'service'}"
     tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
     found = bool(reply.nodes if area == "health" else reply.service_nodes)
-    meter.looked_up(kind, request.service_name, tags, old_tag=not request.service_tags, found=found)
+    meter.record_lookup(kind, request.service_name, tags, old_tag=not request.service_tags, found=found)

@@ -102,7 +102,7 @@ class ServerNode(ServerDelegate):
         self._state_watch = state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
         timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
-        self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.crossed)
+        self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.record_cross_dc)
 
         def remote(method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
             return dispatcher.call(method, request)

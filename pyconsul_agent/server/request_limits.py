@@ -69,7 +69,7 @@ class RequestLimiter:
         self._meter.over_limit(kind, self._mode)
         key = f"limits.request_limits.{'read' if is_read else 'write'}_rate"
         client = source.rpartition(":")[0] or source
-        self.limit_log.met(
+        self.limit_log.record_hit(
             client,
             key,
             is_refused=enforced,

@@ -117,7 +117,7 @@ class ServerWrites:
             self._meter.own_call(failed=failed)
         try:
             if failed:
-                self._meter.answered(seconds, read=False, consistent=False, failed=True)
+                self._meter.record_request(seconds, read=False, consistent=False, failed=True)
                 answered(RPCError(f"{APPLY_FAILED}{result}"))
             else:
                 answered(TRUE if result is True else FALSE)

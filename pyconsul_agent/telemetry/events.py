@@ -1,7 +1,7 @@
 """Defines the user-visible log events, each with a classic (Consul 0.5) and a modern (Consul 1.10) wording.
 
-`expand(name, role, fields)` returns the lines for both formats. This module does not deal with clocks, configured log
-levels or sinks. An event may also have console lines (`==> ...`), which the classic agent printed outside its log.
+`render_event(name, role, fields)` returns the lines for both formats. This module does not deal with clocks, configured
+log levels or sinks. An event may also have console lines (`==> ...`), which the classic agent printed outside its log.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Console(Record):
     is_warning: bool = False
 
 
-class Texts(Record):
+class EventTexts(Record):
     """The classic and modern renderings of one event."""
 
     modern: tuple[Line, ...] = ()
@@ -42,10 +42,10 @@ class Texts(Record):
     console: tuple[Console, ...] = ()
 
 
-Template = Callable[[Role, Fields], Texts]
+Template = Callable[[Role, Fields], EventTexts]
 
 
-def expand(name: str, role: Role, fields: Fields) -> Texts:
+def render_event(name: str, role: Role, fields: Fields) -> EventTexts:
     """Return the log lines of event `name`.
 
     Raises KeyError for an unknown name or missing field, which is a caller's bug.
@@ -53,7 +53,7 @@ def expand(name: str, role: Role, fields: Fields) -> Texts:
     return _EVENTS[name](role, fields)
 
 
-def names() -> list[str]:
+def event_names() -> list[str]:
     """Return the sorted names of all events."""
     return sorted(_EVENTS)
 
@@ -78,7 +78,7 @@ def _simple(
     `pairs` maps a pair's key to a field's name, to a template (if it contains a brace) or to a constant (`=text`).
     """
 
-    def texts(role: Role, fields: Fields) -> Texts:
+    def texts(role: Role, fields: Fields) -> EventTexts:
         values = {**fields, "role": role}
         rendered = tuple(
             (key, source[1:] if source[0] == "=" else source.format_map(values) if "{" in source else values[source])
@@ -88,7 +88,7 @@ def _simple(
         lines = (Line(level, name, message.format_map(values), rendered),)
         old = () if classic is None else (Line(level, subsystem or subsystem_of(name), classic.format_map(values)),)
         screen = tuple(Console(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
-        return Texts(lines, old, screen)
+        return EventTexts(lines, old, screen)
 
     return texts
 
@@ -116,9 +116,9 @@ def _list(value: object) -> str:
     return f"[{' '.join(str(item) for item in value)}]" if isinstance(value, list | tuple) else str(value)
 
 
-def _join_start(role: Role, fields: Fields) -> Texts:
+def _join_start(role: Role, fields: Fields) -> EventTexts:
     pool, addresses = _pool(fields), _list(fields["addresses"])
-    return Texts(
+    return EventTexts(
         modern=(
             Line(INFO, "agent", "Joining cluster"),
             Line(INFO, "agent", f"({pool.upper()}) joining", ((f"{pool}_addresses", addresses),)),
@@ -128,9 +128,9 @@ def _join_start(role: Role, fields: Fields) -> Texts:
     )
 
 
-def _join_done(role: Role, fields: Fields) -> Texts:
+def _join_done(role: Role, fields: Fields) -> EventTexts:
     pool, count = _pool(fields), fields["count"]
-    return Texts(
+    return EventTexts(
         modern=(
             Line(INFO, "agent", f"({pool.upper()}) joined", (("number_of_nodes", count),)),
             Line(INFO, "agent", "Join completed. Initial agents synced with", (("agent_count", count),)),
@@ -140,32 +140,32 @@ def _join_done(role: Role, fields: Fields) -> Texts:
     )
 
 
-def _join_failed(role: Role, fields: Fields) -> Texts:
+def _join_failed(role: Role, fields: Fields) -> EventTexts:
     pool, error = _pool(fields).upper(), fields["error"]
-    return Texts(
+    return EventTexts(
         modern=(Line(WARN, "agent", f"({pool}) couldn't join", (("number_of_nodes", 0), ("error", error))),),
         classic=(Line(INFO, "agent", f"({pool}) joined: 0 Err: {error}"),),
         console=(Console(f"==> {error}", held_only=True),),
     )
 
 
-def _member_event(role: Role, fields: Fields) -> Texts:
+def _member_event(role: Role, fields: Fields) -> EventTexts:
     """Render a member event.
 
     `kind` is join, leave, failed, update or reap, in any case, with or without serf's prefix.
     """
     kind = str(fields["kind"]).lower().removeprefix("member-").capitalize()
     what = f"EventMember{kind}: {fields['name']} {fields['address']}"
-    return Texts(
+    return EventTexts(
         modern=(Line(INFO, f"agent.{role}.serf.{_pool(fields)}", f"serf: {what}"),),
         classic=(Line(INFO, "serf", what),),
     )
 
 
 def _rejoin(words: str) -> Template:
-    def texts(role: Role, fields: Fields) -> Texts:
+    def texts(role: Role, fields: Fields) -> EventTexts:
         what = f"{words} to previously known node: {fields['name']}: {fields['address']}"
-        return Texts(
+        return EventTexts(
             modern=(Line(INFO, f"agent.{role}.serf.{_pool(fields)}", f"serf: {what}"),),
             classic=(Line(INFO, "serf", what),),
         )
@@ -174,7 +174,7 @@ def _rejoin(words: str) -> Template:
 
 
 def _server_seen(added: bool) -> Template:
-    def texts(role: Role, fields: Fields) -> Texts:
+    def texts(role: Role, fields: Fields) -> EventTexts:
         name, address, datacenter = fields["name"], fields["address"], fields["datacenter"]
         verb = "adding" if added else "removing"
         classic = Line(INFO, "consul", f"{verb} server {name} (Addr: {address}) (DC: {datacenter})")
@@ -190,15 +190,15 @@ def _server_seen(added: bool) -> Template:
             words = f"{verb.capitalize()} LAN server" if role == "server" else f"{verb} server"
             server = f"{name} (Addr: tcp/{address}) (DC: {datacenter})"
             modern = Line(INFO, f"agent.{role}", words, (("server", server),))
-        return Texts((modern,), (classic,))
+        return EventTexts((modern,), (classic,))
 
     return texts
 
 
-def _raft_bootstrap(role: Role, fields: Fields) -> Texts:
+def _raft_bootstrap(role: Role, fields: Fields) -> EventTexts:
     peers = fields["peers"]
     listed = [str(p) for p in peers] if isinstance(peers, list | tuple) else str(peers).split(",")
-    return Texts(
+    return EventTexts(
         modern=(
             Line(
                 INFO,
@@ -211,7 +211,7 @@ def _raft_bootstrap(role: Role, fields: Fields) -> Texts:
     )
 
 
-def _raft_election_start(role: Role, fields: Fields) -> Texts:
+def _raft_election_start(role: Role, fields: Fields) -> EventTexts:
     """Render the start of an election, as a warning only if a leader was lost.
 
     compat: Consul also logs a warning for the first election after startup.
@@ -220,32 +220,32 @@ def _raft_election_start(role: Role, fields: Fields) -> Texts:
     return _simple(level, text.capitalize(), _RAFT, text, pairs={"last-leader": "last_leader"})(role, fields)
 
 
-def _shutdown_complete(role: Role, fields: Fields) -> Texts:
-    return Texts(
+def _shutdown_complete(role: Role, fields: Fields) -> EventTexts:
+    return EventTexts(
         modern=(Line(INFO, "agent", f"consul {role} down"), Line(INFO, "agent", "shutdown complete")),
         classic=(Line(INFO, "agent", "shutdown complete"),),
     )
 
 
-def _marked_failed(role: Role, fields: Fields) -> Texts:
+def _marked_failed(role: Role, fields: Fields) -> EventTexts:
     text = f"Marking {fields['name']} as failed, suspect timeout reached"
     modern = f"memberlist: {text} ({fields['confirmations']} peer confirmations)"
-    return Texts(
+    return EventTexts(
         modern=(Line(INFO, f"agent.{role}.memberlist.{_pool(fields)}", modern),),
         classic=(Line(INFO, "memberlist", text),),
     )
 
 
-def _suspect(role: Role, fields: Fields) -> Texts:
+def _suspect(role: Role, fields: Fields) -> EventTexts:
     text = f"Suspect {fields['name']} has failed, no acks received"
-    return Texts(
+    return EventTexts(
         modern=(Line(INFO, f"agent.{role}.memberlist.{_pool(fields)}", f"memberlist: {text}"),),
         classic=(Line(INFO, "memberlist", text),),
     )
 
 
-def _bootstrap_warning(role: Role, fields: Fields) -> Texts:
-    return Texts(
+def _bootstrap_warning(role: Role, fields: Fields) -> EventTexts:
+    return EventTexts(
         modern=(Line(WARN, "agent", "bootstrap = true: do not enable unless necessary"),),
         console=(
             Console("==> WARNING: Bootstrap mode enabled! Do not enable unless necessary", True, is_warning=True),
@@ -253,9 +253,9 @@ def _bootstrap_warning(role: Role, fields: Fields) -> Texts:
     )
 
 
-def _leave_start(role: Role, fields: Fields) -> Texts:
+def _leave_start(role: Role, fields: Fields) -> EventTexts:
     mode = str(fields.get("mode", role))
-    return Texts(
+    return EventTexts(
         modern=(Line(INFO, f"agent.{mode}", f"{mode} starting leave"),),
         classic=(Line(INFO, "consul", f"{mode} starting leave"),),
     )

@@ -21,7 +21,7 @@ class ThrottledLog:
         self._since = 0.0
         self._count = 0
 
-    def say(self, write: Callable[..., None], message: str, **pairs: object) -> bool:
+    def emit(self, write: Callable[..., None], message: str, **pairs: object) -> bool:
         """Log the message with `write` unless it is throttled, adding `count` after the first ten.
 
         Return whether it was logged.
@@ -48,11 +48,11 @@ class OnceLog:
         self._throttled = ThrottledLog(now)
         self._seen_at = BoundedCache[tuple[str, ...], float](SUBJECTS_MAX)
 
-    def say(self, subject: tuple[str, ...], **pairs: object) -> None:
+    def emit(self, subject: tuple[str, ...], **pairs: object) -> None:
         """Log the message if the subject is new. A subject whose line was throttled still counts as new."""
         before, now = self._seen_at.pop(subject, None), self._now()
         is_known = before is not None and now - before < FORGET_S
-        if is_known or self._throttled.say(self._write, self._message, **pairs):
+        if is_known or self._throttled.emit(self._write, self._message, **pairs):
             self._seen_at.put(subject, now)
 
 
@@ -63,8 +63,8 @@ class LimitLog(OnceLog):
         super().__init__(now, write, message)
         self.refused: Counter[str] = Counter()
 
-    def met(self, client: str, key: str, *, is_refused: bool = True, **pairs: object) -> None:
+    def record_hit(self, client: str, key: str, *, is_refused: bool = True, **pairs: object) -> None:
         """Record that a client has reached a limit. `key` is the option that raises it."""
         if is_refused:
             self.refused[key] += 1
-        self.say((client, key), client=client, key=key, **pairs)
+        self.emit((client, key), client=client, key=key, **pairs)

@@ -22,7 +22,18 @@ from typing import Any
 import structlog
 
 from pyconsul_agent.record import MutableRecord, field
-from pyconsul_agent.telemetry.events import DEBUG, ERROR, INFO, TRACE, WARN, Line, Role, Texts, expand, subsystem_of
+from pyconsul_agent.telemetry.events import (
+    DEBUG,
+    ERROR,
+    INFO,
+    TRACE,
+    WARN,
+    EventTexts,
+    Line,
+    Role,
+    render_event,
+    subsystem_of,
+)
 from pyconsul_agent.telemetry.renderers import RENDERERS, Format, Record
 
 BACKLOG_RECORDS_MAX = 512
@@ -236,8 +247,10 @@ class LogStream:
         if method == "event":
             if self.on_event is not None:
                 self.on_event(message, fields)
-            texts = expand(message, self.role, fields)
+            texts = render_event(message, self.role, fields)
         else:
             level, pairs = _METHODS[method], tuple([(key.removesuffix("_"), value) for key, value in fields.items()])
-            texts = Texts((Line(level, module, message, pairs),), (Line(level, subsystem_of(module), message, pairs),))
+            texts = EventTexts(
+                (Line(level, module, message, pairs),), (Line(level, subsystem_of(module), message, pairs),)
+            )
         return (Record(wall_ns, texts),), {}

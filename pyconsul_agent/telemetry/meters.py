@@ -77,7 +77,7 @@ class HTTPMeter:
             if status < 400:
                 succeeded.add()
 
-    def settle(self) -> None:
+    def flush_cache_hits(self) -> None:
         """Add `cache_hits` to the samples."""
         for pattern, count in self.cache_hits.items():
             for series in self._rows.get((pattern, "GET")) or self._make(pattern, "GET"):
@@ -135,12 +135,15 @@ class RPCMeter:
             self._own_failed.add_ones(count)
 
     def own_reads(self, count: int, failed: bool) -> None:
-        """Record `count` local fast-path reads on a server. Equivalent to `own_call` plus `answered`."""
+        """Record `count` local fast-path reads on a server. Equivalent to `own_call` plus `record_request`."""
         self.own_calls(count, failed)
         self._reads(count, failed)
 
     def network_reads(self, count: int, failed: bool) -> None:
-        """Record `count` fast-path reads received over the network. Equivalent to `network_call` plus `answered`."""
+        """Record `count` fast-path reads received over the network.
+
+        Equivalent to `network_call` plus `record_request`.
+        """
         self._request.add_ones(count)
         self._reads(count, failed)
 
@@ -157,7 +160,7 @@ class RPCMeter:
         """Record a call that exceeded `limits.request_limits`."""
         self._registry.counter("rpc.rate_limit.exceeded", limit_type=limit_type, mode=mode).add()
 
-    def crossed(self, datacenter: str) -> None:
+    def record_cross_dc(self, datacenter: str) -> None:
         """Record a call to another datacenter that is known through gossip."""
         series = self._datacenters.get(datacenter)
         if series is None:
@@ -167,7 +170,7 @@ class RPCMeter:
                 self._datacenters[datacenter] = series
         series.add()
 
-    def answered(self, seconds: float, *, read: bool, consistent: bool, failed: bool) -> None:
+    def record_request(self, seconds: float, *, read: bool, consistent: bool, failed: bool) -> None:
         """Record a call that this server handled or forwarded."""
         if read:
             self._query.add()
@@ -180,7 +183,7 @@ class RPCMeter:
         """Return the series of execution times, in ms, for the method with this metric name."""
         return self._registry.samples(metric)
 
-    def looked_up(self, area: str, service: str, tags: Sequence[str], *, old_tag: bool, found: bool) -> None:
+    def record_lookup(self, area: str, service: str, tags: Sequence[str], *, old_tag: bool, found: bool) -> None:
         """Record a lookup of a service's instances. `area` is `catalog.service`, `health.connect` or similar."""
         self._look_up(f"{area}.query", service, "")
         if tags:

@@ -6,13 +6,13 @@ Prometheus from startup. A name with `<...>` has a variable part; such families 
 
 from __future__ import annotations
 
-from pyconsul_agent.telemetry.registry import Declared
+from pyconsul_agent.telemetry.registry import DeclaredMetric
 
 WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy", "backup.age_seconds"})
 
 
-def _all(kind: str, *rows: tuple[str, str]) -> tuple[Declared, ...]:
-    return tuple(Declared(name, kind, about, has_default=name not in WITHOUT_DEFAULT) for name, about in rows)
+def _all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...]:
+    return tuple(DeclaredMetric(name, kind, about, has_default=name not in WITHOUT_DEFAULT) for name, about in rows)
 
 
 _USAGE = (

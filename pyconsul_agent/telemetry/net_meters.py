@@ -29,11 +29,11 @@ class GossipMeter:
         self.messages = registry.samples("serf.msgs.received")
         self._names: dict[tuple[str, str], tuple[Series, Series]] = {}
 
-    def round(self, seconds: float) -> None:
+    def record_round(self, seconds: float) -> None:
         """Record the duration of a gossip round, including sending."""
         self._gossip.add(seconds * 1000)
 
-    def probed(self, seconds: float) -> None:
+    def record_probe(self, seconds: float) -> None:
         """Record the round-trip time of a successful probe."""
         self._probe.add(seconds * 1000)
 
@@ -41,7 +41,7 @@ class GossipMeter:
         """Record the duration of a state exchange that this agent started."""
         self._push_pull.add(seconds * 1000)
 
-    def heard(self, kind: str, name: str) -> None:
+    def record_received(self, kind: str, name: str) -> None:
         """Count a received serf event or query. `kind` is `events` or `queries`."""
         found = self._names.get((kind, name))
         if found is None:
@@ -53,11 +53,11 @@ class GossipMeter:
         for series in found:
             series.add()
 
-    def wrote(self, name: str, seconds: float) -> None:
+    def record_snapshot_write(self, name: str, seconds: float) -> None:
         """Record the time to append to (`appendLine`) or replace (`compact`) the snapshot file."""
         self._registry.sample(f"serf.snapshot.{name}", seconds * 1000)
 
-    def look(self, stats: Mapping[str, str]) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+    def sample_stats(self, stats: Mapping[str, str]) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Sample a pool's statistics (`consul info`) and yield the gauges among them. Called once per interval."""
         for field, name in QUEUES.items():
             self._registry.sample(name, float(stats[field]))
@@ -89,15 +89,15 @@ class DNSMeter:
         self.reverse_hits = CacheHits()
         self.stale_hits = CacheHits()
 
-    def answered(self, seconds: float, *, reverse: bool) -> None:
+    def record_query(self, seconds: float, *, reverse: bool) -> None:
         """Record the duration of a query that needed a lookup."""
         (self._reverse if reverse else self._domain).add(seconds * 1000)
 
-    def stale(self) -> None:
+    def record_stale(self) -> None:
         """Count a response served from stale catalog data."""
         self._stale.add()
 
-    def settle(self) -> None:
+    def flush_cache_hits(self) -> None:
         """Record the accumulated cache hits as samples of 0 ms."""
         self._domain.add_zeros(self.domain_hits.take())
         self._reverse.add_zeros(self.reverse_hits.take())

@@ -21,7 +21,7 @@ class Family(MutableRecord):
     lines: list[str] = field(default_factory=list)
 
 
-def plain_name(name: str) -> str:
+def sanitize_name(name: str) -> str:
     """Replace invalid characters in a name or label with `_`. Colons are kept, as in Consul."""
     plain = "".join(c if c.isascii() and (c.isalnum() or c in "_:") else "_" for c in name)
     return f"_{plain}" if plain[:1].isdigit() else plain
@@ -43,7 +43,7 @@ def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: 
     return lines
 
 
-def text(families: Iterable[tuple[str, Family]]) -> str:
+def render_page(families: Iterable[tuple[str, Family]]) -> str:
     """Return the metrics page. A family without series is shown with empty values."""
     return "".join(_family(name, family) for name, family in families)
 
@@ -58,7 +58,7 @@ def _family(name: str, family: Family) -> str:
 
 
 def _rendered(labels: Labels) -> list[str]:
-    return [f'{plain_name(label)}="{_escaped(value)}"' for label, value in labels]
+    return [f'{sanitize_name(label)}="{_escaped(value)}"' for label, value in labels]
 
 
 def _braced(rendered: Sequence[str]) -> str:

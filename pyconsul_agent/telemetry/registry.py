@@ -150,7 +150,7 @@ class Series:
         return taken
 
 
-class Declared(Record):
+class DeclaredMetric(Record):
     """A metric that is exposed to Prometheus from startup. `kind` is gauge, counter or summary."""
 
     name: str
@@ -172,7 +172,7 @@ class Registry:
         prefix_filter: Sequence[str] = (),
         filter_default: bool = True,
         retention_s: float = 0.0,
-        declared: Sequence[Declared] = (),
+        declared: Sequence[DeclaredMetric] = (),
         emit: Emit | None = None,
     ) -> None:
         self.dropped = 0
@@ -244,7 +244,7 @@ class Registry:
     def display(self) -> dict[str, Any]:
         """Return the last complete interval, or the current one if none is complete yet."""
         running = self._now()
-        return shown(self._intervals[-2]) if len(self._intervals) > 1 else shown(self._so_far(running))
+        return interval_json(self._intervals[-2]) if len(self._intervals) > 1 else interval_json(self._so_far(running))
 
     def completed(self, after: int) -> list[Interval]:
         """Return the retained complete intervals that started after second `after`, oldest first."""
@@ -257,12 +257,12 @@ class Registry:
 
         oldest = self._now().start - (self.retention_s or math.inf)
         families = {
-            text_format.plain_name(f"{self._prefix}.{each.name}"): text_format.Family(each.kind, each.help)
+            text_format.sanitize_name(f"{self._prefix}.{each.name}"): text_format.Family(each.kind, each.help)
             for each in self._declared
         }
 
         def family(key: Key, kind: str) -> tuple[str, list[str]]:
-            name = text_format.plain_name(key[0])
+            name = text_format.sanitize_name(key[0])
             return name, families.setdefault(name, text_format.Family(kind, name)).lines
 
         for key, (value, touched) in self._gauges.items():
@@ -283,9 +283,9 @@ class Registry:
                     quantiles = series.recent.quantiles() if series.recent is not None else [math.nan] * len(QUANTILES)
                     lines += text_format.summary_lines(name, series.key[1], quantiles, total, count)
         hidden = {
-            text_format.plain_name(f"{self._prefix}.{each.name}") for each in self._declared if not each.has_default
+            text_format.sanitize_name(f"{self._prefix}.{each.name}") for each in self._declared if not each.has_default
         }
-        return text_format.text(
+        return text_format.render_page(
             sorted((name, each) for name, each in families.items() if each.lines or name not in hidden)
         )
 
@@ -344,7 +344,7 @@ class Registry:
         return ".".join(part for part in parts if part), tuple(sorted(labels.items()))
 
 
-def shown(interval: Interval) -> dict[str, Any]:
+def interval_json(interval: Interval) -> dict[str, Any]:
     """Return an interval in the format of `/v1/agent/metrics`."""
     moment = datetime.fromtimestamp(interval.start, UTC)
     return {

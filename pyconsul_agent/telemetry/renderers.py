@@ -17,7 +17,7 @@ from json import dumps
 from typing import Literal
 
 from pyconsul_agent.record import Record as BaseRecord
-from pyconsul_agent.telemetry.events import Line, Texts
+from pyconsul_agent.telemetry.events import EventTexts, Line
 
 Format = Literal["modern", "classic", "json"]
 
@@ -32,7 +32,7 @@ class Record(BaseRecord):
     """A log record, with its lines in both the modern and the classic wording."""
 
     wall_ns: int
-    texts: Texts
+    texts: EventTexts
 
 
 _ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}

@@ -83,7 +83,7 @@ class RaftMeter:
         self._requests: dict[str, Series] = {}
         self._peers: dict[tuple[str, str], tuple[Series, Series]] = {}
 
-    def stored(self, entries: int, seconds: float, *, leads: bool) -> None:
+    def record_store(self, entries: int, seconds: float, *, leads: bool) -> None:
         """Record the time to persist entries, as the leader or as a follower."""
         if leads:
             self._dispatched.add(seconds * 1000)
@@ -98,7 +98,7 @@ class RaftMeter:
             series = self._requests[kind] = self._registry.samples(f"raft.rpc.{kind}")
         series.add(seconds * 1000)
 
-    def replied(self, peer: str, kind: str, entries: int, seconds: float) -> None:
+    def record_reply(self, peer: str, kind: str, entries: int, seconds: float) -> None:
         """Record a peer's response to `heartbeat`, `installSnapshot`, or `appendEntries.rpc` with `entries` entries."""
         found = self._peers.get((peer, kind))
         if found is None:
@@ -115,11 +115,11 @@ class RaftMeter:
         if entries:
             found[1].add(entries)
 
-    def rare(self, name: str, seconds: float) -> None:
+    def record_duration(self, name: str, seconds: float) -> None:
         """Record the duration of an infrequent operation, such as `raft.snapshot.persist`."""
         self._registry.sample(name, seconds * 1000)
 
-    def restored(self) -> None:
+    def record_restore(self) -> None:
         """Count a restore of a user's snapshot."""
         self._registry.count("raft.restore")
 

@@ -60,8 +60,8 @@ class Measured:
     def counts(self, node):
         """How often each series of an agent was added to, by name without prefix."""
         metrics = self.run.nodes[node].agent._metrics
-        metrics.http.settle()
-        metrics.parts.dns.settle()
+        metrics.http.flush_cache_hits()
+        metrics.parts.dns.flush_cache_hits()
         counts = {}
         for rows in metrics.registry._series.values():
             for (name, _), series in rows.items():

@@ -29,7 +29,7 @@ def test_a_client_is_named_again_only_after_it_has_kept_the_limit_for_a_while():
     log = LimitLog(lambda: now[0], lambda _, client, key: named.append(client), "limit")
     for pause_s, client in ((0, "a"), (FORGET_S - 1, "a"), (0, "b"), (FORGET_S - 1, "a"), (FORGET_S, "a")):
         now[0] += pause_s
-        log.met(client, "key")
+        log.record_hit(client, "key")
     assert named == ["a", "b", "a"]
 
 

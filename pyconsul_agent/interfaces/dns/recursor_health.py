@@ -46,7 +46,7 @@ class RecursorHealth:
 
     def log_failure(self, recursor: Address, error: str) -> None:
         """Log a failure, once per recursor and error while it keeps repeating."""
-        self._warnings.say((_text(recursor), error), recursor=_text(recursor), error=error)
+        self._warnings.emit((_text(recursor), error), recursor=_text(recursor), error=error)
 
     def failing(self, recursors: Iterable[Address]) -> dict[str, str]:
         """Return the last errors of those recursors that have recently failed several times in a row."""

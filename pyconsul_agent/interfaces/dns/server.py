@@ -102,7 +102,7 @@ class DNSServer:
         self._log = log
         self._recursor = Recursor(net, config, token_bytes, log, RecursorHealth(clock.monotonic, log))
         self._lookups = Lookups(
-            caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.stale
+            caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.record_stale
         )
         self._plain: DNSShortcuts | None = None
         if reads is not None:
@@ -285,7 +285,7 @@ class DNSServer:
             # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
             return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else servfail_reply(query)
         finally:
-            self._meter.answered(self._now() - began, reverse=reverse)
+            self._meter.record_query(self._now() - began, reverse=reverse)
         reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
         if self._prepared is not None and stamp is not None and (source := reply_source(outcome, reply)) is not None:
             self._prepared.put(data, stamp, query, source, reverse=reverse)

@@ -113,7 +113,7 @@ class DNSShortcuts:
         self._meter = meter
         self._prepared = prepared
         self._general = general
-        self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.stale)
+        self._lookups = Lookups(SUSPENDING, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
         self._known = ReadCache[Hashable, _KnownLookup](BYTES_MAX)
         self.in_work = 0
         self.set_config(config)
@@ -158,7 +158,7 @@ class DNSShortcuts:
         reply, source = answer
         if self._prepared is not None and stamp is not None and source is not None:
             self._prepared.put(data, stamp, query, source)
-        self._meter.answered(self._clock.monotonic() - began, reverse=False)
+        self._meter.record_query(self._clock.monotonic() - began, reverse=False)
         send(reply)
         return True
 
@@ -175,7 +175,7 @@ class DNSShortcuts:
             return None
         prepared.put_whole(data, body)
         rows.count_read()
-        self._meter.answered(self._clock.monotonic() - began, reverse=False)
+        self._meter.record_query(self._clock.monotonic() - began, reverse=False)
         return data[:2] + body
 
     # --- at this agent --------------------------------------------------------------------------------------------
@@ -258,7 +258,7 @@ class DNSShortcuts:
         if reply is None:
             self._general(data, from_, send)
             return
-        self._meter.answered(self._clock.monotonic() - began, reverse=False)
+        self._meter.record_query(self._clock.monotonic() - began, reverse=False)
         send(data[:2] + reply)
 
     def _from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:

@@ -10,7 +10,7 @@ from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.structs.metrics_history import MetricsHistory
-from pyconsul_agent.telemetry.registry import Interval, Registry, shown
+from pyconsul_agent.telemetry.registry import Interval, Registry, interval_json
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 
@@ -84,4 +84,4 @@ class MetricsEndpoints:
 
     async def _lines(self) -> AsyncIterator[bytes]:
         async for interval in self._metrics.stream():
-            yield gojson.encode(in_order(shown(interval))) + b"\n"
+            yield gojson.encode(in_order(interval_json(interval))) + b"\n"

@@ -205,7 +205,7 @@ class Renewal:
 
         reply = await self._ask_each(wait_s, pass_over)
         if reply is None and complaints:
-            return await self._ask_each(wait_s, partial(self._throttled.say, self._log.error))
+            return await self._ask_each(wait_s, partial(self._throttled.emit, self._log.error))
         return reply
 
     async def ask_all(self) -> None:
@@ -213,7 +213,7 @@ class Renewal:
 
         The first to respond may itself be outdated or removed.
         """
-        await self._ask_each(0.0, partial(self._throttled.say, self._log.error), only_later=True)
+        await self._ask_each(0.0, partial(self._throttled.emit, self._log.error), only_later=True)
 
     async def _ask_each(
         self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
@@ -264,7 +264,7 @@ class Renewal:
             try:
                 await identity_store.store()
             except OSError as error:
-                self._throttled.say(
+                self._throttled.emit(
                     self._log.error, "cannot store the enrollment, trying again", error=reason_of(error)
                 )
                 await sleep(POLL_INTERVAL_S)
@@ -307,6 +307,6 @@ class Renewal:
 
     def _failed(self, server: str, error: ConsulError) -> None:
         self._failures[server] = error
-        self._throttled.say(
+        self._throttled.emit(
             self._log.warn, "cannot renew the enrollment with a server", server=server, error=str(error)
         )

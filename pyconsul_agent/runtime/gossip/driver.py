@@ -228,7 +228,7 @@ class GossipDriver:
             self.swim.tick(now)
             self.serf.tick(now)
             self.perform(now)
-            self._meter.round(self._env.clock.monotonic() - now)
+            self._meter.record_round(self._env.clock.monotonic() - now)
         except Exception as error:  # keep running: a node that stopped gossiping would be declared dead
             self._log.error("gossip: error while handling a timer", error=repr(error))
             self._arm(now + AFTER_ERROR_S)
@@ -284,7 +284,7 @@ class GossipDriver:
                 self._report(data)
             case _:
                 if isinstance(effect, PingComplete):
-                    self._meter.probed(effect.rtt_s)
+                    self._meter.record_probe(effect.rtt_s)
                 elif isinstance(effect, Deliver):
                     self._meter.messages.add(len(effect.data))
                 self.serf.handle(effect, now)
@@ -327,7 +327,7 @@ class GossipDriver:
             if event.kind is MemberEventKind.JOIN:  # it has the right key now
                 self.streams.forget_wrong_key(member.address)
         else:
-            self._meter.heard("events" if isinstance(event, UserEvent) else "queries", event.name)
+            self._meter.record_received("events" if isinstance(event, UserEvent) else "queries", event.name)
         for subscription in self.subscriptions:
             if not subscription.put(event):
                 self._log.warn(

@@ -63,7 +63,9 @@ class GossipPool:
             verify_incoming=options.verify_incoming,
             verify_outgoing=options.verify_outgoing,
         )
-        self._snapshot_file = SnapshotFile(env.files, env.blocking, log, options.snapshot_path, wrote=meter.wrote)
+        self._snapshot_file = SnapshotFile(
+            env.files, env.blocking, log, options.snapshot_path, wrote=meter.record_snapshot_write
+        )
         self._waiting = PoolFutures()
         self.has_started = False
         """Whether the pool has started, so that its members can be read."""
@@ -474,7 +476,7 @@ class GossipPool:
 
     def read_gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Return the gauges, or none if the pool is not running. Called once per metrics interval."""
-        return self._meter.look(self.stats()) if self._owner is not None else iter(())
+        return self._meter.sample_stats(self.stats()) if self._owner is not None else iter(())
 
     def subscribe(self) -> Subscription:
         """Subscribe to all future member events, user events and queries."""

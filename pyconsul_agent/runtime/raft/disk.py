@@ -82,7 +82,7 @@ class Persister:
             switch = await self._blocking(lambda: self._machine.restore(source.chunks()))
             if switch is not None:
                 switch()
-            self._meter.rare("raft.fsm.restore", self._now() - began)
+            self._meter.record_duration("raft.fsm.restore", self._now() - began)
         except DecodeError as error:
             raise StorageError(f"failed to restore snapshot {snapshot.id}: {error}") from error
         finally:
@@ -105,7 +105,7 @@ class Persister:
             settled=ready.settle,
         )
         if ready.compact_to is not None:
-            self._meter.rare("raft.compactLogs", self._now() - began)
+            self._meter.record_duration("raft.compactLogs", self._now() - began)
         if ready.truncate_from is not None:
             self.stable_index = min(self.stable_index, ready.truncate_from - 1)
         if ready.entries:
@@ -139,7 +139,7 @@ class Persister:
             switch()
         applier.skip_to_snapshot(meta.index, meta.term)
         self.stable_index = meta.index
-        self._meter.rare("raft.fsm.restore", self._now() - began)
+        self._meter.record_duration("raft.fsm.restore", self._now() - began)
         self._log.info("raft snapshot installed", id=name, index=meta.index, bytes=sink.meta.size)
         return CompletedWork(stable_index=meta.index, installed=True, snapshot_id=name)
 

@@ -110,7 +110,7 @@ class RaftNode(RaftStatus):
             open_snapshot=storage.open_snapshot,
             events=self,
             log=log,
-            answered=meter.replied,
+            answered=meter.record_reply,
         )
         self._incoming = IncomingConnections(
             submit=self._submit,
@@ -515,7 +515,7 @@ class RaftNode(RaftStatus):
             began = self._clock.monotonic()
             done = await self._disk.store(ready, self._applier, position)
             if ready.entries:
-                self._meter.stored(len(ready.entries), self._clock.monotonic() - began, leads=self.is_leader)
+                self._meter.record_store(len(ready.entries), self._clock.monotonic() - began, leads=self.is_leader)
             self._send(ready.after_sync)
             if applies and ready.committed:
                 self._applier.put(ready.committed, ())

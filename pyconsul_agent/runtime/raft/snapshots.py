@@ -176,9 +176,9 @@ class Snapshotter:
             frozen = now()
             stored = await self._disk.storage.create_snapshot(meta, image)
             self._snapshot_total = total
-            meter.rare("raft.fsm.snapshot", frozen - began)
-            meter.rare("raft.snapshot.persist", now() - frozen)
-            meter.rare("raft.snapshot.takeSnapshot", now() - began)
+            meter.record_duration("raft.fsm.snapshot", frozen - began)
+            meter.record_duration("raft.snapshot.persist", now() - frozen)
+            meter.record_duration("raft.snapshot.takeSnapshot", now() - began)
             newest = self._raft.snapshot
             if newest is None or newest.index < stored.index:
                 keep_after = self._applier.bytes.index_before(self._log_bytes_max())
@@ -189,7 +189,7 @@ class Snapshotter:
 
     async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
         """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""
-        self._meter.restored()
+        self._meter.record_restore()
         began = self._clock.monotonic()
         async with self._one_at_a_time:
             await self._all_stored()
@@ -204,7 +204,7 @@ class Snapshotter:
                 await self._replace_state(meta, chunks)
             # Committing an entry proves that a quorum has the restored state.
             await self._driver.noop()
-        self._meter.rare("raft.restoreUserSnapshot", self._clock.monotonic() - began)
+        self._meter.record_duration("raft.restoreUserSnapshot", self._clock.monotonic() - began)
 
     def _check_restored(self, what: str) -> None:
         """Raise RaftError if the snapshot found at startup is still being restored."""

@@ -193,4 +193,4 @@ class Acceptor:
         return False
 
     def _refused(self, message: str, **pairs: object) -> None:
-        self._throttled.say(self._log.error, message, **pairs)
+        self._throttled.emit(self._log.error, message, **pairs)

@@ -59,7 +59,7 @@ class GRPCPort:
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             address = peer_address(writer)[0]
             if not self._shares.try_acquire(address):
-                self._throttled.say(self._log.warn, "gRPC connection limit reached", peer=address)
+                self._throttled.emit(self._log.warn, "gRPC connection limit reached", peer=address)
                 writer.transport.abort()
                 return
             task = self._connections.start_task(self._serve(reader, writer, tls), "gRPC connection")
@@ -102,7 +102,7 @@ class GRPCPort:
         except (ConnectionLost, ConnectionResetError) as error:
             self._log.debug("gRPC connection lost", peer=name, error=str(error))
         except (DecodeError, OSError) as error:
-            self._throttled.say(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
+            self._throttled.emit(self._log.warn, "gRPC connection failed", peer=name, error=str(error) or "timeout")
 
 
 async def _first_record(reader: asyncio.StreamReader) -> bytes:

@@ -118,7 +118,7 @@ class RPCServer:
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_address(writer)
         if not self._connections.try_acquire(peer[0]):
-            self.limit_log.met(peer[0], "limits.rpc_max_conns_per_client")
+            self.limit_log.record_hit(peer[0], "limits.rpc_max_conns_per_client")
             writer.transport.abort()
             return
         self._accepted()

@@ -137,7 +137,7 @@ class Roster:
         try:
             await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(current)))
         except OSError as error:
-            self._throttled.say(self._log.warn, f"cannot write {ROSTER_FILE}, trying again", error=reason_of(error))
+            self._throttled.emit(self._log.warn, f"cannot write {ROSTER_FILE}, trying again", error=reason_of(error))
         else:
             # `update` may have replaced the roster during the write. Record only the version that was written, so that
             # the next call saves the newer one.

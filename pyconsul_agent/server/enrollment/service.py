@@ -247,7 +247,7 @@ class EnrollmentService:
             if own.identity.is_recovering and stated.generation >= own.trust.generation:
                 own.set_identity(replace(own.identity, is_recovering=False))
             if stated.format > FORMAT:
-                self._throttled.say(self._log.error, NewerFormat("the cluster's trust record", stated.format).reason)
+                self._throttled.emit(self._log.error, NewerFormat("the cluster's trust record", stated.format).reason)
             if not own.identity.founding:
                 await self._write_admin_token()
             # A restore may have replaced the state without being committed yet. If the roster copied that state and the
@@ -294,7 +294,7 @@ class EnrollmentService:
         except RPCError as error:
             problem = str(error)
         if problem:
-            self._throttled.say(self._log.warn, "this server is not among the enrolled machines", error=problem)
+            self._throttled.emit(self._log.warn, "this server is not among the enrolled machines", error=problem)
 
     async def _write_admin_token(self) -> None:
         secret, env = admin_secret(self._identity_store.trust), self._core.env
@@ -304,7 +304,7 @@ class EnrollmentService:
         try:
             await env.blocking(lambda: env.files.write_atomic(path, f"{secret}\n".encode()))
         except OSError as error:
-            self._throttled.say(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
+            self._throttled.emit(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
         else:
             self._admin_token = secret
 

@@ -217,7 +217,7 @@ def test_every_event_that_components_may_name_is_in_the_table():
     from pyconsul_agent.env import log
 
     listed = re.findall(r"\b([a-z]+(?:_[a-z]+)*)(?:\([^)]*\))?", log.__doc__.split("Names::")[1])
-    assert sorted(set(listed)) == events.names()
+    assert sorted(set(listed)) == events.event_names()
 
 
 def test_json_has_sorted_keys_and_microseconds():

@@ -113,7 +113,7 @@ def test_requests_are_measured_by_route_under_both_names():
     meter("/v1/kv/", "BREW", 405, 0.0)
     meter("/v1/catalog/nodes", "GET", 500, 0.001)
     meter.cache_hits["/v1/kv/"] = 3
-    meter.settle()
+    meter.flush_cache_hits()
     shown = metrics.display()
     rows = {(row["Name"], *row["Labels"].values()): row for row in shown["Samples"]}
     assert rows["consul.api.http", "GET", "v1_kv_"]["Count"] == 4
@@ -133,7 +133,7 @@ def test_services_of_strangers_are_bounded():
     _, metrics = registry()
     meter = RPCMeter(metrics)
     for number in range(LOOKUPS_MAX + 50):
-        meter.looked_up("catalog.service", f"s{number}", (), old_tag=False, found=True)
+        meter.record_lookup("catalog.service", f"s{number}", (), old_tag=False, found=True)
     rows = [row for row in metrics.display()["Counters"] if row["Name"] == "consul.catalog.service.query"]
     assert len(rows) == LOOKUPS_MAX + 1
     assert next(row for row in rows if row["Labels"]["service"] == "other")["Count"] == 50

@@ -83,7 +83,7 @@ class Handshakes:
 
     def _fail(self, connection: asyncio.BaseTransport, reason: str) -> None:
         host, port = peer_address(connection)
-        self._throttled.say(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
+        self._throttled.emit(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
 
 
 class _Counted(TLSLayer):

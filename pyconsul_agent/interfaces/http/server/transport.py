@@ -141,7 +141,7 @@ class HTTPServer:
         """Count a new connection from `client`. Returns False if the client has too many."""
         if not self._clients.try_acquire(client):
             self._refused_client = client
-            self.limit_log.met(client, "limits.http_max_conns_per_client", open=self._clients.total)
+            self.limit_log.record_hit(client, "limits.http_max_conns_per_client", open=self._clients.total)
             return False
         self._connections[connection] = None
         return True
