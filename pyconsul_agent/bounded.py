@@ -1,4 +1,6 @@
-"""A bounded cache that evicts its oldest entry or, if it is read through `use`, its least recently used entry."""
+"""A bounded cache that evicts its oldest entry or, if it is read through `get_and_touch`, its least recently used
+entry.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ class BoundedCache(OrderedDict[KeyT, ValueT]):
             self.popitem(last=False)
         return value
 
-    def use(self, key: KeyT) -> ValueT | None:
+    def get_and_touch(self, key: KeyT) -> ValueT | None:
         """Return the value for `key` and mark it as most recently used. Returns None if the key is missing."""
         found = self.get(key)
         if found is not None:

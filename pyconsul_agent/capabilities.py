@@ -19,9 +19,9 @@ from pyconsul_agent.version import (
     ROWS_WITH_MESH_FIELDS,
     VERSION,
     Presented,
-    first_with,
+    first_version_with,
     introduced_in,
-    of_release,
+    presented_for_release,
 )
 
 Release = tuple[int, int, int]
@@ -189,7 +189,9 @@ class VersionGate(NamedTuple):
     def refusal(self, row: str, what: str) -> str | None:
         """Return an error if `what`, which needs the given `Presented` feature, is unavailable, or else None."""
         if not getattr(self.presented, row):
-            return f"{what} needs present_version {first_with(row)}, but this agent has {self.presented.version}"
+            return (
+                f"{what} needs present_version {first_version_with(row)}, but this agent has {self.presented.version}"
+            )
         if self.presented.is_default or row in ROWS_WITH_MESH_FIELDS:
             return self.lacking_server(row, what)
         return None
@@ -200,7 +202,7 @@ class VersionGate(NamedTuple):
         The result does not depend on the version that this agent presents.
         """
         for server in self.servers():
-            if not server.is_ours and not getattr(theirs := of_release(server.build), row):
+            if not server.is_ours and not getattr(theirs := presented_for_release(server.build), row):
                 return f"{what} is not supported by server {server.name}, which is Consul {theirs.version}"
             if server.is_ours and row in ROWS_WITH_MESH_FIELDS and Capability.MESH_FIELDS not in server.capabilities:
                 return f"{what} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"

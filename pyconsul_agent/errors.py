@@ -48,7 +48,7 @@ from pyconsul_agent.error_codes import ErrorCode, find_code, sent_code
 
 
 @contextmanager
-def naming(path: str) -> Iterator[None]:
+def add_path_to_errors(path: str) -> Iterator[None]:
     """Add `path` to any OSError that has no file name, such as an error from writing to an open file."""
     try:
         yield
@@ -57,7 +57,7 @@ def naming(path: str) -> Iterator[None]:
         raise
 
 
-def reason_of(error: OSError) -> str:
+def format_os_error(error: OSError) -> str:
     """Format an OSError in Go's style: the file name, if any, followed by the reason in lowercase."""
     text = (error.strerror or str(error)).lower()
     return f"{error.filename}: {text}" if error.filename else text
@@ -67,7 +67,7 @@ TEXT_MAX = 8192
 """The maximum length, in characters, of an error message sent to a caller."""
 
 
-def bounded(text: str) -> str:
+def truncate_message(text: str) -> str:
     """Truncate an error message for a caller. Messages can be huge if they quote the request once for each problem."""
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text) - TEXT_MAX} more characters)"
 

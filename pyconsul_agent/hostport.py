@@ -17,6 +17,6 @@ def split(text: str, default_port: int) -> tuple[str, str]:
     return (host, port) if text.count(":") == 1 else (text, str(default_port))
 
 
-def reachable(host: str) -> str:
+def dialable_host(host: str) -> str:
     """Return the address for connecting to a local listener on `host`. Wildcard addresses map to loopback."""
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104 - compared, not bound

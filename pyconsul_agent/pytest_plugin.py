@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from pyconsul_agent.version import CONSUL_VERSION, PRESENTABLE
+from pyconsul_agent.version import CONSUL_VERSION, PRESENTABLE_VERSIONS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,7 +32,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "seed": {"metavar": "N", "type": int, "help": "the seed for all agents, as printed by a failed test"},
     "version": {
         "metavar": "VERSION",
-        "help": f"the Consul version that the agents emulate: {', '.join(PRESENTABLE)}",
+        "help": f"the Consul version that the agents emulate: {', '.join(PRESENTABLE_VERSIONS)}",
     },
 }
 """The plugin's options.
@@ -129,8 +129,8 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "consul_cluster(servers=3, clients=0, **config): arguments of `Cluster` for `consul_cluster`"
     )
     version = _version(config)
-    if version and version not in PRESENTABLE:
-        raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE)}")
+    if version and version not in PRESENTABLE_VERSIONS:
+        raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}")
     if config.getoption(VERSION) and config.getoption(URL):
         raise pytest.UsageError(f"{_spelled(config, 'version')} cannot be combined with {_spelled(config, 'url')}")
 

@@ -58,7 +58,7 @@ class TokenBucket:
             return 0.0
         return (tokens - self._tokens) / self._rate if self._rate > 0 else inf
 
-    def limit(self, rate: float, burst: float, now: float) -> None:
+    def set_limits(self, rate: float, burst: float, now: float) -> None:
         """Apply new limits from `now` on. Existing tokens are kept, up to the new burst size."""
         if self.unlimited:
             self._tokens = float(max(burst, 0))

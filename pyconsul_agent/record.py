@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # the same call, whose keywords mypy checks against the field
 else:
     from msgspec.structs import replace
 
-__all__ = ["Field", "MutableRecord", "Record", "asdict", "field", "fields", "fill", "is_record", "replace"]
+__all__ = ["Field", "MutableRecord", "Record", "asdict", "field", "fields", "is_record", "replace", "set_frozen_fields"]
 
 SECRET_FIELDS = frozenset(
     {"token", "token_id", "secret_id", "bootstrap_secret", "bearer_token", "service_account_jwt", "signing_key"}
@@ -111,7 +111,7 @@ def is_record(item: object) -> bool:
     return isinstance(item if isinstance(item, type) else type(item), _RecordType)
 
 
-def fill(new: Any, **values: Any) -> None:
+def set_frozen_fields(new: Any, **values: Any) -> None:
     """Set fields on a newly created frozen record that has not been shared yet."""
     for name, item in values.items():
         force_setattr(new, name, item)

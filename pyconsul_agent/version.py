@@ -313,7 +313,10 @@ class Presented:
     def summary(self) -> str:
         """A description of the presented version, for the startup log."""
         additions = " with the additions of later versions" if self.is_default else ""
-        return f"Presenting Consul {self.version}{additions}; present_version can be one of {', '.join(PRESENTABLE)}"
+        return (
+            f"Presenting Consul {self.version}{additions}; present_version can be one of "
+            f"{', '.join(PRESENTABLE_VERSIONS)}"
+        )
 
     @property
     def build(self) -> str:
@@ -322,11 +325,11 @@ class Presented:
 
 
 def _presented(version: str) -> Presented:
-    return of_release(tuple(int(part) for part in version.split(".")))
+    return presented_for_release(tuple(int(part) for part in version.split(".")))
 
 
 @lru_cache(maxsize=32)
-def of_release(release: tuple[int, ...]) -> Presented:
+def presented_for_release(release: tuple[int, ...]) -> Presented:
     """Return the features of a Consul release, such as the one in another server's `build` tag."""
     rows = {row.name: release >= row.metadata["since"] for row in fields(Presented) if row.metadata}
     return Presented(".".join(map(str, release)), **rows)
@@ -334,7 +337,7 @@ def of_release(release: tuple[int, ...]) -> Presented:
 
 REFERENCE = _presented(CONSUL_VERSION)
 _OFF_IN_1_22: dict[str, Any] = {row.name: False for row in fields(Presented) if row.metadata.get("except_in_1_22")}
-PRESENTABLE = {
+PRESENTABLE_VERSIONS = {
     CONSUL_VERSION: REFERENCE,
     "1.16.4": _presented("1.16.4"),
     "1.22": replace(_presented("1.22.0"), **_OFF_IN_1_22),
@@ -342,7 +345,7 @@ PRESENTABLE = {
 """The versions that an agent can present, keyed by `present_version` value."""
 DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Presented) if row.metadata.get("added")})
 """The version that is presented when `present_version` is not set."""
-STORED = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))
+STORED_FEATURES = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))
 """The features that let a leader write data that older servers would apply differently."""
 ROWS_WITH_MESH_FIELDS = frozenset(row.name for row in fields(Presented) if row.metadata.get("mesh"))
 
@@ -352,6 +355,6 @@ def introduced_in(row: str) -> tuple[int, ...]:
     return next(tuple(each.metadata["since"]) for each in fields(Presented) if each.name == row)
 
 
-def first_with(row: str) -> str:
+def first_version_with(row: str) -> str:
     """Return the earliest `present_version` that has the given `Presented` feature."""
-    return next(name for name, presented in PRESENTABLE.items() if getattr(presented, row))
+    return next(name for name, presented in PRESENTABLE_VERSIONS.items() if getattr(presented, row))

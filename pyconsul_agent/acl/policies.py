@@ -47,7 +47,7 @@ class AuthorizerCache:
     def build_in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
         """Build the authorizer for these policies, yielding periodically so that other work can run."""
         texts = tuple(dict.fromkeys(policies))
-        if (known := self._made.use(texts)) is not None:
+        if (known := self._made.get_and_touch(texts)) is not None:
             return known
         parsed = []
         for count, policy in enumerate(texts, start=1):

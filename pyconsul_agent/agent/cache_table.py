@@ -204,7 +204,7 @@ class CacheTable:
     def fetch_delay_s(self, entry: CacheEntry, now: float) -> float:
         """Return how long `entry_fetch_rate` delays a fetch. 0.0 means that it may start and has been counted."""
         rate = self._limits.entry_fetch_rate
-        entry.fetch_limit.limit(rate, self._limits.entry_fetch_max_burst, now)  # a reload may have changed them
+        entry.fetch_limit.set_limits(rate, self._limits.entry_fetch_max_burst, now)  # a reload may have changed them
         if entry.fetch_limit.take(now):
             return 0.0
         return entry.fetch_limit.wait_s(1.0) if rate > 0 else BACKOFF_MAX_S

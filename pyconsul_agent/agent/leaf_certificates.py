@@ -111,7 +111,7 @@ class LeafCertificates:
             )  # another caller may renew it first
 
     def _entry(self, key: _Key) -> _Entry:
-        return self._entries.use(key) or self._entries.put(key, _Entry(key[3]))
+        return self._entries.get_and_touch(key) or self._entries.put(key, _Entry(key[3]))
 
     async def _wait(self, for_roots: DCSpecificRequest) -> None:
         try:

@@ -10,7 +10,7 @@ from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, reason_of
+from pyconsul_agent.errors import ConsulError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.methods import ORDER_FINISH, ORDER_TAKE
 from pyconsul_agent.structs.node_operations import (
@@ -74,7 +74,9 @@ class NodeOperationWorker:
         except NodeOperationRefused as error:
             report = replace(report, problem=str(error))
         except OSError as error:
-            report = replace(report, problem=f"The agent on {node.name} cannot store the change: {reason_of(error)}")
+            report = replace(
+                report, problem=f"The agent on {node.name} cannot store the change: {format_os_error(error)}"
+            )
         if report.problem:
             self._resync()  # the leader has already changed the catalog
         else:

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from pyconsul_agent.config.options import Options, S3Options
 from pyconsul_agent.env.base import Files
-from pyconsul_agent.errors import ConfigError, reason_of
+from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.record import fields
 
 CA_FILE_BYTES_MAX = 1024 * 1024
@@ -72,7 +72,7 @@ def ca_file_problem(options: Options, files: Files) -> str | None:
     try:
         content = files.read(path, bytes_max=CA_FILE_BYTES_MAX)
     except OSError as error:
-        return f"backup.s3.ca_file: cannot open {reason_of(error)}"
+        return f"backup.s3.ca_file: cannot open {format_os_error(error)}"
     if b"-----BEGIN CERTIFICATE-----" not in content:
         return f"backup.s3.ca_file: {path} has no certificate in PEM format, or contains non-ASCII characters"
     return None

@@ -12,7 +12,7 @@ from pyconsul_agent.env import address_file
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.syslog import SyslogSink
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import endpoint, reachable
+from pyconsul_agent.hostport import dialable_host, endpoint
 from pyconsul_agent.interfaces.http.server.transport import UNIX_MODE
 from pyconsul_agent.telemetry.logging import LogStream
 from pyconsul_agent.telemetry.sinks import FileSink
@@ -77,7 +77,7 @@ def http_url(options: Options) -> str:
         for host in hosts if port > 0 else ():
             if host.startswith("unix://"):
                 return host
-            return f"{scheme}://{endpoint(reachable(host), port)}"
+            return f"{scheme}://{endpoint(dialable_host(host), port)}"
     return ""
 
 

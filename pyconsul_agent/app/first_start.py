@@ -18,7 +18,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, reason_of
+from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, format_os_error
 from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recovered_start, restore
@@ -82,7 +82,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
             write_identity(env.files, path, identity)
         except OSError as error:
             raise ConfigError(
-                f"cannot save the enrollment: {reason_of(error)}; fix this and restart the agent"
+                f"cannot save the enrollment: {format_os_error(error)}; fix this and restart the agent"
             ) from None
     finally:
         unlock()
@@ -159,7 +159,7 @@ def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
         folder = restore.set_aside(env.files, data_dir)
     except OSError as error:
         raise ConfigError(
-            f"cannot join the restored cluster: {reason_of(error)}; fix this and restart the agent"
+            f"cannot join the restored cluster: {format_os_error(error)}; fix this and restart the agent"
         ) from None
     finally:
         unlock()
@@ -194,7 +194,7 @@ async def _founded_as_prepared(
     try:
         prepared = read_prepared(env.files.read(path, bytes_max=FILE_BYTES_MAX))
     except OSError as error:
-        raise ConfigError(f"-init-file: open {reason_of(error)}; `cluster prepare` creates the file") from None
+        raise ConfigError(f"-init-file: open {format_os_error(error)}; `cluster prepare` creates the file") from None
     except DecodeError as error:
         raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
     if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):

@@ -8,7 +8,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import reason_of
+from pyconsul_agent.errors import format_os_error
 
 POLL_S = 0.5
 REMINDER_S = 30.0
@@ -34,4 +34,4 @@ def remember_address(options: Options, env: Env, log: Log) -> None:
     try:
         store_address(env.files, options, env.interfaces.addresses())
     except OSError as error:
-        log.warn("Cannot save this machine's address for the next start", error=reason_of(error))
+        log.warn("Cannot save this machine's address for the next start", error=format_os_error(error))

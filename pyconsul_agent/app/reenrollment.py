@@ -14,7 +14,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConfigError, ConsulError, reason_of
+from pyconsul_agent.errors import ConfigError, ConsulError, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, vouchers
@@ -80,7 +80,9 @@ async def reenroll(
             files.remove(next_key)
             files.sync_dir(data_dir)
     except OSError as error:
-        raise ConfigError(f"cannot save the enrollment: {reason_of(error)}; fix this and restart the agent") from None
+        raise ConfigError(
+            f"cannot save the enrollment: {format_os_error(error)}; fix this and restart the agent"
+        ) from None
     finally:
         unlock()
     log.info("Promoted to a server" if options.server else "Re-enrolled after this machine was retired")

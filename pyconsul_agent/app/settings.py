@@ -17,7 +17,7 @@ from pyconsul_agent.config.tls import cipher_suite_names
 from pyconsul_agent.config.validate import decode_key
 from pyconsul_agent.env.tls import TLSSettings
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import reachable, split
+from pyconsul_agent.hostport import dialable_host, split
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.recursor import DNS_PORT
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -403,8 +403,8 @@ def _peering_host(options: Options) -> str:
     at = options.resolved
     if options.ports.grpc_tls <= 0:
         return at.bind
-    own = at.advertise if reachable(at.bind) != at.bind else at.bind  # a wildcard would collide with that listener
-    return "" if any(host == own or reachable(host) != host for host in at.grpc_tls) else own
+    own = at.advertise if dialable_host(at.bind) != at.bind else at.bind  # a wildcard would collide with that listener
+    return "" if any(host == own or dialable_host(host) != host for host in at.grpc_tls) else own
 
 
 def notifications_digest(options: Options) -> str:

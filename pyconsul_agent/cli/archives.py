@@ -12,7 +12,7 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.failures import fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
-from pyconsul_agent.errors import DecodeError, naming
+from pyconsul_agent.errors import DecodeError, add_path_to_errors
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import ArchiveReader
@@ -82,7 +82,7 @@ def create_private_file(path: str, data: bytes) -> None:
     """Create a file durably, with mode 0600. Raises OSError, including if it already exists."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        with naming(path), open(descriptor, "wb") as file:
+        with add_path_to_errors(path), open(descriptor, "wb") as file:
             file.write(data)
             file.flush()
             fsync(descriptor)

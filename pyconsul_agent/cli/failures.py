@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from pyconsul_agent.errors import reason_of
+from pyconsul_agent.errors import format_os_error
 
 NO_AGENT_ADVICE = (
     "No agent is reachable at that address. To use a running agent, pass -http-addr or set CONSUL_HTTP_ADDR.\n"
@@ -39,7 +39,7 @@ def fail_on_os_error(text: str = "") -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise Failure(f"{text}open {reason_of(error)}") from None
+        raise Failure(f"{text}open {format_os_error(error)}") from None
 
 
 def check_max_arguments(arguments: Sequence[str], count: int, prefix: str = "") -> None:

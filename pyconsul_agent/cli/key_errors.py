@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.version import PRESENTABLE
+from pyconsul_agent.version import PRESENTABLE_VERSIONS
 
 
 def key_error(api: API, status: int, text: str) -> str:
@@ -20,7 +20,7 @@ def key_error(api: API, status: int, text: str) -> str:
         shown = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))
     except APIError:  # the first error is the one to report
         return text
-    presented = PRESENTABLE.get(shown.get("HumanVersion", "")) if isinstance(shown, dict) else None
+    presented = PRESENTABLE_VERSIONS.get(shown.get("HumanVersion", "")) if isinstance(shown, dict) else None
     if presented is None or presented.cli_shows_key_error_reason or shown.get("PyconsulAdditions"):
         return text
     return f"Unexpected response code: {status}"

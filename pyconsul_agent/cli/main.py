@@ -20,7 +20,7 @@ from pyconsul_agent.cli.command import Command, Context, without_join_tokens
 from pyconsul_agent.cli.examples import EXAMPLES
 from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, Failure
 from pyconsul_agent.cli.flags import HelpRequested, SetupError, UsageError, parse, with_defaults
-from pyconsul_agent.errors import reason_of
+from pyconsul_agent.errors import format_os_error
 from pyconsul_agent.wire.go.gotypes import quote
 
 PROGRAM_NAMES = ("consul", "pyconsul")
@@ -336,7 +336,7 @@ def main(
         if error.filename is None and error.errno in NO_ROOM:  # code that writes to its own file sets the name
             error.filename = "standard output"
             _give_up_output()
-        return context.print_error(f"Error: {reason_of(error)}")
+        return context.print_error(f"Error: {format_os_error(error)}")
     except ModuleNotFoundError as error:
         from pyconsul_agent.api.extras import missing_dependency_message
 

@@ -199,7 +199,7 @@ class ClientNode(LanMember):
 
     def set_call_limit(self, rate: float, burst: int) -> None:
         """Change the rate limit on this agent's calls, on reload."""
-        self._bucket.limit(rate, burst, self._clock.monotonic())
+        self._bucket.set_limits(rate, burst, self._clock.monotonic())
 
     # --- Delegate ---------------------------------------------------------------------------------------------
 

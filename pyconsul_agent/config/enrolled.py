@@ -11,7 +11,7 @@ from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, Enrolled, Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.pem import plain_text
-from pyconsul_agent.errors import ConfigError, DecodeError, reason_of
+from pyconsul_agent.errors import ConfigError, DecodeError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
 from pyconsul_agent.wire.enrollment import EXTRAS_FILE, NewerFormat, decode_identity, terms_file
@@ -83,7 +83,7 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise ConfigError(f"cannot read {reason_of(error)}") from None
+        raise ConfigError(f"cannot read {format_os_error(error)}") from None
     except NewerFormat as error:
         raise ConfigError(f"cannot read {path}: {error.reason}") from None
     except (ValueError, DecodeError):  # the reason could quote a secret
@@ -182,7 +182,7 @@ def _token_text(files: Files, environ: Mapping[str, str], token: str | None, pat
     try:
         return plain_text(files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX))
     except OSError as error:
-        raise ConfigError(f"cannot read the join token: open {reason_of(error)}") from None
+        raise ConfigError(f"cannot read the join token: open {format_os_error(error)}") from None
 
 
 def refuse_conflicts(options: Options, role: str) -> None:

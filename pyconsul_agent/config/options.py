@@ -36,7 +36,7 @@ from pyconsul_agent.config.origins import Origins
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
-from pyconsul_agent.version import DEFAULT, PRESENTABLE, Presented
+from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, Presented
 
 DAY_S = 86400.0
 HOUR_S = 3600.0
@@ -617,4 +617,4 @@ class Options(Record, kw_only=True):
     @property
     def presented(self) -> Presented:
         """Return the Consul version that `present_version` selects. The options must have been validated."""
-        return PRESENTABLE[self.present_version] if self.present_version else DEFAULT
+        return PRESENTABLE_VERSIONS[self.present_version] if self.present_version else DEFAULT

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.diagnosis import SEVERITIES
 from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.structs.versioned_fields import unsupported_field_error
-from pyconsul_agent.version import PRESENTABLE
+from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.cloud_join import is_cloud
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 
@@ -48,7 +48,7 @@ DOCUMENTATION = "See https://www.consul.io/docs/internals/consensus.html#deploym
 NO_START = "an agent cannot start without it"
 """The suffix of a warning about a file or directory that is missing on this machine."""
 CHOICES = {
-    "present_version": ("", *PRESENTABLE),
+    "present_version": ("", *PRESENTABLE_VERSIONS),
     "default_intention_policy": ("", "allow", "deny"),
     "dns_config.recursor_strategy": ("sequential", "random"),
     "limits.request_limits.mode": ("disabled", "permissive", "enforcing"),

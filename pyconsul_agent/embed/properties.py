@@ -7,7 +7,7 @@ from pyconsul_agent.api.discovery import Address as Address
 from pyconsul_agent.embed.member import Member
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import reachable
+from pyconsul_agent.hostport import dialable_host
 
 UNIX = "unix://"
 
@@ -27,10 +27,10 @@ class AgentProperties:
         """The address of the agent's HTTP API."""
         options = self._member.options
         if self._is_https:
-            return Address(reachable(options.resolved.https[0]), options.ports.https)
+            return Address(dialable_host(options.resolved.https[0]), options.ports.https)
         if options.ports.http <= 0:
             raise ConsulError(f"{self.name} has no HTTP API: ports.http is {options.ports.http}")
-        return Address(reachable(options.resolved.http[0]), options.ports.http)
+        return Address(dialable_host(options.resolved.http[0]), options.ports.http)
 
     @property
     def url(self) -> str:
@@ -50,7 +50,7 @@ class AgentProperties:
         options = self._member.options
         if options.ports.dns <= 0:
             raise ConsulError(f"{self.name} has no DNS: ports.dns is {options.ports.dns}")
-        return Address(reachable(options.resolved.dns[0]), options.ports.dns)
+        return Address(dialable_host(options.resolved.dns[0]), options.ports.dns)
 
     @property
     def token(self) -> str:

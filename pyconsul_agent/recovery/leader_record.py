@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import DecodeError, reason_of
+from pyconsul_agent.errors import DecodeError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.enrollment import Span
@@ -63,7 +63,7 @@ class LeaderRecord:
                 await self._env.blocking(lambda: self._env.files.write_atomic(self._path, data))
             except OSError as error:
                 self._throttled.emit(
-                    self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=reason_of(error)
+                    self._log.warn, f"cannot write {RECORD_FILE}, trying again", error=format_os_error(error)
                 )
             else:
                 self._stored = spans

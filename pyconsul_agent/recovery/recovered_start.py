@@ -14,7 +14,7 @@ from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConfigError, reason_of
+from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recoverable_data, rules
 from pyconsul_agent.recovery.restore import AWAITED_S, Awaited
@@ -46,7 +46,7 @@ async def prepare(
         own = await recoverable_data.inspect_stopped_server(storage)
         await _prepare(options, env, log, key, census, lacks_log=not own.is_complete)
     except OSError as error:
-        raise ConfigError(f"cannot recover: {reason_of(error)}; fix this and restart the agent") from None
+        raise ConfigError(f"cannot recover: {format_os_error(error)}; fix this and restart the agent") from None
     finally:
         unlock()
 

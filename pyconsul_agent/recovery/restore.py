@@ -15,7 +15,7 @@ from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, reason_of
+from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, format_os_error
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.saved_cluster import SavedCluster
 from pyconsul_agent.runtime.enrollment import certificates, grants
@@ -98,7 +98,7 @@ async def restore_from_archive(
         own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         await saved.put_into(storage(options), raft_server(own_id), now_ms)
     except (OSError, StorageError, DecodeError) as error:
-        reason = reason_of(error) if isinstance(error, OSError) else error
+        reason = format_os_error(error) if isinstance(error, OSError) else error
         raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
     when = format_time(GoTime(saved.saved_ms // 1000))
     log.warn("Restoring an archive: it does not include later writes, removals or rotations", saved=when)

@@ -18,7 +18,7 @@ from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConsulError, DecodeError, NetError, Removed, RPCError, reason_of
+from pyconsul_agent.errors import ConsulError, DecodeError, NetError, Removed, RPCError, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
@@ -247,7 +247,7 @@ class RestoreRejoin:
                 await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(awaited)))
             except OSError as error:
                 self._throttled.emit(
-                    self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=reason_of(error)
+                    self._log.warn, f"cannot write {RESTORE_FILE}, trying again", error=format_os_error(error)
                 )
             else:
                 self._stored = awaited

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.errors import DecodeError, RPCError, StartAgain, reason_of
+from pyconsul_agent.errors import DecodeError, RPCError, StartAgain, format_os_error
 from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import recoverable_data, recovered_start, rules
@@ -56,7 +56,7 @@ class RecoveryService:
                 if request.step == BEGIN:
                     await self._begin(report, request.source)
             except OSError as error:
-                raise RPCError(reason_of(error)) from None
+                raise RPCError(format_os_error(error)) from None
         return report
 
     async def _report(self) -> ServerReport:
@@ -92,7 +92,7 @@ class RecoveryService:
             try:
                 archive = self._open(path)
             except (OSError, DecodeError) as error:
-                problem = problem or f"{path}: {reason_of(error) if isinstance(error, OSError) else error.reason}"
+                problem = problem or f"{path}: {format_os_error(error) if isinstance(error, OSError) else error.reason}"
                 continue
             meta = archive.meta
             copy = DataCopy(

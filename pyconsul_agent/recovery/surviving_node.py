@@ -13,7 +13,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, NetError, Removed, StartAgain, reason_of
+from pyconsul_agent.errors import ConsulError, NetError, Removed, StartAgain, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
@@ -260,7 +260,7 @@ class SurvivingNode:
         try:
             write_identity(self._env.files, f"{self._options.data_dir}/{NEXT_FILE}", identity)
         except OSError as error:
-            self._log.error("cannot join the restored cluster, trying again", error=reason_of(error))
+            self._log.error("cannot join the restored cluster, trying again", error=format_os_error(error))
         else:
             self._fatal(StartAgain("the cluster was restored or recovered, and this server is joining it"))
 

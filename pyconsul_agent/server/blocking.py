@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.pacing import WakeQueue, run_paced
-from pyconsul_agent.record import MutableRecord, Record, fill
+from pyconsul_agent.record import MutableRecord, Record, set_frozen_fields
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.query_cache import QueryCache
 from pyconsul_agent.state.rights import RightsBasis, empty_basis
@@ -238,7 +238,7 @@ class BlockingQueries:
     def finish(self, reply: ReplyT) -> ReplyT:
         """Fill in the metadata of a reply that is not shared yet: an index of at least 1, and the leader's status."""
         leads = self._leadership.is_leader
-        fill(
+        set_frozen_fields(
             reply,
             index=max(1, reply.index),
             last_contact=Duration(0) if leads else duration(self._leadership.last_contact_s or 0.0),

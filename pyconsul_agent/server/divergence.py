@@ -14,7 +14,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, entry_name
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, newer_header_field
-from pyconsul_agent.version import STORED, Presented, of_release
+from pyconsul_agent.version import STORED_FEATURES, Presented, presented_for_release
 
 REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
 """The fix for divergence.
@@ -30,11 +30,11 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     """
     if server.is_ours:
         return []
-    theirs = of_release(server.build)
+    theirs = presented_for_release(server.build)
     who, found = f"server {server.name} is Consul {theirs.version}", []
     if theirs.later_commands:
         found.append(f"{who}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
-    lacking = [row for row in STORED if getattr(presented, row) and not getattr(theirs, row)]
+    lacking = [row for row in STORED_FEATURES if getattr(presented, row) and not getattr(theirs, row)]
     if lacking and not presented.is_default:
         found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")
     if not theirs.later_mesh_fields and (service := _with_later_headers(store)):

@@ -57,7 +57,7 @@ class RequestLimiter:
         self.limits_writes = self.active and rates.write >= 0
         for bucket, rate in ((self._reads, rates.read), (self._writes, rates.write)):
             burst = int(min(max(rate * BURST_S, 1), BURST_MAX)) if rate > 0 else 0
-            bucket.limit(rate, burst, self._now())
+            bucket.set_limits(rate, burst, self._now())
 
     def admit(self, method_name: str, source: str, *, is_read: bool) -> None:
         """Count a request. Raises RPCError if it exceeds an enforced limit."""

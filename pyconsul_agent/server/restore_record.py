@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.errors import ConsulError, RPCError, reason_of
+from pyconsul_agent.errors import ConsulError, RPCError, format_os_error
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
@@ -67,7 +67,7 @@ class RestoreRecord:
             else:
                 path = await save_before_restore(self._core, f"{data_dir}/backups", "server", public_key=None)
         except (OSError, ConsulError) as error:
-            reason = reason_of(error) if isinstance(error, OSError) else str(error)
+            reason = format_os_error(error) if isinstance(error, OSError) else str(error)
             raise RPCError(
                 f"nothing was restored, because {name} cannot save a backup of the current state ({reason}): "
                 "fix this, or restore with -skip-backup"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.record import Record, fill
+from pyconsul_agent.record import Record, set_frozen_fields
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryDeleteResponse,
@@ -192,7 +192,7 @@ class Method(Record, Generic[RequestT, ReplyT]):
 
     def __post_init__(self) -> None:
         is_read = not self.write and issubclass(self.request, QueryOptions)
-        fill(self, is_read=is_read, is_shared=is_read and not self.name.startswith(_UNSHARED))
+        set_frozen_fields(self, is_read=is_read, is_shared=is_read and not self.name.startswith(_UNSHARED))
 
 
 CATALOG_DEREGISTER = Method("Catalog.Deregister", DeregisterRequest, Empty, write=True, metric="catalog.deregister")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
-from pyconsul_agent.record import fields, fill, is_record
+from pyconsul_agent.record import fields, is_record, set_frozen_fields
 from pyconsul_agent.structs.base import OWN_FORMS, GoStruct, Open
 from pyconsul_agent.wire.go.compiled import hints_of
 
@@ -31,7 +31,7 @@ def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any]
         others = value.keys() - shape(form)[0] if type(value) is dict else ()
         rest = {key: value[key] for key in others if type(key) is bytes and value[key] is not None}
         kept = {key.decode("utf-8", "surrogateescape"): item for key, item in rest.items()}
-        fill(made, unknown=kept if is_set("", rest) else None)
+        set_frozen_fields(made, unknown=kept if is_set("", rest) else None)
         return made
 
     return build

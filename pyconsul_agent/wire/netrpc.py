@@ -20,7 +20,7 @@ from typing import Generic, TypeVar
 import msgpack
 
 from pyconsul_agent import patterns
-from pyconsul_agent.errors import UNSENT_PREFIX, DecodeError, RPCError, bounded
+from pyconsul_agent.errors import UNSENT_PREFIX, DecodeError, RPCError, truncate_message
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import newer_field, wire
 from pyconsul_agent.wire.msgpack import decode, encode
@@ -86,7 +86,9 @@ def encode_response(header: RequestHeader, body: bytes) -> bytes:
 
 def encode_error(header: RequestHeader, text: str, code: str = "") -> bytes:
     """Encode an error response. Empty text would mean success, so it is replaced with a default."""
-    return encode(ResponseHeader(bounded(text) or "unknown error", header.seq, header.method, code)) + EMPTY_BODY
+    return (
+        encode(ResponseHeader(truncate_message(text) or "unknown error", header.seq, header.method, code)) + EMPTY_BODY
+    )
 
 
 def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
@@ -103,7 +105,7 @@ def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
     """Encode a response like `encode_response` or `encode_error`, given the request header without its first byte."""
     if isinstance(outcome, bytes):
         return b"\x83\xa5Error\xa0%b%b" % (echoed, outcome)
-    text = encode(bounded(str(outcome)) or "unknown error")
+    text = encode(truncate_message(str(outcome)) or "unknown error")
     if outcome.error_code:
         return b"\x84\xa4Code%b\xa5Error%b%b%b" % (encode(outcome.error_code), text, echoed, EMPTY_BODY)
     return b"\x83\xa5Error%b%b%b" % (text, echoed, EMPTY_BODY)

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
 from pyconsul_agent.structs.methods import CATALOG_REGISTER, OPERATOR_RAFT_TRANSFER_LEADER, TXN_APPLY
 from pyconsul_agent.structs.requests import RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
-from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE, STORED
+from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE, STORED_FEATURES
 from tests.sim.cluster_support import another_leader, run_example
 from tests.sim.single import register, send, with_agents
 
@@ -22,12 +22,12 @@ ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_managemen
 
 
 def test_the_default_has_every_stored_addition_and_the_reference_version_none():
-    assert all(getattr(DEFAULT, row) and not getattr(REFERENCE, row) for row in STORED)
+    assert all(getattr(DEFAULT, row) and not getattr(REFERENCE, row) for row in STORED_FEATURES)
     assert DEFAULT.build == REFERENCE.build and not (DEFAULT.no_bad_request_prefix or DEFAULT.validates_keys)
     assert (
         VersionGate(REFERENCE).refusal("locality", "x") == "x needs present_version 1.16.4, but this agent has 1.10.11"
     )
-    assert not VersionGate(PRESENTABLE["1.16.4"]).refusal("locality", "x")
+    assert not VersionGate(PRESENTABLE_VERSIONS["1.16.4"]).refusal("locality", "x")
 
 
 def test_a_later_parameter_is_obeyed_or_refused():

@@ -9,7 +9,7 @@ from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields, unsupported_field_error
-from pyconsul_agent.version import PRESENTABLE
+from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.sim.later_fields_support import restart
 from tests.sim.single import register, send, with_agents
@@ -73,11 +73,11 @@ def test_every_route_refuses_a_wrong_expectation_by_name():
     with_agents(scenario)
 
 
-@pytest.mark.parametrize("version", PRESENTABLE)
+@pytest.mark.parametrize("version", PRESENTABLE_VERSIONS)
 def test_beside_a_server_of_consul_the_catalog_refuses_expectations(version):
     request = decode(RegisterRequest, {"Node": "ext", "Checks": [ROW]})
     servers = [SimpleNamespace(name="ours", build=(1, 10, 11), is_ours=True)]
-    gate = VersionGate(PRESENTABLE[version], lambda: servers)
+    gate = VersionGate(PRESENTABLE_VERSIONS[version], lambda: servers)
     assert drop_unsupported_fields(request, gate) == request
     servers.append(SimpleNamespace(name="theirs", build=(1, 22, 0), is_ours=False))
     assert unsupported_field_error(request, gate) == "Expect is not supported by server theirs, which is Consul"

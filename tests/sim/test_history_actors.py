@@ -5,7 +5,7 @@ import json
 from types import SimpleNamespace
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.record import fill
+from pyconsul_agent.record import set_frozen_fields
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.structs.raft import EntryType
 from pyconsul_agent.wire.raft import decode_chunk_info
@@ -120,10 +120,10 @@ def test_selectors_that_a_server_of_an_earlier_release_would_pass_over_are_refus
         run = blocking.run
 
         async def as_before(request):
-            fill(reply := await run(request), knows_actors=False)
+            set_frozen_fields(reply := await run(request), knows_actors=False)
             return reply
 
-        fill(blocking, run=as_before)
+        set_frozen_fields(blocking, run=as_before)
         assert await changes(api, "kind=node") != []
         for query in ("actor=unknown", "kind=acl", "op=delete", "since=2026-01-01T00:00:00Z"):
             status, text = await api.said(f"GET /v1/changes?{query}")

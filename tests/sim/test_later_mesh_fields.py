@@ -20,7 +20,7 @@ from pyconsul_agent.structs.intention import (
     deny_if_unknown,
 )
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
-from pyconsul_agent.version import DEFAULT, PRESENTABLE
+from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, subscribed, web
@@ -86,7 +86,7 @@ def test_the_fields_are_stored_until_an_older_server_joins(monkeypatch):
     simulate(scenario)
 
 
-@pytest.mark.parametrize("presented", [DEFAULT, PRESENTABLE["1.22"]])
+@pytest.mark.parametrize("presented", [DEFAULT, PRESENTABLE_VERSIONS["1.22"]])
 def test_a_consul_server_without_the_fields_blocks_them_whatever_is_presented(presented):
     def refusal(build):
         server = SimpleNamespace(name="c", build=build, is_ours=False, capabilities=frozenset())

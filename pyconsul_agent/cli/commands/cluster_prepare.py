@@ -16,7 +16,7 @@ from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_os
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.env.pem import plain_text
-from pyconsul_agent.errors import DecodeError, naming
+from pyconsul_agent.errors import DecodeError, add_path_to_errors
 from pyconsul_agent.runtime.enrollment.init_secret import Prepared, generate_init_secret, read_prepared
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
@@ -82,7 +82,7 @@ def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
 
 def _create(path: Path, data: bytes) -> None:
     """Atomically create a file with mode 0600. Raises OSError, including if it already exists."""
-    with naming(str(path)), tempfile.NamedTemporaryFile(dir=path.parent, prefix=".") as file:
+    with add_path_to_errors(str(path)), tempfile.NamedTemporaryFile(dir=path.parent, prefix=".") as file:
         file.write(data)
         file.flush()
         fsync(file.fileno())

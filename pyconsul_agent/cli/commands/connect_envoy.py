@@ -20,7 +20,7 @@ from pyconsul_agent.cli.sidecars import find_sidecar_id
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.version import of_release
+from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.xds import access_logs
 from pyconsul_agent.xds.bootstrap import Bootstrap, document
 from pyconsul_agent.xds.settings import Settings
@@ -110,7 +110,7 @@ def _has_metrics_of_1_16(api: API) -> bool:
         if error.status == 404:  # Consul before 1.16 lacks the route
             return False
         raise ValueError(f"failed to read the agent's version: {error}") from None
-    return of_release(tuple(map(int, re.findall(r"\d+", version)[:3]))).envoy_metrics_of_1_16
+    return presented_for_release(tuple(map(int, re.findall(r"\d+", version)[:3]))).envoy_metrics_of_1_16
 
 
 def _access_logs(given: dict[str, Any]) -> AccessLogsConfig:

@@ -41,7 +41,7 @@ from pyconsul_agent.cli.settings.paths import unwritable_paths
 from pyconsul_agent.cli.settings.scope import EVERYTHING, MANIFEST, Scope, manifest_file, normalize_scope
 from pyconsul_agent.cli.settings.steps import json_file
 from pyconsul_agent.cli.terminal import Progress
-from pyconsul_agent.errors import reason_of
+from pyconsul_agent.errors import format_os_error
 
 INCOMPLETE_TEXT = b"This export is partial or was interrupted. `apply -prune` is refused while this file exists.\n"
 
@@ -110,7 +110,7 @@ def _export(context: Context, root: Path) -> int:
     try:
         _write(context, directory, export, manifest, outdated, is_partial=bool(hidden))
     except OSError as error:
-        raise Failure(f"Error! The export is incomplete: {printable(reason_of(error))}") from None
+        raise Failure(f"Error! The export is incomplete: {printable(format_os_error(error))}") from None
     counts = ", ".join(f"{sum(name.startswith(f'{each}/') for name in export.files)} in {each}/" for each in SECTIONS)
     skipped = f"; {export.skipped} skipped" if export.skipped else ""
     report(context, [f"{'Partial export' if hidden else 'Exported'} to {root}: {counts}{skipped}."])

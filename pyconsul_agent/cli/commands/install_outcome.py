@@ -22,7 +22,7 @@ from pyconsul_agent.cli.flags import Value
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import FILE_NAME, candidate_clients
 from pyconsul_agent.config.options import Options, Ports
-from pyconsul_agent.hostport import endpoint, reachable
+from pyconsul_agent.hostport import dialable_host, endpoint
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24
@@ -39,7 +39,7 @@ def _clients(context: Context, options: Options, token_file: str, *, keeps_token
     environ = context.environ
     if options.ports.http > 0 and options.resolved.http:
         host = options.resolved.http[0]
-        address = host if host.startswith("unix:") else endpoint(reachable(host), options.ports.http)
+        address = host if host.startswith("unix:") else endpoint(dialable_host(host), options.ports.http)
         environ = {name: value for name, value in environ.items() if keeps_token and name in TOKEN_VARIABLES}
         environ["CONSUL_HTTP_ADDR"] = address
     values: dict[str, Value] = {"data-dir": options.data_dir, "token": "", "token-file": ""}

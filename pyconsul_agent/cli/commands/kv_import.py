@@ -21,7 +21,7 @@ from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct, wire
-from pyconsul_agent.version import of_release
+from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.wire.go.documents import read, text_of
 from pyconsul_agent.wire.go.gojson_reader import decode, mismatch
 from pyconsul_agent.wire.go.gotypes import from_base64
@@ -199,7 +199,7 @@ def oversized_keys(api: API, values: Sizes, transactions: Sizes) -> Iterator[tup
 def _is_strict(version: str) -> bool:
     """Return True if this version's transaction limit makes no allowance for base64 encoding the largest value."""
     found = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
-    return found is not None and of_release((int(found[1]), int(found[2]), int(found[3]))).strict_txn_size
+    return found is not None and presented_for_release((int(found[1]), int(found[2]), int(found[3]))).strict_txn_size
 
 
 def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:

@@ -12,7 +12,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConsulError, reason_of
+from pyconsul_agent.errors import ConsulError, format_os_error
 from pyconsul_agent.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
@@ -47,7 +47,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         survivors = [_examined(context, env, path) for path in arguments]
     except (ConsulError, OSError) as error:
-        reason = reason_of(error) if isinstance(error, OSError) else error
+        reason = format_os_error(error) if isinstance(error, OSError) else error
         return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
     best = max(survivors, key=lambda one: one.progress)
     _show(context, survivors, best, compared_all=not others)

@@ -11,7 +11,7 @@ from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.cli.tables import align_to_tab_stops
-from pyconsul_agent.version import first_with
+from pyconsul_agent.version import first_version_with
 
 Usage = Mapping[str, Mapping[str, Any]]
 """The usage counts, keyed by datacenter."""
@@ -28,7 +28,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         answer = context.api().json(counting, absent=404)
     if answer is None:
         return context.print_error(
-            f"This command requires an agent with present_version {first_with('operator_usage')} or later"
+            f"This command requires an agent with present_version {first_version_with('operator_usage')} or later"
         )
     usage = dict(sorted(answer["Usage"].items()))
     if context.wants_json():

@@ -11,7 +11,7 @@ from pyconsul_agent.version import (
     CONSUL_REVISION,
     CONSUL_VERSION,
     PRESENT_VERSION_VARIABLE,
-    PRESENTABLE,
+    PRESENTABLE_VERSIONS,
     PROTOCOL_VERSION,
     PROTOCOL_VERSION_MAX,
     PROTOCOL_VERSION_MIN,
@@ -22,11 +22,11 @@ from pyconsul_agent.version import (
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the version. When invoked as `consul`, print only what Consul does, since scripts parse it."""
     asked = context.environ.get(PRESENT_VERSION_VARIABLE) or CONSUL_VERSION
-    if asked not in PRESENTABLE:
+    if asked not in PRESENTABLE_VERSIONS:
         return context.print_error(
-            f"{PRESENT_VERSION_VARIABLE} cannot be {asked!r}. Must be one of {', '.join(PRESENTABLE)}"
+            f"{PRESENT_VERSION_VARIABLE} cannot be {asked!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}"
         )
-    presented, with_own = PRESENTABLE[asked].version, context.program == "pyconsul"
+    presented, with_own = PRESENTABLE_VERSIONS[asked].version, context.program == "pyconsul"
     form = context.text("format")
     if form == "json":
         rpc = {"Default": PROTOCOL_VERSION, "Min": PROTOCOL_VERSION_MIN, "Max": PROTOCOL_VERSION_MAX}

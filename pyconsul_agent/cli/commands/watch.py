@@ -17,7 +17,7 @@ from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.key_errors import key_error
-from pyconsul_agent.version import PRESENTABLE, first_with
+from pyconsul_agent.version import PRESENTABLE_VERSIONS, first_version_with
 from pyconsul_agent.watch.handler import environment
 from pyconsul_agent.watch.plan import BadWatch, Failure, News, Plan, parse
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_bool, quote
@@ -73,14 +73,14 @@ def _filter_refusal(api: API) -> str | None:
 
     compat: Consul 1.10.11 has no `watch -filter`, and its servers would ignore a filter on a `services` watch.
     """
-    hint = f"-filter needs an agent with present_version {first_with('watch_filter')} or later."
+    hint = f"-filter needs an agent with present_version {first_version_with('watch_filter')} or later."
     try:
         shown = api.json(call(LocalAgent.version), absent=404) or {}
     except APIError as error:
         shown, hint = {}, f"{hint} Error querying Consul agent: {error}"
     version = shown.get("HumanVersion")
     if shown.get("PyconsulAdditions") or (
-        version and (version not in PRESENTABLE or PRESENTABLE[version].watch_filter)
+        version and (version not in PRESENTABLE_VERSIONS or PRESENTABLE_VERSIONS[version].watch_filter)
     ):
         return None
     return f"flag provided but not defined: -filter\nUsage:\n  {hint}"

@@ -19,7 +19,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, random_indexes
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
-from pyconsul_agent.record import fill, replace
+from pyconsul_agent.record import replace, set_frozen_fields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode, of_peer
@@ -186,7 +186,7 @@ class Lookups:
         Raises Failed.
         """
         config = self.config
-        fill(request, token=config.token, allow_stale=config.allow_stale)
+        set_frozen_fields(request, token=config.token, allow_stale=config.allow_stale)
         try:
             reply = await self._cached(method, request) if config.use_cache and may_cache else None
             if reply is None:
@@ -242,7 +242,7 @@ class Lookups:
         )
         config = self.config
         if by_distance := plan.place == plans.NEAREST:
-            fill(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
+            set_frozen_fields(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
         reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not by_distance)
         found = of_peer(reply.nodes or (), peer_name)
         rows = [row for row in found if row.node is not None and row.service is not None]

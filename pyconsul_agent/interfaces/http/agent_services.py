@@ -13,7 +13,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, Unrestricte
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.registry import NotTTL, Registry, complete_service
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.errors import multi_error, reason_of
+from pyconsul_agent.errors import format_os_error, multi_error
 from pyconsul_agent.interfaces.http.agent_rights import (
     can_see_local_check,
     on_node,
@@ -415,7 +415,7 @@ class AgentServices(Handlers):
         try:
             await self._registry.run_durably(work)
         except OSError as error:
-            raise HTTPError(500, f"cannot save the change to disk: {reason_of(error)}") from None
+            raise HTTPError(500, f"cannot save the change to disk: {format_os_error(error)}") from None
 
     async def _run(self, work: Callable[[], None]) -> None:
         try:

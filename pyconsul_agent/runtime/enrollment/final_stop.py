@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import Removed, StartAgain, reason_of
+from pyconsul_agent.errors import Removed, StartAgain, format_os_error
 from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
 
 STOPPED_FILE = "enrollment.stopped"
@@ -33,13 +33,17 @@ def recording_stops(
             try:
                 files.write_atomic(f"{data_dir}/{NEXT_KEY_FILE}", issuing.key_pem(issuing.make_key()).encode())
             except OSError as failure:
-                log.error("this machine was retired and cannot save a new key, trying again", error=reason_of(failure))
+                log.error(
+                    "this machine was retired and cannot save a new key, trying again", error=format_os_error(failure)
+                )
                 return
         if isinstance(error, Removed):
             try:
                 _write(files, path, f"{error}\n".encode())
             except OSError as failure:
-                log.error("cannot record that this agent must stay stopped: do not start it", error=reason_of(failure))
+                log.error(
+                    "cannot record that this agent must stay stopped: do not start it", error=format_os_error(failure)
+                )
         fatal(error)
 
     return stop

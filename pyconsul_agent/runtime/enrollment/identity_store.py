@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Blocking, Clock, Files
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.errors import ConfigError, reason_of
+from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.structs.enrollment import SERVER, Grant, GrantRequest, Identity, Trust
@@ -27,7 +27,7 @@ def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
             files.write_atomic(path, issuing.key_pem(issuing.make_key()).encode())
         return issuing.load_key(files.read(path).decode("ascii", "replace"))
     except OSError as error:
-        raise ConfigError(f"cannot save the machine's key: {reason_of(error)}; check {data_dir}") from None
+        raise ConfigError(f"cannot save the machine's key: {format_os_error(error)}; check {data_dir}") from None
     except ValueError:
         raise ConfigError(f"{path} is damaged: run `cluster retire` for this node, and empty {data_dir}") from None
 

@@ -12,7 +12,7 @@ from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, reason_of
+from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates
@@ -265,7 +265,7 @@ class Renewal:
                 await identity_store.store()
             except OSError as error:
                 self._throttled.emit(
-                    self._log.error, "cannot store the enrollment, trying again", error=reason_of(error)
+                    self._log.error, "cannot store the enrollment, trying again", error=format_os_error(error)
                 )
                 await sleep(POLL_INTERVAL_S)
                 continue

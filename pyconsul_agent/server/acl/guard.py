@@ -20,7 +20,7 @@ from pyconsul_agent.acl.methods import KEY_LIST_POLICY, METHODS
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
-from pyconsul_agent.record import fields, fill, replace
+from pyconsul_agent.record import fields, replace, set_frozen_fields
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.protocols import Endpoint, Run
 from pyconsul_agent.state.rights import RightsBasis, empty_basis
@@ -108,14 +108,16 @@ class Guard:
             if caller.authorizer is not rights:
                 return await guarded(replace(request, min_query_index=0))
             if changed_at and changed_at > reply.index:
-                fill(reply, index=changed_at)
+                set_frozen_fields(reply, index=changed_at)
             filtered = False
             is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
                 is_large = rights is not MANAGE and count_rows(reply) > LARGE_ROW_COUNT
                 reply, filtered = await run_paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
             if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):
-                fill(reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(caller, request))
+                set_frozen_fields(
+                    reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(caller, request)
+                )
             return reply
 
         return guarded

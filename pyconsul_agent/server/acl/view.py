@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar, cast
 from pyconsul_agent.acl import visible
 from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.record import fill
+from pyconsul_agent.record import set_frozen_fields
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.peer_catalog import has_imports, peer_catalog, watch_at_peer
 from pyconsul_agent.state.read_log import TableReads
@@ -291,7 +291,7 @@ def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], A
             reply = yield from reply
         watch_at_peer(watch, peer, looked_at)
         if is_hidden and has_imports(store.tables, peer):
-            fill(reply, results_filtered_by_acls=True)
+            set_frozen_fields(reply, results_filtered_by_acls=True)
         return reply
 
     return steps
@@ -312,7 +312,7 @@ def on_view(
         view = filtered_store(store, rights, form)
         reply = query(view, watch)
         if view is not store and has_hidden(view):
-            fill(reply, results_filtered_by_acls=True)
+            set_frozen_fields(reply, results_filtered_by_acls=True)
         return reply
 
     return run
@@ -338,7 +338,7 @@ def on_frozen_view(
         view = filtered_store(source, rights, form)
         reply = yield from query(view, watch)
         if view is not source and has_hidden(view):
-            fill(reply, results_filtered_by_acls=True)
+            set_frozen_fields(reply, results_filtered_by_acls=True)
         return reply
 
     def run(watch: WatchSet) -> ReplyT | Steps[ReplyT]:

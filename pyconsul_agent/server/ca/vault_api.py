@@ -113,7 +113,7 @@ class VaultAPI:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
         body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
         user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
-        refusals = self._refusals.use(user) or self._refusals.put(user, LoginFailures(kind))
+        refusals = self._refusals.get_and_touch(user) or self._refusals.put(user, LoginFailures(kind))
         if (wait_s := refusals.wait_s(body, now())) > 0:
             raise RPCError(f"not retrying this login for another {math.ceil(wait_s)} s; last error: {refusals.reason}")
         if now() < self._retry_at:

@@ -9,7 +9,7 @@ from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.errors import RPCError, bounded
+from pyconsul_agent.errors import RPCError, truncate_message
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.acl.txn import DELETE_VERBS, TxnAuthorizer
@@ -51,7 +51,8 @@ class _Checked(Record):
     def placed(self, outcome: transactions.Outcome) -> tuple[TxnError, ...]:
         """Return the errors from running `ops`, indexed by their positions in the request."""
         return tuple(
-            replace(error, op_index=self.places[error.op_index], what=bounded(error.what)) for error in outcome.errors
+            replace(error, op_index=self.places[error.op_index], what=truncate_message(error.what))
+            for error in outcome.errors
         )
 
     async def reply(self, form: type[ReplyT], outcome: transactions.Outcome) -> ReplyT:
@@ -175,7 +176,7 @@ class Txn(RPCService):
                 self._refuse_delayed(op)
             except RPCError as error:
                 shown = explain_denial(error, caller) if self._gate.presented.names_permissions else error
-                errors.append(TxnError(op_index=place, what=bounded(str(shown))))
+                errors.append(TxnError(op_index=place, what=truncate_message(str(shown))))
             else:
                 done.append(op)
                 places.append(place)

@@ -18,7 +18,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.s3_bucket import S3Bucket
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import NetError, reason_of
+from pyconsul_agent.errors import NetError, format_os_error
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
@@ -102,7 +102,7 @@ class BackupCopies:
             try:
                 await self._round()
             except (NetError, OSError) as error:
-                failure = str(error) if isinstance(error, NetError) else reason_of(error)
+                failure = str(error) if isinstance(error, NetError) else format_os_error(error)
                 if failure != self._failure:
                     self._log.error("cannot update the copies in S3, trying again", error=failure)
                 self._failure = failure

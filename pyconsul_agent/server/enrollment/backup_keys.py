@@ -13,7 +13,7 @@ from functools import partial
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, reason_of
+from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.raft.driver import RaftNode
@@ -100,9 +100,9 @@ class BackupKeys:
                 try:
                     await self._env.blocking(partial(self._store, key))
                 except OSError as error:
-                    if reason_of(error) != self.failure:
-                        self._log.error("cannot store the backup key, trying again", error=reason_of(error))
-                    self.failure = reason_of(error)
+                    if format_os_error(error) != self.failure:
+                        self._log.error("cannot store the backup key, trying again", error=format_os_error(error))
+                    self.failure = format_os_error(error)
                 else:
                     stored, self.failure = key, ""
             await sleep(POLL_S)

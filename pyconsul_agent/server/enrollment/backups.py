@@ -7,7 +7,7 @@ import hashlib
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, StorageError, reason_of
+from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, StorageError, format_os_error
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_copies import BackupCopies, Destination, Series
@@ -118,7 +118,7 @@ class Backups:
             try:
                 await self._turn()
             except (OSError, StorageError, DecodeError) as error:
-                failure = reason_of(error) if isinstance(error, OSError) else str(error)
+                failure = format_os_error(error) if isinstance(error, OSError) else str(error)
                 if failure != self._failure:
                     self._log.error("cannot save a backup, trying again", error=failure)
                 self._failure = failure

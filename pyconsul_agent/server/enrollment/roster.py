@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import DecodeError, reason_of
+from pyconsul_agent.errors import DecodeError, format_os_error
 from pyconsul_agent.server.enrollment.rows import EnrollmentRows
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.enrollment import SERVER, Departures, Machine, StoredJoinToken, Trust
@@ -137,7 +137,9 @@ class Roster:
         try:
             await self._env.blocking(lambda: self._env.files.write_atomic(self._path, gojson.encode(current)))
         except OSError as error:
-            self._throttled.emit(self._log.warn, f"cannot write {ROSTER_FILE}, trying again", error=reason_of(error))
+            self._throttled.emit(
+                self._log.warn, f"cannot write {ROSTER_FILE}, trying again", error=format_os_error(error)
+            )
         else:
             # `update` may have replaced the roster during the write. Record only the version that was written, so that
             # the next call saves the newer one.

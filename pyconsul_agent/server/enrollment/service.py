@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import RPCError, reason_of
+from pyconsul_agent.errors import RPCError, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.grants import admin_secret
@@ -304,7 +304,9 @@ class EnrollmentService:
         try:
             await env.blocking(lambda: env.files.write_atomic(path, f"{secret}\n".encode()))
         except OSError as error:
-            self._throttled.emit(self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=reason_of(error))
+            self._throttled.emit(
+                self._log.error, f"cannot write {ADMIN_FILE}, trying again", error=format_os_error(error)
+            )
         else:
             self._admin_token = secret
 

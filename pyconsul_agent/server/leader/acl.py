@@ -35,7 +35,7 @@ from pyconsul_agent.structs.acl_commands import (
 )
 from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.version import Presented, of_release
+from pyconsul_agent.version import Presented, presented_for_release
 
 INTERVAL_S = 1.0
 BATCH_ROWS = 128
@@ -146,7 +146,7 @@ class ACLDuties:
         """Store the server token once a Consul server needs one (pyconsul never does). An existing one is kept."""
         if SERVER_TOKEN.get(self._store.tables):
             return
-        if any(not server.is_ours and of_release(server.build).server_token for server in self._servers()):
+        if any(not server.is_ours and presented_for_release(server.build).server_token for server in self._servers()):
             await SERVER_TOKEN.put(self._proposer, self._uuid())
 
     async def _reap(self) -> None:

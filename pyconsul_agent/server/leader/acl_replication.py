@@ -13,7 +13,7 @@ from pyconsul_agent.acl.filters import HIDDEN
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, RPCError, bounded
+from pyconsul_agent.errors import ConsulError, RPCError, truncate_message
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, RemoteCaller
@@ -156,7 +156,7 @@ class ACLReplication:
                         self._note(last_success=self._now(), **{kind.status: index})
                     except ConsulError as error:
                         index, failures = 0, failures + 1
-                        self._note(last_error=self._now(), last_error_message=bounded(str(error)))
+                        self._note(last_error=self._now(), last_error_message=truncate_message(str(error)))
                         self._log.warn(
                             "ACL replication error (will retry if still leader)", kind=kind.name, error=str(error)
                         )

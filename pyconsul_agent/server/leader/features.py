@@ -17,7 +17,7 @@ from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.raft import Configuration
-from pyconsul_agent.version import Presented, of_release
+from pyconsul_agent.version import Presented, presented_for_release
 
 POLL_INTERVAL_S = 5.0
 
@@ -48,7 +48,7 @@ class Features:
     async def establish(self) -> None:
         """Enable the features that all servers now support. Raises RPCError."""
         for feature in self._missing():
-            known = {server.id: of_release(server.build) for server in self._servers()}
+            known = {server.id: presented_for_release(server.build) for server in self._servers()}
             complete = all(server.id in known for server in self._configuration().servers or ())
             if complete and all(feature in self._of(version) for version in known.values()):
                 await self._enable(feature)

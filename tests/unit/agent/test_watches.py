@@ -17,7 +17,7 @@ from pyconsul_agent.errors import ConfigError, NetError, NoLeader
 from pyconsul_agent.interfaces.http.server.message import JSON, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
-from pyconsul_agent.version import PRESENTABLE
+from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.watch.plan import Request
 from tests.support.loops import run_async, run_sim
 from tests.support.platforms import needs_proc
@@ -288,7 +288,7 @@ def test_a_body_that_is_too_large_gets_the_link_of_the_presented_version(version
         return Response(200)
 
     route = Route("/v1/kv/", (("PUT", handler),), ANYONE, body_bytes_max=1)
-    pipeline = Pipeline(RouteTable([route]), Rules(presented=PRESENTABLE[version]), Recorder())
+    pipeline = Pipeline(RouteTable([route]), Rules(presented=PRESENTABLE_VERSIONS[version]), Recorder())
     answer = run_sim(1, lambda _: ask_in_process(pipeline, "PUT", "/v1/kv/a", body=b"12"))
     assert answer.status == 413
     assert answer.body.decode().endswith(f"/agent/{page}#kv_max_value_size.")

@@ -18,7 +18,7 @@ from pyconsul_agent.cli.commands.config_entries import parse_entry
 from pyconsul_agent.cli.commands.services import to_request_body
 from pyconsul_agent.cli.main import COMMANDS, TASKS, main
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.errors import naming, reason_of
+from pyconsul_agent.errors import add_path_to_errors, format_os_error
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceAddress, ServiceConnect, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckType
@@ -254,9 +254,9 @@ def test_output_that_finds_no_room_is_an_error():
 
 
 def test_an_error_of_a_full_disk_names_the_path():
-    with pytest.raises(OSError) as caught, naming("/data/x"), open(FULL, "wb") as file:
+    with pytest.raises(OSError) as caught, add_path_to_errors("/data/x"), open(FULL, "wb") as file:
         file.write(b"x")
-    assert reason_of(caught.value) == "/data/x: no space left on device"
+    assert format_os_error(caught.value) == "/data/x: no space left on device"
 
 
 def test_help_says_the_name_that_was_called(monkeypatch):

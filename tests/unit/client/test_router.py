@@ -310,11 +310,11 @@ def test_bucket_without_limit_never_refuses_and_rate_zero_gives_the_burst_once()
 
 def test_bucket_takes_other_limits_and_keeps_no_more_than_they_allow():
     bucket = TokenBucket(1.0, 10, 0.0)
-    bucket.limit(1.0, 4, 0.0)
+    bucket.set_limits(1.0, 4, 0.0)
     assert taken(bucket, 0.0) == 4
-    bucket.limit(-1.0, 4, 0.0)
+    bucket.set_limits(-1.0, 4, 0.0)
     assert taken(bucket, 0.0) == 100
-    bucket.limit(1.0, 2, 0.0)
+    bucket.set_limits(1.0, 2, 0.0)
     assert taken(bucket, 0.0) == 2
 
 

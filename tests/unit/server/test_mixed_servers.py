@@ -22,7 +22,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
-from pyconsul_agent.version import DEFAULT, PRESENTABLE, REFERENCE
+from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import written
@@ -121,7 +121,7 @@ async def test_two_services_cannot_have_one_host_in_different_letter_case():
 
 
 async def test_a_later_version_refuses_a_check_that_spells_its_instance_otherwise():
-    leader = Leader(PRESENTABLE["1.16.4"])
+    leader = Leader(PRESENTABLE_VERSIONS["1.16.4"])
     leader.register("Web")
     request = RegisterRequest(node="n", skip_node_update=True, check=HealthCheck(name="c", service_id="web"))
     with pytest.raises(RPCError, match="Unknown service ID 'web' for check ID 'c'"):

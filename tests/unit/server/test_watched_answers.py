@@ -26,13 +26,13 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import QueryMeta, QuerySource, ServiceSpecificRequest
 from pyconsul_agent.structs.slices import run_steps
-from pyconsul_agent.version import PRESENTABLE, REFERENCE
+from pyconsul_agent.version import PRESENTABLE_VERSIONS, REFERENCE
 from pyconsul_agent.wire.msgpack import decode, pack
 from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
 from tests.unit.server.random_writes import IDS, Writes
 
 SEEDS = 3
-LATER = max(PRESENTABLE.values(), key=lambda each: each.node_indexes)
+LATER = max(PRESENTABLE_VERSIONS.values(), key=lambda each: each.node_indexes)
 LIMITED = AuthorizerCache(default_allow=True).authorizer_for(
     [PolicyText('node "n2" { policy = "deny" } service "q" { policy = "deny" } key "a/b/c" { policy = "deny" }')]
 )

@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.state.entry_rules import EntryRules, rules_of
 from pyconsul_agent.structs.config_kinds import KINDS, Rights, entry_kind, rights_for_kind, struct_for_kind
-from pyconsul_agent.version import STORED
+from pyconsul_agent.version import STORED_FEATURES
 
 RIGHTS = {
     Rights.OF_SERVICE: {"service-defaults", "service-router", "service-splitter", "service-resolver"},
@@ -30,7 +30,7 @@ def test_the_names_in_a_row_resolve(kind):
     assert hasattr(entry, "kind") == row.has_kind_field
     assert all(isinstance(rules, EntryRules) for rules in rules_of(kind))
     assert bool(row.rules) == row.written_by_users
-    assert row.needs in ("", *STORED)
+    assert row.needs in ("", *STORED_FEATURES)
 
 
 def test_each_kind_needs_the_permissions_that_consul_asks_for():

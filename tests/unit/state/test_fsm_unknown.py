@@ -10,7 +10,7 @@ from pyconsul_agent.state import dropped_data, intention
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.intention import enforceable_intentions
-from pyconsul_agent.version import PRESENTABLE
+from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, stream_of, written
@@ -159,5 +159,5 @@ def test_a_call_that_would_be_half_understood_is_refused_by_name(method, taken, 
 )
 def test_risks_follow_from_the_version_of_a_server(build, is_ours, presented, features, words):
     server = ServerInfo(name="s", id="", address="", port=1, datacenter="", build=build, is_ours=is_ours)
-    found = divergence_risks(server, Follower(*features).store, PRESENTABLE[presented])
+    found = divergence_risks(server, Follower(*features).store, PRESENTABLE_VERSIONS[presented])
     assert all(each in line for each, line in zip(words, found, strict=True))

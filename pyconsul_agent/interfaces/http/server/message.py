@@ -10,7 +10,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.error_codes import CODE_HEADER, ErrorCode
-from pyconsul_agent.errors import bounded
+from pyconsul_agent.errors import truncate_message
 from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
 from pyconsul_agent.record import MutableRecord, Record, field
@@ -227,7 +227,7 @@ def text_response(text: str, *, status: int = 200, headers: dict[str, str] | Non
 
     Bytes that were not valid UTF-8 are restored. The text of an error is truncated.
     """
-    text = text if status < 400 else bounded(text)
+    text = text if status < 400 else truncate_message(text)
     return Response(status, text.encode("utf-8", "surrogateescape"), TEXT, dict(headers or {}))
 
 

@@ -46,7 +46,7 @@ from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
 from pyconsul_agent.interfaces.http.server.unsupported_parameters import unsupported_parameter_error
-from pyconsul_agent.record import Record, field, fill
+from pyconsul_agent.record import Record, field, set_frozen_fields
 from pyconsul_agent.version import REFERENCE, Presented
 
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -267,15 +267,15 @@ class Pipeline:
         began = self.now()
         # Merged rows can be equal although their JSON differs: see `EncodedReplies.encode`.
         if target.route.blocking and request.method == "GET" and "merge-central-config" not in request.query:
-            fill(request, lists=self.lists)
+            set_frozen_fields(request, lists=self.lists)
         if request.query.pairs and request.query.is_blocking:
-            fill(request, shared=self.shared)
+            set_frozen_fields(request, shared=self.shared)
         try:
             if target.route.access.uses_token:
                 if self._gate is None:
-                    fill(request, caller=UNRESTRICTED)
+                    set_frozen_fields(request, caller=UNRESTRICTED)
                 else:
-                    fill(request, caller=await self._gate.identify(request))
+                    set_frozen_fields(request, caller=await self._gate.identify(request))
                     enforce(target.route.access, request.rights, request)
             if self._gate is not None and request.body and _needs_admission(target.route, request):
                 await self._gate.admit_large(target.route.access, request)
