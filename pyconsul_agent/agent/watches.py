@@ -22,7 +22,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.watch import handler as handlers
 from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX, Script
-from pyconsul_agent.watch.plan import MESH_TYPES, BadWatch, Failure, News, Plan, Request, parse
+from pyconsul_agent.watch.plan import MESH_TYPES, BadWatch, Failure, Plan, Request, WatchUpdate, parse
 from pyconsul_agent.wire.go.gotypes import format_duration
 from pyconsul_agent.wire.redaction import redacted_url
 
@@ -139,17 +139,17 @@ class Watches:
                 wait = format_duration(duration(outcome.retry_s))
                 self._log.error("Watch errored", type=plan.kind, error=outcome.text, retry=wait)
                 await sleep(outcome.retry_s)
-            elif isinstance(outcome, News):
+            elif isinstance(outcome, WatchUpdate):
                 await self._hand_over(definition, outcome)
 
-    async def _asked(self, plan: Plan) -> News | Failure | None:
+    async def _asked(self, plan: Plan) -> WatchUpdate | Failure | None:
         try:
             answer = await self._fetch(plan.request())
         except ConsulError as error:
-            return plan.failed(str(error))
-        return plan.answered(answer.status, answer.index, answer.body)
+            return plan.handle_failure(str(error))
+        return plan.handle_response(answer.status, answer.index, answer.body)
 
-    async def _hand_over(self, definition: Definition, news: News) -> None:
+    async def _hand_over(self, definition: Definition, news: WatchUpdate) -> None:
         """Call the handler and wait for it to finish. A failure is logged and does not stop the watch."""
         try:
             if isinstance(definition.handler, Script):
@@ -160,7 +160,7 @@ class Watches:
             reason = (error.strerror or "").lower() if isinstance(error, OSError) else str(error)
             self._log.error("Failed to run watch handler", watch=definition.label, error=reason or str(error))
 
-    async def _run_program(self, definition: Definition, script: Script, news: News) -> None:
+    async def _run_program(self, definition: Definition, script: Script, news: WatchUpdate) -> None:
         ended = await self._process.run(
             script.arguments,
             timeout_s=HANDLER_S_MAX,
@@ -175,7 +175,7 @@ class Watches:
         elif ended.exit_code:
             self._log.error("Failed to run watch handler", watch=definition.label, error=_exit(ended.exit_code))
 
-    async def _call(self, to: HTTP, news: News) -> None:
+    async def _call(self, to: HTTP, news: WatchUpdate) -> None:
         status, body = await self._poster.post(to, handlers.headers(to, news), news.compact())
         output, url = body.decode("utf-8", "replace"), redacted_url(to.url)
         if 200 <= status <= 299:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.watch.plan import BadWatch, News
+from pyconsul_agent.watch.plan import BadWatch, WatchUpdate
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 KEYS = ("handler", "args", "handler_type", "http_handler_config")
@@ -50,7 +50,7 @@ def environment(environ: Mapping[str, str], index: int) -> dict[str, str]:
     return {**environ, INDEX_VARIABLE: str(index)}
 
 
-def headers(handler: HTTP, news: News) -> list[tuple[str, str]]:
+def headers(handler: HTTP, news: WatchUpdate) -> list[tuple[str, str]]:
     """Return the headers to send to an HTTP handler."""
     return [("Content-Type", "application/json"), (INDEX_HEADER, str(news.index)), *handler.headers]
 

@@ -1,8 +1,8 @@
 """A watch plan: the HTTP query to make, whether its response has changed, and when to retry after an error.
 
-This module uses no clock or sockets. A driver calls `request()`, passes the outcome to `answered()` or `failed()`, and
-acts on the result. `consul watch` drives it with blocking calls, and an agent with its event loop. Both pass the same
-bytes to handlers (`watch/handler.py`).
+This module uses no clock or sockets. A driver calls `request()`, passes the outcome to `handle_response()` or
+`handle_failure()`, and acts on the result. `consul watch` drives it with blocking calls, and an agent with its event
+loop. Both pass the same bytes to handlers (`watch/handler.py`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Request(Record):
     token: str = field(default="", repr=False)
 
 
-class News(Record):
+class WatchUpdate(Record):
     """The input for a handler: the decoded value, with its key order preserved, and the index."""
 
     value: Any
@@ -76,25 +76,25 @@ class Plan(MutableRecord):
             query["index"] = str(self._index)
         return Request(self.path, query, self.token)
 
-    def answered(self, status: int, index: int, body: bytes) -> News | Failure | None:
+    def handle_response(self, status: int, index: int, body: bytes) -> WatchUpdate | Failure | None:
         """Interpret a response as a change for the handler, a failure, or None. `index` is its X-Consul-Index."""
         missing = status == 404 and self.kind in ("key", "keyprefix")
         if status != 200 and not missing:
             text = body.decode("utf-8", "replace")
-            return self.failed(f"Unexpected response code: {status} ({text.rstrip(chr(10)) or text})")
+            return self.handle_failure(f"Unexpected response code: {status} ({text.rstrip(chr(10)) or text})")
         try:
             value = None if missing else shapes.SHAPES[self.kind](json.loads(body))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-            return self.failed(f"invalid response: {error}")
+            return self.handle_failure(f"invalid response: {error}")
         return self._news(index, value)
 
-    def failed(self, text: str) -> Failure:
+    def handle_failure(self, text: str) -> Failure:
         """Record a failed request. The wait grows with the square of the number of consecutive failures."""
         self._failures += 1
         self._index = 0
         return Failure(text, min(RETRY_S * self._failures**2, RETRY_S_MAX))
 
-    def _news(self, index: int, value: Any) -> News | None:
+    def _news(self, index: int, value: Any) -> WatchUpdate | None:
         self._failures = 0
         first, before, seen = not self._asked, self._last, self._index
         if not first and index == seen:
@@ -111,7 +111,7 @@ class Plan(MutableRecord):
             if not first and value == before:
                 return None
         self._asked, self._last = True, value
-        return News(value, index)
+        return WatchUpdate(value, index)
 
 
 def _after(events: Sequence[Mapping[str, Any]], index: int) -> Sequence[Mapping[str, Any]]:

@@ -29,7 +29,7 @@ def _sorted(value: Mapping[str, Any] | None) -> Object | None:
     return None if value is None else dict(sorted(value.items(), key=lambda item: item[0].encode()))
 
 
-def pair(source: Mapping[str, Any]) -> Object:
+def reshape_pair(source: Mapping[str, Any]) -> Object:
     """Reshape a KV pair."""
     return _pick(
         source,
@@ -43,7 +43,7 @@ def pair(source: Mapping[str, Any]) -> Object:
     )
 
 
-def node(source: Mapping[str, Any]) -> Object:
+def reshape_node(source: Mapping[str, Any]) -> Object:
     """Reshape a catalog node."""
     picked = _pick(
         source,
@@ -76,7 +76,7 @@ def _proxy(source: Mapping[str, Any]) -> Object:
     return {**picked, "MeshGateway": source.get("MeshGateway") or {}, "Expose": source.get("Expose") or {}}
 
 
-def service(source: Mapping[str, Any]) -> Object:
+def reshape_service(source: Mapping[str, Any]) -> Object:
     """Reshape a service instance."""
     picked = _pick(
         source,
@@ -140,16 +140,16 @@ def check(source: Mapping[str, Any]) -> Object:
     return {**picked, **_pick(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
 
 
-def entry(source: Mapping[str, Any]) -> Object:
+def reshape_entry(source: Mapping[str, Any]) -> Object:
     """Reshape a service instance with its node and checks."""
     return {
-        "Node": node(source["Node"]),
-        "Service": service(source["Service"]),
+        "Node": reshape_node(source["Node"]),
+        "Service": reshape_service(source["Service"]),
         "Checks": [check(each) for each in source.get("Checks") or []],
     }
 
 
-def event(source: Mapping[str, Any]) -> Object:
+def reshape_event(source: Mapping[str, Any]) -> Object:
     """Reshape a user event."""
     return _pick(
         source,
@@ -172,11 +172,11 @@ def _each(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[Any], Any]:
 
 
 SHAPES: dict[str, Callable[[Any], Any]] = {
-    "key": lambda value: pair(value[0]) if value else None,
-    "keyprefix": _each(pair),
+    "key": lambda value: reshape_pair(value[0]) if value else None,
+    "keyprefix": _each(reshape_pair),
     "services": lambda value: _sorted(value or {}),
-    "nodes": _each(node),
-    "service": _each(entry),
+    "nodes": _each(reshape_node),
+    "service": _each(reshape_entry),
     "checks": _each(check),
-    "event": _each(event),
+    "event": _each(reshape_event),
 }

@@ -19,7 +19,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.key_errors import key_error
 from pyconsul_agent.version import PRESENTABLE_VERSIONS, first_version_with
 from pyconsul_agent.watch.handler import environment
-from pyconsul_agent.watch.plan import BadWatch, Failure, News, Plan, parse
+from pyconsul_agent.watch.plan import BadWatch, Failure, Plan, WatchUpdate, parse
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_bool, quote
 
 TEXTS = ("key", "prefix", "service", "state", "name", "datacenter", "filter")
@@ -93,7 +93,7 @@ def _with_program(context: Context, api: API, plan: Plan, words: Sequence[str]) 
             return context.print_error(problem)
 
 
-def _next(context: Context, api: API, plan: Plan) -> News:
+def _next(context: Context, api: API, plan: Plan) -> WatchUpdate:
     """Query until the result changes. Failures are logged and retried."""
     while True:
         request = plan.request()
@@ -102,12 +102,12 @@ def _next(context: Context, api: API, plan: Plan) -> News:
         # The shared flags (datacenter, stale) are already in the API client's query.
         try:
             answer = api.reply(Call("GET", quote_name(Unchecked(request.path)), bytes, query))
-            outcome = plan.answered(answer.status, answer.index, answer.body)
+            outcome = plan.handle_response(answer.status, answer.index, answer.body)
             if isinstance(outcome, Failure) and plan.kind in ("key", "keyprefix"):
                 outcome = Failure(key_error(api, answer.status, outcome.text), outcome.retry_s)
         except APIError as error:
-            outcome = plan.failed(str(error))
-        if isinstance(outcome, News):
+            outcome = plan.handle_failure(str(error))
+        if isinstance(outcome, WatchUpdate):
             return outcome
         if isinstance(outcome, Failure):
             _log(context, plan.kind, outcome)
@@ -122,7 +122,7 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
     context.print_error(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
 
 
-def _handle(context: Context, words: Sequence[str], news: News) -> str | None:
+def _handle(context: Context, words: Sequence[str], news: WatchUpdate) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
     arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
     surroundings = environment(context.environ, news.index)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pyconsul_agent.watch import handler, shapes
 from pyconsul_agent.watch.handler import HTTP, Script
-from pyconsul_agent.watch.plan import RETRY_S_MAX, TYPES, BadWatch, Failure, News, parse
+from pyconsul_agent.watch.plan import RETRY_S_MAX, TYPES, BadWatch, Failure, WatchUpdate, parse
 
 
 def body(value):
@@ -65,55 +65,57 @@ def test_a_definition_that_is_none_is_refused_with_consuls_words(definition, tex
 
 def test_the_first_answer_is_news_also_when_there_is_nothing():
     plan = parse({"type": "key", "key": "a"})
-    assert plan.answered(404, 7, b"") == News(None, 7)
+    assert plan.handle_response(404, 7, b"") == WatchUpdate(None, 7)
     assert plan.request().query == {"index": "7"}
 
 
 def test_only_a_changed_answer_is_news():
     plan = parse({"type": "services"})
-    assert isinstance(plan.answered(200, 5, body({"web": ["a"]})), News)
-    assert plan.answered(200, 5, body({"web": ["b"]})) is None  # the wait was over: same index
-    assert plan.answered(200, 6, body({"web": ["a"]})) is None  # something else changed
-    assert plan.answered(200, 7, body({"web": ["b"]})) == News({"web": ["b"]}, 7)
+    assert isinstance(plan.handle_response(200, 5, body({"web": ["a"]})), WatchUpdate)
+    assert plan.handle_response(200, 5, body({"web": ["b"]})) is None  # the wait was over: same index
+    assert plan.handle_response(200, 6, body({"web": ["a"]})) is None  # something else changed
+    assert plan.handle_response(200, 7, body({"web": ["b"]})) == WatchUpdate({"web": ["b"]}, 7)
 
 
 def test_an_index_that_went_back_starts_over():
     plan = parse({"type": "services"})
-    plan.answered(200, 50, body({}))
-    assert plan.answered(200, 3, body({"a": []})) == News({"a": []}, 3)
+    plan.handle_response(200, 50, body({}))
+    assert plan.handle_response(200, 3, body({"a": []})) == WatchUpdate({"a": []}, 3)
     assert plan.request().query == {}
 
 
 def test_failures_wait_longer_and_longer_but_not_for_ever():
     plan = parse({"type": "nodes"})
-    waits = [plan.failed("x").retry_s for _ in range(10)]
+    waits = [plan.handle_failure("x").retry_s for _ in range(10)]
     assert waits[:3] == [5.0, 20.0, 45.0]
     assert waits[-1] == RETRY_S_MAX
-    plan.answered(200, 1, body([]))
-    assert plan.failed("x").retry_s == 5.0
+    plan.handle_response(200, 1, body([]))
+    assert plan.handle_failure("x").retry_s == 5.0
 
 
 def test_after_a_failure_the_same_answer_is_no_news():
     plan = parse({"type": "services"})
-    plan.answered(200, 5, body({"web": []}))
-    plan.failed("gone")
+    plan.handle_response(200, 5, body({"web": []}))
+    plan.handle_failure("gone")
     assert plan.request().query == {}
-    assert plan.answered(200, 5, body({"web": []})) is None
+    assert plan.handle_response(200, 5, body({"web": []})) is None
 
 
 def test_a_refusal_is_a_failure_with_the_servers_words():
     nodes, key = parse({"type": "nodes"}), parse({"type": "key", "key": "a"})
-    assert nodes.answered(500, 0, b"No cluster leader\n") == Failure(
+    assert nodes.handle_response(500, 0, b"No cluster leader\n") == Failure(
         "Unexpected response code: 500 (No cluster leader)", 5.0
     )
-    assert key.answered(403, 0, b"ACL not found") == Failure("Unexpected response code: 403 (ACL not found)", 5.0)
+    assert key.handle_response(403, 0, b"ACL not found") == Failure(
+        "Unexpected response code: 403 (ACL not found)", 5.0
+    )
 
 
 @given(st.sampled_from(TYPES), st.binary(max_size=200))
 def test_any_answer_is_news_or_a_failure(kind, data):
     needed = {"key": {"key": "a"}, "keyprefix": {"prefix": "a"}, "service": {"service": "a"}}
-    outcome = parse({"type": kind, **needed.get(kind, {})}).answered(200, 1, data)
-    assert isinstance(outcome, News | Failure)
+    outcome = parse({"type": kind, **needed.get(kind, {})}).handle_response(200, 1, data)
+    assert isinstance(outcome, WatchUpdate | Failure)
 
 
 EVENTS = [
@@ -129,16 +131,16 @@ def index_of(event):
 
 def test_events_are_told_once_each_also_across_a_failure():
     plan = parse({"type": "event"})
-    first = plan.answered(200, index_of(EVENTS[1]), body(EVENTS[:2]))
+    first = plan.handle_response(200, index_of(EVENTS[1]), body(EVENTS[:2]))
     assert [event["LTime"] for event in first.value] == [1, 2]
-    plan.failed("gone")
-    assert plan.answered(200, index_of(EVENTS[1]), body(EVENTS[:2])) is None
-    second = plan.answered(200, index_of(EVENTS[2]), body(EVENTS))
+    plan.handle_failure("gone")
+    assert plan.handle_response(200, index_of(EVENTS[1]), body(EVENTS[:2])) is None
+    second = plan.handle_response(200, index_of(EVENTS[2]), body(EVENTS))
     assert [event["LTime"] for event in second.value] == [3]
 
 
 def test_news_are_printed_as_go_prints_them():
-    news = News({"Key": "<a>", "Value": None}, 3)
+    news = WatchUpdate({"Key": "<a>", "Value": None}, 3)
     assert news.compact() == b'{"Key":"\\u003ca\\u003e","Value":null}\n'
     assert news.pretty() == '{\n    "Key": "\\u003ca\\u003e",\n    "Value": null\n}'
 
@@ -147,7 +149,7 @@ def test_a_service_has_the_keys_of_the_go_client_in_its_order():
     source = {"Address": "", "ID": "w", "Service": "web", "Tags": [], "Meta": {"b": "1", "a": "2"}, "Port": 1,
               "Weights": {"Passing": 1, "Warning": 1}, "Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}},
               "Connect": {}, "RaftIndex": 1, "TaggedAddresses": {}}  # fmt: skip
-    shaped = shapes.service(source)
+    shaped = shapes.reshape_service(source)
     assert list(shaped) == [
         "ID", "Service", "Tags", "Meta", "Port", "Address", "Weights", "EnableTagOverride", "Proxy", "Connect",
     ]  # fmt: skip
@@ -200,6 +202,6 @@ def test_handlers_that_are_none(definition, text):
 def test_the_users_shell_runs_a_text_and_learns_the_index():
     assert handler.shell_arguments("a | b", {"SHELL": "/bin/zsh"}) == ("/bin/zsh", "-c", "a | b")
     assert handler.environment({"A": "1"}, 7) == {"A": "1", "CONSUL_INDEX": "7"}
-    assert handler.headers(HTTP("u", headers=(("A", "b"),)), News(None, 7)) == [
+    assert handler.headers(HTTP("u", headers=(("A", "b"),)), WatchUpdate(None, 7)) == [
         ("Content-Type", "application/json"), ("X-Consul-Index", "7"), ("A", "b"),
     ]  # fmt: skip
