@@ -18,9 +18,9 @@ ENVOY_MINOR = 26
 
 def decode(message: str, data: bytes) -> Json:
     """Decode an Envoy message by field name. Fields that are missing from our schema are keyed by number."""
-    fields = {number: (name, kind) for name, (number, kind) in xds.fields_of(message).items()}
+    fields = {number: (name, kind) for name, (number, kind) in xds.message_fields(message).items()}
     document: Json = {}
-    for number, _, raw in protobuf.fields_of(data):
+    for number, _, raw in protobuf.parse_fields(data):
         name, kind = fields.get(number, (str(number), "bytes"))
         if kind[0] == "*":
             document.setdefault(name, []).append(_value(kind[1:], raw))
@@ -35,12 +35,12 @@ def decode(message: str, data: bytes) -> Json:
 
 
 def _parts(data: bytes) -> dict[int, Any]:
-    return {number: value for number, _, value in protobuf.fields_of(data)}
+    return {number: value for number, _, value in protobuf.parse_fields(data)}
 
 
 def _value(kind: str, raw: Any) -> Any:
     if isinstance(raw, int):
-        return next((name for name, number in xds.values_of(kind).items() if number == raw), raw)
+        return next((name for name, number in xds.enum_values(kind).items() if number == raw), raw)
     if kind == "string":
         return raw.decode()
     if kind == "duration":
@@ -77,7 +77,7 @@ class Stream:
         self.held: dict[str, dict[str, Json]] = {}
         self.error = ""
         self._wanted: dict[str, set[str]] = {xds.CLUSTERS: set(), xds.LISTENERS: set()}
-        self._cutter = grpc.MessageCutter()
+        self._cutter = grpc.MessageSplitter()
         self._h2 = H2Connection(H2Configuration(header_encoding="ascii"))
         self._h2.initiate_connection()
         head = {":method": "POST", ":scheme": "http", ":path": xds.PATH, ":authority": "agent"}

@@ -27,7 +27,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import TxnResponse
 from pyconsul_agent.structs.slices import run_steps
-from pyconsul_agent.wire.msgpack import plain
+from pyconsul_agent.wire.msgpack import to_plain
 
 
 def log(folder: Path) -> Iterator[tuple[LogEntry, str | None]]:
@@ -122,7 +122,7 @@ def result_matches(result: Any, expected: Any) -> bool:
         return isinstance(result, Exception) and str(result) == expected["error"]
     if expected["go_type"] == "structs.TxnResponse":
         reply = TxnResponse(results=tuple(run_steps(result.results())), errors=tuple(result.errors))
-        return same_json(plain(reply), expected["json"])
+        return same_json(to_plain(reply), expected["json"])
     return result == expected["json"] and type(result) is type(expected["json"])
 
 

@@ -26,7 +26,7 @@ from pyconsul_agent.wire.gossip_packet import (
 )
 from pyconsul_agent.wire.gossip_stream import StreamReader, encode_stream, error_reply
 from pyconsul_agent.wire.lzw import compress, decompress
-from pyconsul_agent.wire.msgpack import plain
+from pyconsul_agent.wire.msgpack import to_plain
 
 Vector = dict[str, Any]
 
@@ -75,7 +75,7 @@ def fields_of(message: Any) -> Any:
             "states": [fields_of(state) for state in message.states],
             "user": message.user_state.hex(),
         }
-    return as_json(plain(message))
+    return as_json(to_plain(message))
 
 
 def normal(value: Any) -> Any:

@@ -20,7 +20,7 @@ from pyconsul_agent.wire.ipc import (
     KeyringAnswer,
     LogRecord,
     Members,
-    Messages,
+    MessageSplitter,
     Monitor,
     RequestHeader,
     ResponseHeader,
@@ -74,7 +74,7 @@ def conversation(case: dict[str, Any]) -> None:
             message(recorded, "note" in case)
         for side in ("c2s", "s2c"):
             mine = [bytes.fromhex(m["hex"]) for m in typed if m["dir"] == side]
-            cutter, got = Messages(), []
+            cutter, got = MessageSplitter(), []
             for at in range(0, len(stream := b"".join(mine)), 7):
                 cutter.feed(stream[at : at + 7])
                 while (value := cutter.next_value()) is not None:

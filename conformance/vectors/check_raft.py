@@ -48,7 +48,7 @@ from pyconsul_agent.structs.requests import (
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest, TombstoneRequest
 from pyconsul_agent.wire import msgpack, raft, snapshot
-from pyconsul_agent.wire.snapshot_records import records_of
+from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.support.formats import decode_entries
 
 Vector = dict[str, Any]
@@ -314,7 +314,7 @@ def record_list(stream: bytes, document: Vector) -> None:
     same(stream[: len(header)], header, "header")
     rest = b"".join(bytes.fromhex(record["hex"]) for record in document["records"])
     same(stream[len(header) :], rest, "records")
-    ours = [(kind, value) for kind, value, _ in records_of([stream])]
+    ours = [(kind, value) for kind, value, _ in iter_records([stream])]
     wanted = [(r["type"], msgpack.unpack(bytes.fromhex(r["hex"])[1:])) for r in document["records"]]
     same(ours, wanted, "parsed")
 

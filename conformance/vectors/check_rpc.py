@@ -22,7 +22,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, Single, decode, encode, pack, plain, unpack
+from pyconsul_agent.wire.msgpack import TEXT_ERRORS, Single, decode, encode, pack, to_plain, unpack
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader, ResponseHeader
 from pyconsul_agent.wire.yamux import Session
 from pyconsul_agent.wire.yamux_frames import (
@@ -167,7 +167,7 @@ def pair_cases(folder: Path) -> Iterator[Case | Skip]:
 def struct(vector: Vector, form: Any) -> None:
     """Round-trip a struct, checking that all fields are encoded in Consul's order."""
     data = bytes.fromhex(vector["hex"])
-    ours = shown(plain(decode(form, data)))
+    ours = shown(to_plain(decode(form, data)))
     recorded = without_nil_elements(vector["decoded"], ours)
     same(ours, recorded, "decoded")
     if recorded == vector["decoded"]:
@@ -366,7 +366,7 @@ def snapshot_conversation(vector: Vector) -> None:
     forms: dict[str, Any] = {"request": SnapshotRequest, "response": SnapshotResponse}
     for kind, form in forms.items():
         data = bytes.fromhex(vector[kind]["header_hex"])
-        same(shown(plain(decode(form, data))), vector[kind]["header"], f"{kind} header")
+        same(shown(to_plain(decode(form, data))), vector[kind]["header"], f"{kind} header")
         both_ways(form, data, f"{kind} header")
         archive(bytes.fromhex(vector[kind].get("stream_hex", "")), vector["response"]["header"]["Error"])
 

@@ -20,7 +20,7 @@ from pyconsul_agent.wire import serf
 from pyconsul_agent.wire.gossip import NodeState, PushPull, UserMessage, decode_message
 from pyconsul_agent.wire.gossip_packet import open_packet_body
 from pyconsul_agent.wire.gossip_stream import decode_stream
-from pyconsul_agent.wire.msgpack import plain
+from pyconsul_agent.wire.msgpack import to_plain
 from pyconsul_agent.wire.serf_snapshot import replay
 
 Vector = dict[str, Any]
@@ -44,7 +44,7 @@ def shown(value: Any) -> Any:
 
 def fields_of(message: Any) -> dict[str, Any]:
     """Return a message's fields in the vector format."""
-    return {k: v for k, v in shown(plain(message)).items() if k}
+    return {k: v for k, v in shown(to_plain(message)).items() if k}
 
 
 # --- messages -------------------------------------------------------------------------------------------------

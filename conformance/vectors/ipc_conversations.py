@@ -92,7 +92,7 @@ def replay(folder: Path = VECTORS) -> Result:
 
 def value_of(data: bytes) -> object:
     """Decode the single value in `data`."""
-    stream = ipc.Messages()
+    stream = ipc.MessageSplitter()
     stream.feed(data)
     value = stream.next_value()
     if value is None or len(stream):
@@ -284,7 +284,7 @@ async def _everything(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
 
 def _by_request(data: bytes) -> dict[object, list[object]]:
     """Group headers and bodies by Seq, since log lines interleave randomly with other responses."""
-    stream = ipc.Messages()
+    stream = ipc.MessageSplitter()
     stream.feed(data)
     found: dict[object, list[object]] = defaultdict(list)
     seq: object = None

@@ -46,7 +46,7 @@ from pyconsul_agent.structs.methods import (
 )
 from pyconsul_agent.structs.observations import OWN_NODE
 from pyconsul_agent.structs.requests import DeregisterRequest, NodeSpecificRequest
-from pyconsul_agent.wire.netrpc import without_wrapping
+from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 INTERVAL_S = 60.0
 SERVER_UP_STAGGER_S = 3.0
@@ -147,7 +147,7 @@ class AntiEntropy:
             self.is_node_denied |= write.node and isinstance(error, Refused)
             of_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
             named = [NODE] if write.node else services or ([] if of_refused else checks)
-            self._refusals.update(dict.fromkeys(named, without_wrapping(str(error))))
+            self._refusals.update(dict.fromkeys(named, strip_error_prefixes(str(error))))
 
     def _service_of(self, check_id: str) -> str:
         return check.service_id if (check := self._state.check(check_id)) else ""

@@ -32,7 +32,7 @@ from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.read_shortcuts import Answered, is_plain
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback, is_plain
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -47,7 +47,7 @@ class ReadFastPath(Protocol):
     def forwards(self, stale: bool) -> bool:
         """Return whether a read with this consistency mode should be passed to `forward` now."""
 
-    def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
+    def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
         """Call a server. `answered` is invoked once, in a later callback."""
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:

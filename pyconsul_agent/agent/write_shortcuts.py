@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from pyconsul_agent.wire.read_shortcuts import Answered
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 
 
 class WriteFastPath(Protocol):
@@ -31,7 +31,7 @@ class WriteFastPath(Protocol):
     def is_open(self) -> bool:
         """Return whether the fast path currently accepts simple KV writes."""
 
-    def write(self, body: bytes, answered: Answered) -> bool:
+    def write(self, body: bytes, answered: ReplyCallback) -> bool:
         """Start a `KVS.Apply` call with this encoded request. Return False if nothing was done.
 
         Call this immediately after `is_open`. `answered` is called once, in a later event loop callback.

@@ -205,11 +205,11 @@ def _token(environ: Mapping[str, str]) -> str:
     token, path = environ.get("CONSUL_HTTP_TOKEN", ""), environ.get("CONSUL_HTTP_TOKEN_FILE", "")
     if not path:
         return token
-    from pyconsul_agent.wire.go.documents import text_of
+    from pyconsul_agent.wire.go.documents import decode_text
 
     try:
         with open(path, "rb") as file:
-            token = text_of(file.read(4 * TOKEN_CHARACTERS_MAX + 8)).strip() or token
+            token = decode_text(file.read(4 * TOKEN_CHARACTERS_MAX + 8)).strip() or token
     except OSError as error:
         if [len(part) for part in path.split("-")] == [8, 4, 4, 4, 12] and "/" not in path:
             raise BadVariable("CONSUL_HTTP_TOKEN_FILE", NO_FILE) from None

@@ -45,7 +45,7 @@ from pyconsul_agent.structs.observations import (
 )
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.registry import Registry
-from pyconsul_agent.wire.netrpc import without_wrapping
+from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 if TYPE_CHECKING:
     from pyconsul_agent.app.enrollment import Enrollment
@@ -374,4 +374,4 @@ def _is_server(member: Member) -> bool:
 
 
 def _reason(error: Exception) -> str:
-    return without_wrapping(str(error)) or "timed out waiting for a response"
+    return strip_error_prefixes(str(error)) or "timed out waiting for a response"

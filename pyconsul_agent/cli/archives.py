@@ -48,7 +48,7 @@ def open_archive(context: Context, path: str) -> Iterator[IO[bytes]]:
             return
         with tempfile.TemporaryFile() as plain:
             with fail_on_os_error(f"Error decrypting {path}: "), fail_on_error(f"Error decrypting {path}", DecodeError):
-                plain.writelines(backup.decrypted(read_chunks(file), read_backup_keys(context)))
+                plain.writelines(backup.decrypt_backup(read_chunks(file), read_backup_keys(context)))
                 plain.seek(0)
             yield plain
 

@@ -16,7 +16,7 @@ from pyconsul_agent.wire.ipc import (
     VERSION,
     Handshake,
     LogRecord,
-    Messages,
+    MessageSplitter,
     Monitor,
     RequestHeader,
     ResponseHeader,
@@ -48,7 +48,7 @@ class IPCClient:
 
     def __init__(self, address: str) -> None:
         """Dial `host:port`, or a unix socket whose path begins with `/`. Raises DialFailed and IPCError."""
-        self._messages = Messages(bytes_max=ANSWER_BYTES_MAX, values_max=ANSWER_VALUES_MAX)
+        self._messages = MessageSplitter(bytes_max=ANSWER_BYTES_MAX, values_max=ANSWER_VALUES_MAX)
         self._seq = 0
         self._socket = _dial(address)
         try:

@@ -12,7 +12,7 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool
 from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.structs.methods import KVS_APPLY, Method
 from pyconsul_agent.telemetry.meters import RPCMeter
-from pyconsul_agent.wire.read_shortcuts import Answered
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 
 
 class ClientReads:
@@ -32,7 +32,7 @@ class ClientReads:
     def forwards(self, stale: bool) -> bool:
         return self._bucket.unlimited and (stale or not self._router.lacks_leader)
 
-    def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
+    def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
         relay = self._to_any if stale else self._to_leader
         relay.forward(name, body, answered)
 
@@ -62,6 +62,6 @@ class ClientWrites:
     def is_open(self) -> bool:
         return self._bucket.unlimited
 
-    def write(self, body: bytes, answered: Answered) -> bool:
+    def write(self, body: bytes, answered: ReplyCallback) -> bool:
         self._relay.forward(KVS_APPLY.name, body, answered)
         return True

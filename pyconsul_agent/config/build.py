@@ -17,7 +17,7 @@ from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import Field, fields, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
-from pyconsul_agent.wire.go.mapstructure import Decoded
+from pyconsul_agent.wire.go.mapstructure import DecodeResult
 
 # --- keys that are not options of ours -----------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     source = _lower(raw)
     warnings: list[str] = []
     _modernize(source, warnings)
-    outcome = Decoded()
+    outcome = DecodeResult()
     unknown, wrong = outcome.unused, outcome.errors
     defined = _definitions(source, outcome, warnings)
     kept = _check_section(source, _schema(Options), "", unknown, wrong, warnings) | defined
@@ -223,7 +223,7 @@ def _schema(section: type[Any]) -> dict[str, Field]:
     return {f.metadata["key"] or f.name: f for f in fields(section) if f.metadata["kind"] != "derived"}
 
 
-def _definitions(source: dict[str, Any], outcome: Decoded, warnings: list[str]) -> dict[str, Any]:
+def _definitions(source: dict[str, Any], outcome: DecodeResult, warnings: list[str]) -> dict[str, Any]:
     """Remove the services and checks from `source`, and return them as lists of structs."""
     forms = {name: each.metadata["form"] for name, each in _schema(Options).items() if "form" in each.metadata}
     defined: dict[str, list[Any]] = {}

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.service_rules import (
 )
 from pyconsul_agent.structs.sidecars import NoSidecarPort, free_port
 from pyconsul_agent.wire.expectations import new_expectation_problem
-from pyconsul_agent.wire.go.mapstructure import Decoded, decode_file, kind_of, unwrap_single
+from pyconsul_agent.wire.go.mapstructure import DecodeResult, decode_file, go_kind, unwrap_single
 
 T = TypeVar("T")
 
@@ -46,7 +46,7 @@ ERROR_MESSAGES: Mapping[FaultSubject, str] = {
 # --- reading -------------------------------------------------------------------------------------------------------
 
 
-def read(form: type[T], path: str, value: Any, outcome: Decoded, old_scripts: list[str]) -> list[T]:
+def read(form: type[T], path: str, value: Any, outcome: DecodeResult, old_scripts: list[str]) -> list[T]:
     """Read the definitions under one key.
 
     Errors are added to `outcome`, and the path of each `script` to `old_scripts`.
@@ -54,7 +54,7 @@ def read(form: type[T], path: str, value: Any, outcome: Decoded, old_scripts: li
     if path in SINGULAR_KEYS:
         return [_read(form, path, unwrap_single(value), outcome, old_scripts)]
     if not isinstance(value, list):
-        outcome.errors.append(f"'{path}': source data must be an array or slice, got {kind_of(value)}")
+        outcome.errors.append(f"'{path}': source data must be an array or slice, got {go_kind(value)}")
         return []
     return [
         _read(form, f"{path}[{number}]", {} if block is None else block, outcome, old_scripts)
@@ -62,7 +62,7 @@ def read(form: type[T], path: str, value: Any, outcome: Decoded, old_scripts: li
     ]
 
 
-def _read(form: type[T], path: str, block: Any, outcome: Decoded, old_scripts: list[str]) -> T:
+def _read(form: type[T], path: str, block: Any, outcome: DecodeResult, old_scripts: list[str]) -> T:
     if not isinstance(block, dict):
         return decode_file(form, block, path, outcome)
     if form is CheckDefinition:

@@ -14,7 +14,7 @@ from pyconsul_agent.env.pem import plain_text
 from pyconsul_agent.errors import ConfigError, DecodeError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Identity
-from pyconsul_agent.wire.enrollment import EXTRAS_FILE, NewerFormat, decode_identity, terms_file
+from pyconsul_agent.wire.enrollment import EXTRAS_FILE, NewerFormat, decode_identity, takeover_file
 from pyconsul_agent.wire.join_token import parse_join_token
 
 CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
@@ -78,7 +78,7 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
         if files.exists(f"{data_dir}/{EXTRAS_FILE}"):
             extras = files.read(f"{data_dir}/{EXTRAS_FILE}", bytes_max=IDENTITY_BYTES_MAX)
         identity = decode_identity(data, extras=extras)
-        if files.exists(terms := f"{data_dir}/{terms_file(identity.grant.trust.restored)}"):
+        if files.exists(terms := f"{data_dir}/{takeover_file(identity.grant.trust.restored)}"):
             identity = decode_identity(data, files.read(terms, bytes_max=IDENTITY_BYTES_MAX), extras)
     except FileNotFoundError:
         return None

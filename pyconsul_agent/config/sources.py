@@ -18,8 +18,8 @@ from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
-from pyconsul_agent.wire.go.documents import read, text_of
-from pyconsul_agent.wire.go.gojson_reader import mismatch
+from pyconsul_agent.wire.go.documents import decode_text, read
+from pyconsul_agent.wire.go.gojson_reader import type_mismatch_error
 
 FILE_BYTES_MAX = 4 * 1024 * 1024
 """The maximum size of a configuration file."""
@@ -179,7 +179,7 @@ def parse_file(name: str, text: str, format: str) -> tuple[dict[str, Any], list[
     try:
         raw = read(text, format, doubts)
         if not isinstance(raw, dict | None):
-            raise mismatch(raw, "", "map[string]interface {}")
+            raise type_mismatch_error(raw, "", "map[string]interface {}")
         kept, warnings = check(raw or {})
     except (ConfigError, DecodeError, ValueError) as error:
         raise ConfigError(f"failed to parse {name}: {error}") from error
@@ -229,7 +229,7 @@ def _read(name: str, files: Files, warnings: list[str]) -> str:
         data = files.read(name, bytes_max=FILE_BYTES_MAX + 1)  # a pipe's size is not known in advance
         if len(data) > FILE_BYTES_MAX:
             raise ConfigError(f"config: {name} is larger than {FILE_BYTES_MAX} bytes")
-        text = text_of(data, doubts)
+        text = decode_text(data, doubts)
     except FileNotFoundError:
         raise ConfigError(_missing(name)) from None
     except OSError as error:

@@ -42,7 +42,7 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry
 from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, PeeredServiceName, ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import build, encode, pack
-from pyconsul_agent.wire.snapshot_records import records_of
+from pyconsul_agent.wire.snapshot_records import iter_records
 from pyconsul_agent.wire.unknown_fields import build_noting_unknown
 
 T = TypeVar("T")
@@ -187,7 +187,7 @@ def _registrations(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterR
 
 def read(stream: Iterable[bytes]) -> tuple[Store, ChunkAssembler]:
     """Build a state from the stream, in any order of records. Raises DecodeError."""
-    records = records_of(stream, header=True, cut_short="snapshot ends in the middle of a record")
+    records = iter_records(stream, header=True, cut_short="snapshot ends in the middle of a record")
     header = next(records, None)
     if header is None or not isinstance(header[1], dict) or type(header[1].get(b"LastIndex", 0)) is not int:
         raise DecodeError("snapshot has no header")

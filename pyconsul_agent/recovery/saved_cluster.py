@@ -55,7 +55,7 @@ class Archive:
         first = next(pieces, b"")
         pieces = itertools.chain([first], pieces)
         if first.startswith(backup.MAGIC):
-            pieces = backup.decrypted(pieces, self._keys)
+            pieces = backup.decrypt_backup(pieces, self._keys)
         elif not first.startswith(GZIP_MAGIC):
             raise DecodeError(
                 "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"

@@ -16,7 +16,7 @@ from pyconsul_agent.structs.connect_ca import SEALED_ID, CAConfiguration, CACons
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.msgpack import build, encode
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
-from pyconsul_agent.wire.snapshot_records import spans
+from pyconsul_agent.wire.snapshot_records import record_spans
 
 SHARED_KEY_NAME = "consul-ca.key"
 """The name of the key file that is used for all archives in its directory."""
@@ -54,7 +54,7 @@ class ArchivedCA:
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         self._meta: SnapshotMeta
-        self._records: list[tuple[int, Any, range]] = list(spans(self._state(), CA_RECORD_TYPES))
+        self._records: list[tuple[int, Any, range]] = list(record_spans(self._state(), CA_RECORD_TYPES))
         self._configs = [build(CAConfiguration, each) for each in self._values(CommandType.CONNECT_CA_CONFIG)]
         rows = [build(CAConsulProviderState, each) for each in self._values(CommandType.CONNECT_CA_PROVIDER)]
         self._sealed = next((row.private_key for row in rows if row.id == SEALED_ID), "")

@@ -67,7 +67,7 @@ class EncodedReplies:
         self._templates.clear()
 
     def _build(self, content: object, previous_lists: dict[str, EncodedList]) -> Steps[_Template]:
-        template, packer, fields = _Template(content), self._packer, msgpack.opened(content)
+        template, packer, fields = _Template(content), self._packer, msgpack.to_plain_shallow(content)
         parts, is_large = template.parts, count_rows(content) > LARGE_ROW_COUNT
         parts.append(packer.pack_map_header(len(fields)))
         for name, value in fields.items():

@@ -72,15 +72,15 @@ def _enrollment_json(struct_name: str) -> Codec[Any]:
 
 
 def _encode_farewell(farewell: PendingTermination) -> str:
-    from pyconsul_agent.wire.peering import FAREWELL
+    from pyconsul_agent.wire.peering import PENDING_TERMINATION
 
-    return base64.b64encode(FAREWELL.encode(farewell)).decode()
+    return base64.b64encode(PENDING_TERMINATION.encode(farewell)).decode()
 
 
 def _decode_farewell(text: str) -> PendingTermination:
-    from pyconsul_agent.wire.peering import FAREWELL
+    from pyconsul_agent.wire.peering import PENDING_TERMINATION
 
-    return FAREWELL.decode(base64.b64decode(text))
+    return PENDING_TERMINATION.decode(base64.b64decode(text))
 
 
 def _encode_token_expiry(expiry: TokenExpiry) -> str:

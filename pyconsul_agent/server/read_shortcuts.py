@@ -25,7 +25,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
 from pyconsul_agent.structs.query_key import LIST_METHODS
-from pyconsul_agent.wire.read_shortcuts import NOT_BLOCKING, Answered, KeyReplies, is_plain, split_key_call
+from pyconsul_agent.wire.read_shortcuts import NOT_BLOCKING, KeyReplies, ReplyCallback, is_plain, split_key_call
 
 ReplyT = TypeVar("ReplyT")
 
@@ -69,7 +69,7 @@ class ServerReads:
         self._key_calls = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
         """Decoded `KVS.Get` requests, keyed by their bytes before and after the key."""
         self.decode = core.pool.decoder.decode
-        self._unproven: list[tuple[bytes, str, Answered]] = []
+        self._unproven: list[tuple[bytes, str, ReplyCallback]] = []
         """The key, token and callback of each consistent read in this loop iteration."""
         to_leader = partial(
             Relay,
@@ -87,7 +87,7 @@ class ServerReads:
     def forwards(self, stale: bool) -> bool:
         return not stale and not self._limiter.limits_reads and self._dispatcher.forwards_reads()
 
-    def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
+    def forward(self, name: str, body: bytes, stale: bool, answered: ReplyCallback) -> None:
         self._own.forward(name, body, answered)
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
@@ -119,7 +119,7 @@ class ServerReads:
 
     # --- for other agents -----------------------------------------------------------------------------------------
 
-    def serve(self, name: str, body: bytes, answered: Answered) -> None:
+    def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
         """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.ServePlain`."""
         outcome: bytes | RPCError | None = None
         request = None
@@ -178,7 +178,7 @@ class ServerReads:
         found = self.key(key, secret, stale)
         return None if found is None else self._key_replies.encode(found, self.last_contact() if stale else 0)
 
-    def _after_proof(self, key: bytes, secret: str, answered: Answered) -> None:
+    def _after_proof(self, key: bytes, secret: str, answered: ReplyCallback) -> None:
         if not self._unproven:
             loop = asyncio.get_running_loop()
             loop.call_soon(lambda: inline.start(loop, self._prove_and_answer()))

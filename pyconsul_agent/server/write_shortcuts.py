@@ -23,8 +23,8 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.raft import one_piece
-from pyconsul_agent.wire.read_shortcuts import Answered
+from pyconsul_agent.wire.raft import single_chunk_extensions
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE
 
 OPERATIONS = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas"})
@@ -61,10 +61,10 @@ class ServerWrites:
     def is_open(self) -> bool:
         return not self._limiter.limits_writes and self._dispatcher.can_serve_writes()
 
-    def write(self, body: bytes, answered: Answered) -> bool:
+    def write(self, body: bytes, answered: ReplyCallback) -> bool:
         return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._ended, answered, True))
 
-    def serve(self, name: str, body: bytes, answered: Answered) -> None:
+    def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
         """Serve a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
         if name != KVS_APPLY.name:
             self._others(name, body, answered)
@@ -73,7 +73,7 @@ class ServerWrites:
         else:
             answered(None)
 
-    def _serve_write(self, body: bytes, answered: Answered) -> bool:
+    def _serve_write(self, body: bytes, answered: ReplyCallback) -> bool:
         # The request is re-encoded for the log. The caller's bytes could hold a field twice, or in a form that only our
         # decoder accepts, and a Consul server would then apply something other than what was authorized here.
         try:
@@ -94,7 +94,7 @@ class ServerWrites:
             caller = known_caller(self._tokens, request.token)
             if caller is None or not may_set_key(caller.authorizer, entry.key):
                 return False
-            extensions = one_piece(actor) if (actor := caller.actor) else None
+            extensions = single_chunk_extensions(actor) if (actor := caller.actor) else None
         if self._quota.is_tight:
             try:
                 self._quota.admit(KVS_APPLY.name, request, actor)
@@ -109,7 +109,7 @@ class ServerWrites:
             return False
         return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0
 
-    def _ended(self, answered: Answered, is_own: bool, result: object, seconds: float) -> None:
+    def _ended(self, answered: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
         """Report what the state machine returned, or the error that ended the proposal."""
         failed = isinstance(result, Exception)
         self._samples.add(seconds * 1000)

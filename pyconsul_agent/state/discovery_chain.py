@@ -497,15 +497,15 @@ def _customization_hash(asked: CompileRequest, customized: set[str]) -> str:
     """
     if not customized:
         return ""
-    from pyconsul_agent.wire.go.hashstructure import of_struct, of_value
+    from pyconsul_agent.wire.go.hashstructure import hash_struct, hash_value
 
     mode = asked.mesh_gateway if "gateway" in customized else ""
     protocol = asked.protocol if "protocol" in customized else ""
     timeout = asked.connect_timeout if "timeout" in customized else 0
-    value = of_struct(
+    value = hash_struct(
         "",
-        OverrideMeshGateway=of_value(MeshGatewayConfig(mode=mode)),
-        OverrideProtocol=of_value(protocol),
-        OverrideConnectTimeout=of_value(timeout),
+        OverrideMeshGateway=hash_value(MeshGatewayConfig(mode=mode)),
+        OverrideProtocol=hash_value(protocol),
+        OverrideConnectTimeout=hash_value(timeout),
     )
     return f"{value:x}"[:8]

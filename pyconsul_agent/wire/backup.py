@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.documents import decode_text
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -46,7 +46,7 @@ def encode_keys(keys: Iterable[bytes]) -> bytes:
 def decode_keys(data: bytes) -> list[bytes]:
     """Return the keys of a key file. Raises DecodeError, which never quotes the file."""
     try:
-        keys = [base64.b64decode(line, validate=True) for line in text_of(data).split()]
+        keys = [base64.b64decode(line, validate=True) for line in decode_text(data).split()]
     except (ValueError, DecodeError):
         keys = []
     if {len(key) for key in keys} != {KEY_BYTES}:
@@ -64,7 +64,7 @@ def public_key_of(key: bytes) -> bytes:
     return _private_key(key).public_key().public_bytes_raw()
 
 
-def encrypted(
+def encrypt_archive(
     archive: Iterable[bytes], public_key: bytes, file_key: bytes, token_bytes: Callable[[int], bytes]
 ) -> Iterator[bytes]:
     """Encrypt an archive and yield the backup in chunks.
@@ -86,12 +86,12 @@ def encrypted(
     yield checksum.digest()
 
 
-def decrypted(backup: Iterable[bytes], keys: Sequence[bytes]) -> Iterator[bytes]:
+def decrypt_backup(backup: Iterable[bytes], keys: Sequence[bytes]) -> Iterator[bytes]:
     """Decrypt a backup that starts with MAGIC and yield its archive. Raises DecodeError with the cause and the fix."""
     return _decrypted(backup, lambda header: _file_key(header, keys))
 
 
-def decrypted_with_file_key(backup: Iterable[bytes], file_key: bytes) -> Iterator[bytes]:
+def decrypt_with_file_key(backup: Iterable[bytes], file_key: bytes) -> Iterator[bytes]:
     """Yield the archive in a backup that the caller has just encrypted. Raises DecodeError."""
     return _decrypted(backup, lambda header: file_key)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent import patterns
 from pyconsul_agent.wire.redaction import redacted_url
 
-PUBLIC = {
+NON_SECRET_KEYS = {
     "aws": ("region", "tag_key", "tag_value", "addr_type", "service", "ecs_cluster", "ecs_family", "endpoint"),
     "azure": (
         "tenant_id",
@@ -26,7 +26,7 @@ SECRET = {
     "gce": (),
     "k8s": (),
 }
-"""The secret keys of each provider. `PUBLIC` lists the others."""
+"""The secret keys of each provider. `NON_SECRET_KEYS` lists the others."""
 EXEC = "exec="
 """The prefix of a join address that contains a command line to run."""
 NOT_FOR_JOIN_EXEC = "join does not accept exec=: use it in retry_join instead"
@@ -50,14 +50,14 @@ def is_cloud(address: str) -> bool:
     )
 
 
-def refusal_of_join(address: str) -> str | None:
+def join_address_problem(address: str) -> str | None:
     """Return the reason why `join` rejects an address, or None for a plain address."""
     if address.startswith(EXEC):
         return NOT_FOR_JOIN_EXEC
     return NOT_FOR_JOIN if is_cloud(address) else None
 
 
-def words(text: str) -> list[str]:
+def tokenize(text: str) -> list[str]:
     """Split the text into keys, equals signs and values, keeping quotes. As in go-discover, only spaces separate."""
     return [word for word in map(str.strip, _WORD.findall(text)) if word]
 
@@ -77,8 +77,8 @@ def without_secrets(address: str) -> str:
         if "=" in program:  # probably an environment variable assignment
             return f"{EXEC}hidden"
         return f"{EXEC}{program} hidden" if arguments else f"{EXEC}{program}"
-    public = {"provider", *(key for keys in PUBLIC.values() for key in keys)}
-    found, shown = words(address), []
+    public = {"provider", *(key for keys in NON_SECRET_KEYS.values() for key in keys)}
+    found, shown = tokenize(address), []
     if len(found) % 3 or set(found[1::3]) != {"="}:
         return "provider=hidden"  # keys cannot be distinguished from values
     for key, value in zip(found[::3], found[2::3], strict=True):

@@ -36,7 +36,7 @@ from pyconsul_agent.structs.config_requests import (
     ServiceConfigResponse,
 )
 from pyconsul_agent.structs.config_unknown import UnknownConfigEntry
-from pyconsul_agent.wire.msgpack import Convert, build, fields_builder, pack, plain, plain_fields, unpack
+from pyconsul_agent.wire.msgpack import Convert, build, fields_builder, pack, plain_fields, to_plain, unpack
 
 
 class _StructKey(dict[Any, Any]):
@@ -84,7 +84,7 @@ def _count(values: Iterator[Any]) -> int:
     return value
 
 
-def entry_of(kind: str, value: Any) -> ConfigEntry | None:
+def build_entry(kind: str, value: Any) -> ConfigEntry | None:
     """Build a config entry of the given kind from its unpacked value. Raises DecodeError."""
     if value is None:
         return None
@@ -168,7 +168,7 @@ def _request(data: Any) -> ConfigEntryRequest:
     values = _values(data)
     kind = build(str, _next(values))
     fields = _map(values)
-    entry = entry_of(kind, fields.pop(b"Entry", None))
+    entry = build_entry(kind, fields.pop(b"Entry", None))
     request: ConfigEntryRequest = fields_builder(ConfigEntryRequest)(fields)
     return replace(request, entry=entry)
 
@@ -186,13 +186,13 @@ def _plain_response(value: ConfigEntryResponse) -> bytes:
     del fields["Entry"]
     if value.entry is None:
         return pack("") + pack(fields)
-    return pack(entry_kind(value.entry)) + pack(plain(value.entry)) + pack(fields)
+    return pack(entry_kind(value.entry)) + pack(to_plain(value.entry)) + pack(fields)
 
 
 def _response(data: Any) -> ConfigEntryResponse:
     values = _values(data)
     kind = build(str, _next(values))
-    entry = entry_of(kind, _next(values)) if kind else None
+    entry = build_entry(kind, _next(values)) if kind else None
     response: ConfigEntryResponse = fields_builder(ConfigEntryResponse)(_map(values))
     return replace(response, entry=entry)
 
@@ -209,7 +209,7 @@ def _indexed(data: Any) -> IndexedConfigEntries:
     rows = fields.pop(b"Entries", None)
     if rows is not None and type(rows) is not list:
         raise DecodeError(f"cannot decode {type(rows).__name__} as array")
-    entries = None if rows is None else tuple(entry_of(kind, row) for row in rows)
+    entries = None if rows is None else tuple(build_entry(kind, row) for row in rows)
     reply: IndexedConfigEntries = fields_builder(IndexedConfigEntries)(fields)
     return replace(reply, entries=entries)
 
@@ -218,7 +218,7 @@ def _plain_generic(value: IndexedGenericConfigEntries) -> bytes:
     fields = plain_fields(value)
     del fields["Entries"]
     entries = [entry for entry in value.entries or () if entry is not None]
-    pairs = b"".join(pack(entry_kind(entry)) + pack(plain(entry)) for entry in entries)
+    pairs = b"".join(pack(entry_kind(entry)) + pack(to_plain(entry)) for entry in entries)
     return pack(len(entries)) + pairs + pack(fields)
 
 
@@ -227,7 +227,7 @@ def _generic(data: Any) -> IndexedGenericConfigEntries:
     entries = []
     for _ in range(_count(values)):
         kind = build(str, _next(values))
-        entries.append(entry_of(kind, _next(values)))
+        entries.append(build_entry(kind, _next(values)))
     reply: IndexedGenericConfigEntries = fields_builder(IndexedGenericConfigEntries)(_map(values))
     return replace(reply, entries=tuple(entries) or None)
 

@@ -19,13 +19,13 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse, scan
 
 StructT = TypeVar("StructT", bound=GoStruct)
 
-LATER_TRUST_FIELDS = ("AdminSalt", "Horizon", "Lasting")
-LATER_FIELDS = (
+NEWER_TRUST_FIELDS = ("AdminSalt", "Horizon", "Lasting")
+NEWER_FIELDS = (
     *("Format", "Takeover", "SignsNonce", "RetireAfter", "LastContact", "Release", "Spent"),
-    *LATER_TRUST_FIELDS,
+    *NEWER_TRUST_FIELDS,
 )
 EXTRAS_FILE = "enrollment.extras"
-"""The file that stores a client's proof of enrollment, or a server's LATER_TRUST_FIELDS."""
+"""The file that stores a client's proof of enrollment, or a server's NEWER_TRUST_FIELDS."""
 
 
 class NewerFormat(DecodeError):
@@ -41,7 +41,7 @@ class NewerFormat(DecodeError):
 def encode_row(row: GoStruct) -> str:
     """Encode a row for storage in the system metadata."""
     fields = parse(gojson.encode(row))
-    later = {name: fields.pop(name) for name in LATER_FIELDS if name in fields}
+    later = {name: fields.pop(name) for name in NEWER_FIELDS if name in fields}
     return "\n".join(json.dumps(each, separators=(",", ":")) for each in (fields, later) if each)
 
 
@@ -52,22 +52,22 @@ def decode_row(form: type[StructT], text: str) -> StructT:
     if not (isinstance(fields, dict) and isinstance(later, dict)):
         raise ValueError("an enrollment record is not a JSON object")
     _check_format("the cluster's trust record", fields | later)
-    return decode(form, fields | {name: later[name] for name in LATER_FIELDS if name in later})
+    return decode(form, fields | {name: later[name] for name in NEWER_FIELDS if name in later})
 
 
-def terms_file(restored: int) -> str:
+def takeover_file(restored: int) -> str:
     """Return the name of the file that stores the `Takeover` record for the restore at this generation."""
     return f"enrollment.takeover-{restored}"
 
 
 def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
-    """Return the content of `enrollment.json`, and that of the `terms_file`, which is empty if none is needed."""
+    """Return the content of `enrollment.json`, and that of the `takeover_file`, which is empty if none is needed."""
     fields = parse(gojson.encode(identity))
     trust = fields["Grant"]["Trust"]
     terms = {"Takeover": trust.pop("Takeover"), "Recovering": fields.pop("Recovering", False)}
     del fields["Format"], trust["Format"]
     fields["Grant"].pop("Voucher", None)
-    for name in LATER_TRUST_FIELDS:
+    for name in NEWER_TRUST_FIELDS:
         trust.pop(name, None)
     return _pretty(fields), _pretty(terms) if identity.grant.trust.takeover.began else b""
 
@@ -75,7 +75,7 @@ def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
 def encode_extras(grant: Grant) -> bytes:
     """Return the content of EXTRAS_FILE, which is empty if none is needed."""
     trust = parse(gojson.encode(grant.trust))
-    later = {name: trust[name] for name in LATER_TRUST_FIELDS if name in trust}
+    later = {name: trust[name] for name in NEWER_TRUST_FIELDS if name in trust}
     if not later and not grant.voucher:
         return b""
     return _pretty({"Generation": grant.trust.generation, "Voucher": grant.voucher, "Trust": later})

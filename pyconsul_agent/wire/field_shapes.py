@@ -9,11 +9,11 @@ from typing import Any
 
 from pyconsul_agent.record import fields, is_record, set_frozen_fields
 from pyconsul_agent.structs.base import OWN_FORMS, GoStruct, Open
-from pyconsul_agent.wire.go.compiled import hints_of
+from pyconsul_agent.wire.go.compiled import field_types
 
-DERIVED = frozenset({b"Hash", b"TemplateID"})
+DERIVED_FIELDS = frozenset({b"Hash", b"TemplateID"})
 """Fields whose values are derived from other fields."""
-TENANCY = (b"Partition", b"Namespace")
+TENANCY_FIELDS = (b"Partition", b"Namespace")
 """Suffixes of field names whose value may be `default`, the only partition and namespace."""
 ZERO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
 
@@ -28,7 +28,7 @@ def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any]
 
     def build(value: Any) -> Any:
         made = builder(value)
-        others = value.keys() - shape(form)[0] if type(value) is dict else ()
+        others = value.keys() - struct_shape(form)[0] if type(value) is dict else ()
         rest = {key: value[key] for key in others if type(key) is bytes and value[key] is not None}
         kept = {key.decode("utf-8", "surrogateescape"): item for key, item in rest.items()}
         set_frozen_fields(made, unknown=kept if is_set("", rest) else None)
@@ -41,18 +41,18 @@ def is_set(key: object, item: Any) -> bool:
     """Return whether an unpacked field carries information that its absence would not."""
     if type(item) is dict:
         return any(is_set(*pair) for pair in item.items())
-    if item == b"default" and type(key) is bytes and key.endswith(TENANCY):
+    if item == b"default" and type(key) is bytes and key.endswith(TENANCY_FIELDS):
         return False
     return bool(item) and item != ZERO_TIME
 
 
 @cache
-def shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
+def struct_shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
     """Return a struct's wire field names, and (name, struct type, is in a map) for each field that holds structs."""
-    hints = hints_of(form)
+    hints = field_types(form)
     named = {each.metadata["wire"].encode(): hints[each.name] for each in fields(form)}
     nested = [(key, *inner) for key, hint in named.items() if (inner := _struct_in(hint))]
-    return DERIVED.union(named), nested
+    return DERIVED_FIELDS.union(named), nested
 
 
 def _struct_in(hint: Any) -> tuple[Any, bool] | None:

@@ -204,7 +204,7 @@ def decode_message(data: bytes) -> PacketMessage:
     form = FORM_OF.get(kind)
     if form is None:
         raise DecodeError(f"unknown message type {kind}")
-    message: PacketMessage = checked(form, unpack_first(data, 1))
+    message: PacketMessage = convert_checked(form, unpack_first(data, 1))
     return message
 
 
@@ -237,7 +237,7 @@ def bounded_unpacker(bytes_max: int) -> Any:
     )
 
 
-def checked(form: type[M], value: Any) -> M:
+def convert_checked(form: type[M], value: Any) -> M:
     """Convert `value` to `form` and check that its integers fit their widths. Raises DecodeError.
 
     Like memberlist, also accept a struct as a list of its fields in Go's order, and bytes as a list of integers.

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.wire.gossip import MessageType, checked, unpack_first
+from pyconsul_agent.wire.gossip import MessageType, convert_checked, unpack_first
 from pyconsul_agent.wire.lzw import compress, decompress
 from pyconsul_agent.wire.msgpack import encode
 
@@ -117,7 +117,7 @@ def open_compressed(data: bytes, output_max: int) -> bytes:
 
 def decompress_buffer(value: object, output_max: int) -> bytes:
     """Decompress an unpacked compress map, limited by `output_max` and the maximum ratio. Raises DecodeError."""
-    outer = checked(Compressed, value)
+    outer = convert_checked(Compressed, value)
     if outer.algorithm != 0:
         raise DecodeError(f"unknown compression algorithm {outer.algorithm}")
     believable = max(PACKET_OUTPUT_MAX, COMPRESSION_RATIO_MAX * len(outer.buffer))

@@ -32,7 +32,7 @@ from pyconsul_agent.wire.gossip import (
     StreamMessage,
     UserMessage,
     bounded_unpacker,
-    checked,
+    convert_checked,
     encode_message,
     encode_state,
 )
@@ -210,7 +210,7 @@ class _Body:
                 return self._compressed()
             case kind if kind in _SINGLE_TYPES:
                 value = self._next()
-                return None if value is None else checked(FORM_OF[int(kind)], value.value)
+                return None if value is None else convert_checked(FORM_OF[int(kind)], value.value)
         raise DecodeError(f"invalid stream message type {self._kind}")
 
     def _feed_unpacker(self, data: bytes) -> None:
@@ -233,7 +233,7 @@ class _Body:
             value = self._next()
             if value is None:
                 return None
-            header = self._header = checked(PushPullHeader, value.value)
+            header = self._header = convert_checked(PushPullHeader, value.value)
             if not 0 <= header.nodes <= NODES_MAX:
                 raise DecodeError(f"push/pull announces {header.nodes} nodes")
             _check_raw_length(header.user_state_length)
@@ -242,7 +242,7 @@ class _Body:
             value = self._next()
             if value is None:
                 return None
-            self._states.append(checked(PushNodeState, value.value))
+            self._states.append(convert_checked(PushNodeState, value.value))
         if not self._raw_complete(header.user_state_length):
             return None
         return PushPull(header.join, tuple(self._states), bytes(self._raw))
@@ -253,7 +253,7 @@ class _Body:
             value = self._next()
             if value is None:
                 return None
-            header = self._header = checked(UserStreamHeader, value.value)
+            header = self._header = convert_checked(UserStreamHeader, value.value)
             _check_raw_length(header.length)
         assert isinstance(header, UserStreamHeader)
         return UserMessage(bytes(self._raw)) if self._raw_complete(header.length) else None

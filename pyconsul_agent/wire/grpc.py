@@ -67,7 +67,7 @@ def encode_message(data: bytes) -> bytes:
     return b"\0" + len(data).to_bytes(4, "big") + data
 
 
-class MessageCutter:
+class MessageSplitter:
     """Splits an HTTP/2 body into gRPC messages. The stream is unusable after an error."""
 
     def __init__(self, bytes_max: int = MESSAGE_BYTES_MAX) -> None:

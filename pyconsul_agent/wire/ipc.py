@@ -6,8 +6,8 @@
 
     82 a5 Error a0 a3 Seq 01                       success for the request with Seq 1
 
-There is no framing, so `Messages` finds the end of an object by scanning its type headers without decoding it. This
-limits a message's size and value count before anything is allocated. The encoding is the newer msgpack spec (str8,
+There is no framing, so `MessageSplitter` finds the end of an object by scanning its type headers without decoding it.
+This limits a message's size and value count before anything is allocated. The encoding is the newer msgpack spec (str8,
 bin8), and a struct is a map of all its Go field names, sorted. Readers treat text and bytes as interchangeable. They
 also accept nil for any value, unknown keys, and an array of the fields in declaration order.
 
@@ -30,7 +30,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, plain, unpack
+from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, to_plain, unpack
 
 T = TypeVar("T")
 
@@ -192,19 +192,19 @@ def member_row(member: Member) -> MemberRow:
 def encode(*objects: object) -> bytes:
     """Encode objects back to back in wire format."""
     return b"".join(
-        cast(bytes, msgpack.packb(plain(each), use_bin_type=True, unicode_errors=TEXT_ERRORS)) for each in objects
+        cast(bytes, msgpack.packb(to_plain(each), use_bin_type=True, unicode_errors=TEXT_ERRORS)) for each in objects
     )
 
 
 def decode_body(form: type[T], value: object) -> T:
-    """Convert a value from `Messages` to a body of type `form`. Raises DecodeError."""
+    """Convert a value from `MessageSplitter` to a body of type `form`. Raises DecodeError."""
     body = build(form, _as_map(form, value))
     _check_ranges(body)
     return body
 
 
 def decode_header(value: object, before: RequestHeader) -> RequestHeader:
-    """Decode a request header from `Messages`. Raises DecodeError.
+    """Decode a request header from `MessageSplitter`. Raises DecodeError.
 
     Missing keys keep their values from the previous header.
 
@@ -276,7 +276,7 @@ _SIZES = {
 }
 
 
-class Messages:
+class MessageSplitter:
     """Splits a byte stream into msgpack values. Call `feed`, then `next_value` until it returns None.
 
     The stream is unusable after a DecodeError, because the start of the next message cannot be found.

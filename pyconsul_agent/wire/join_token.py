@@ -15,7 +15,7 @@ BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
 ID_CHARACTERS = 12
 QUOTES = "\"'"
 """Quotes to strip from a token. Docker's --env-file, among others, keeps the quotes around a value."""
-FORM = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
+TOKEN_PATTERN = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
 BODY = patterns.pattern(r"[a-z2-7]*")
 
 
@@ -39,7 +39,7 @@ class JoinToken(Record):
 def parse_join_token(text: str) -> JoinToken:
     """Parse a join token. Raises DecodeError, which never quotes the input."""
     text = text.strip().strip(QUOTES).strip()
-    if (found := FORM.fullmatch(text)) is None:
+    if (found := TOKEN_PATTERN.fullmatch(text)) is None:
         raise DecodeError("the token does not begin with PYC1-server- or PYC1-client-")
     role, body = found.groups()
     if len(body) != BODY_CHARACTERS:
@@ -52,6 +52,6 @@ def parse_join_token(text: str) -> JoinToken:
     raise DecodeError("the token contains a typo")
 
 
-def digest_of(secret: bytes) -> str:
+def secret_digest(secret: bytes) -> str:
     """Return the digest that servers store instead of the secret. Its first ID_CHARACTERS are the token's ID."""
     return hashlib.sha256(secret).hexdigest()

@@ -24,10 +24,10 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import OWN_FORMS, OWN_FORMS_PLUGIN, Duration, Float32, GoTime, Open, write_condition
 from pyconsul_agent.structs.slices import HoldsRows
-from pyconsul_agent.wire.field_shapes import keeping_unknown, shape
-from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, hints_of
+from pyconsul_agent.wire.field_shapes import keeping_unknown, struct_shape
+from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, field_types
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
-from pyconsul_agent.wire.typed_decoding import DECLINED, typed_decoder
+from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
 from pyconsul_agent.wire.typed_encoding import TypedEncoder, has_template
 
 T = TypeVar("T")
@@ -43,12 +43,12 @@ def encode(value: object) -> bytes:
         return encode_rows(value)
     try:
         # Use a new packer: a shared one could be re-entered by other threads or by its own callbacks.
-        packer = msgpack.Packer(default=opened, strict_types=True, use_bin_type=False)
+        packer = msgpack.Packer(default=to_plain_shallow, strict_types=True, use_bin_type=False)
         data: bytes = packer.pack(value)
     except UnicodeEncodeError:  # an error handler would make the packer copy every string, so only `pack` has one
-        return pack(plain(value))
+        return pack(to_plain(value))
     except TypeError:  # as in `pack`
-        return _pack_slowly(plain(value))
+        return _pack_slowly(to_plain(value))
     return data
 
 
@@ -94,7 +94,7 @@ def decode(form: type[T], data: bytes) -> T:
     if (decoder := typed_decoder(any_form)) is not None:
         try:
             value: T = decoder(data)
-        except DECLINED:
+        except FALLBACK_ERRORS:
             pass  # the lenient decoder accepts the message, or says what is wrong with it
         else:
             return value
@@ -129,22 +129,22 @@ def build_strictly(form: type[T], value: object) -> T:
     return made
 
 
-def plain(value: object) -> Any:
+def to_plain(value: object) -> Any:
     """Convert a struct, or a container of structs, to plain values with keys in wire order."""
     kind = type(value)
     if kind in _SCALARS:
         return value
     if kind is list:
-        return [plain(item) for item in cast(list[Any], value)]
+        return [to_plain(item) for item in cast(list[Any], value)]
     if kind is dict:
-        return {key: plain(item) for key, item in cast(dict[Any, Any], value).items()}
-    return plain(opened(value))
+        return {key: to_plain(item) for key, item in cast(dict[Any, Any], value).items()}
+    return to_plain(to_plain_shallow(value))
 
 
 def plain_fields(value: Any) -> dict[str, Any]:
     """Convert a struct to a sorted plain map."""
     kind: Any = type(value)
-    return {name: plain(item) for name, item in _fields_opener(kind)(value).items()}
+    return {name: to_plain(item) for name, item in _fields_opener(kind)(value).items()}
 
 
 # --- encoding -------------------------------------------------------------------------------------------------
@@ -153,13 +153,13 @@ def plain_fields(value: Any) -> dict[str, Any]:
 _SCALARS = frozenset({str, bytes, int, float, bool, type(None), Single})
 
 
-def opened(value: Any) -> Any:
+def to_plain_shallow(value: Any) -> Any:
     """Convert a value to a scalar, list or dict, one level deep. The packer calls this again for nested values."""
     return _OPENERS[type(value)](value)
 
 
 def _opener(kind: type) -> Convert:
-    """Return the function that `opened` uses for exactly this type."""
+    """Return the function that `to_plain_shallow` uses for exactly this type."""
     if kind is tuple:
         return list
     if kind is GoTime:
@@ -186,7 +186,7 @@ def _own_form(kind: type) -> tuple[Convert, Convert]:
 @cache
 def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
     """Return a function that converts a struct to a map of its field values, sorted by wire name."""
-    hints = hints_of(kind)
+    hints = field_types(kind)
     members = []
     for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
         item = f"Single(value.{field.name})" if hints[field.name] is Float32 else f"value.{field.name}"
@@ -358,10 +358,10 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
 
     It is twice as fast as a loop, and decoding dominates RPC time.
     """
-    hints, names = hints_of(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
+    hints, names = field_types(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
     lines = ["if type(value) is not dict: return no_map(kind, value)", "get = value.get"]
     if strict:
-        names |= {"covers": shape(kind)[0].issuperset, "MayLoseFields": MayLoseFields}
+        names |= {"covers": struct_shape(kind)[0].issuperset, "MayLoseFields": MayLoseFields}
         lines.append("if not covers(value): raise MayLoseFields")
     for field in fields(kind):
         name, hint = field.name, hints[field.name]

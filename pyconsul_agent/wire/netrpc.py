@@ -262,7 +262,7 @@ def call_failed(text: str) -> str:
     return CALL_PREFIX + text
 
 
-def without_wrapping(text: str) -> str:
+def strip_error_prefixes(text: str) -> str:
     """Strip the prefixes added by `call_failed` and `dial_failed`."""
     return text.replace(CALL_PREFIX, "").removeprefix(dial_failed(""))
 

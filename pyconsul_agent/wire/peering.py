@@ -21,7 +21,7 @@ from pyconsul_agent.structs.peering import (
 )
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
-from pyconsul_agent.wire.protobuf import Blob, Flag, MapOf, Message, Signed, Sub, Text, Texts, Unsigned
+from pyconsul_agent.wire.protobuf import Blob, Flag, MapOf, Message, Nested, RepeatedText, Signed, Text, Unsigned
 
 PEERING_SERVICE = "/hashicorp.consul.internal.peering.PeeringService/"
 STREAM_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamResources"
@@ -41,16 +41,16 @@ _OURS = 1000
 
 _TIME = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
 _LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
-_REMOTE = Message(RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Sub(3, "locality", _LOCALITY))
+_REMOTE = Message(RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Nested(3, "locality", _LOCALITY))
 _STATUS = Message(
     StreamStatus,
-    Texts(1, "imported_services"),
-    Texts(2, "exported_services"),
-    Sub(3, "last_heartbeat", _TIME),
-    Sub(4, "last_receive", _TIME),
-    Sub(5, "last_send", _TIME),
+    RepeatedText(1, "imported_services"),
+    RepeatedText(2, "exported_services"),
+    Nested(3, "last_heartbeat", _TIME),
+    Nested(4, "last_receive", _TIME),
+    Nested(5, "last_send", _TIME),
     Text(_OURS, "cause"),
-    Sub(_OURS + 1, "since", _TIME),
+    Nested(_OURS + 1, "since", _TIME),
 )
 
 
@@ -63,29 +63,31 @@ PEERING = Message(
     Text(1, "id"),
     Text(2, "name"),
     Text(3, "partition"),
-    Sub(4, "deleted_at", _TIME),
+    Nested(4, "deleted_at", _TIME),
     _meta(5),
     Unsigned(6, "state"),
     Text(7, "peer_id"),
-    Texts(8, "peer_ca_pems"),
+    RepeatedText(8, "peer_ca_pems"),
     Text(9, "peer_server_name"),
-    Texts(10, "peer_server_addresses"),
+    RepeatedText(10, "peer_server_addresses"),
     Unsigned(11, "create_index"),
     Unsigned(12, "modify_index"),
-    Sub(13, "stream_status", _STATUS),
-    Sub(17, "remote", _REMOTE),
-    Texts(18, "manual_server_addresses"),
+    Nested(13, "stream_status", _STATUS),
+    Nested(17, "remote", _REMOTE),
+    RepeatedText(18, "manual_server_addresses"),
 )
 TRUST_BUNDLE = Message(
     TrustBundle,
     Text(1, "trust_domain"),
     Text(2, "peer_name"),
     Text(3, "partition"),
-    Texts(4, "root_pems"),
+    RepeatedText(4, "root_pems"),
     Text(5, "exported_partition"),
 )
 _NAME = Text(1, "peer_name")
-GENERATE_REQUEST = Message(PeeringRequest, _NAME, Text(2, "partition"), _meta(5), Texts(6, "server_external_addresses"))
+GENERATE_REQUEST = Message(
+    PeeringRequest, _NAME, Text(2, "partition"), _meta(5), RepeatedText(6, "server_external_addresses")
+)
 ESTABLISH_REQUEST = Message(PeeringRequest, _NAME, Text(2, "peering_token"), Text(3, "partition"), _meta(4))
 NAME_REQUEST = Message(PeeringRequest, _NAME, Text(2, "partition"))
 EXCHANGE_REQUEST = Message(ExchangeRequest, Text(1, "peer_id"), Text(2, "establishment_secret"))
@@ -159,7 +161,7 @@ class Names(Record, kw_only=True):
     names: tuple[str, ...] | None = None
 
 
-NAMES = Message(Names, Texts(1, "names"))
+NAMES = Message(Names, RepeatedText(1, "names"))
 _REFUSAL = Message(Refusal, Signed(1, "code"), Text(2, "message"))
 _PACKED = Message(Packed, Text(1, "type_url"), Blob(2, "value"))
 _RESPONSE = Message(
@@ -167,18 +169,20 @@ _RESPONSE = Message(
     Text(1, "nonce"),
     Text(2, "type_url"),
     Text(3, "resource_id"),
-    Sub(4, "resource", _PACKED),
+    Nested(4, "resource", _PACKED),
     Unsigned(5, "operation"),
 )
-_REQUEST = Message(Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Sub(5, "error", _REFUSAL))
-_OPEN = Message(Open, Text(1, "peer_id"), Text(2, "stream_secret"), Sub(3, "remote", _REMOTE), Flag(1000, "is_standby"))
+_REQUEST = Message(Request, Text(1, "peer_id"), Text(2, "nonce"), Text(3, "type_url"), Nested(5, "error", _REFUSAL))
+_OPEN = Message(
+    Open, Text(1, "peer_id"), Text(2, "stream_secret"), Nested(3, "remote", _REMOTE), Flag(1000, "is_standby")
+)
 STREAM_MESSAGE = Message(
     StreamMessage,
-    Sub(1, "open", _OPEN),
-    Sub(2, "request", _REQUEST),
-    Sub(3, "response", _RESPONSE),
-    Sub(4, "terminated", Message(Signal)),
-    Sub(5, "heartbeat", Message(Signal)),
+    Nested(1, "open", _OPEN),
+    Nested(2, "request", _REQUEST),
+    Nested(3, "response", _RESPONSE),
+    Nested(4, "terminated", Message(Signal)),
+    Nested(5, "heartbeat", Message(Signal)),
 )
 
 
@@ -211,4 +215,6 @@ def decode_token(text: str) -> PeeringToken:
         raise ValueError("the token is truncated, or is not the output of `peering generate-token`") from None
 
 
-FAREWELL = Message(PendingTermination, Sub(1, "peering", PEERING), Text(2, "secret"), Unsigned(3, "until_s"))
+PENDING_TERMINATION = Message(
+    PendingTermination, Nested(1, "peering", PEERING), Text(2, "secret"), Unsigned(3, "until_s")
+)

@@ -60,7 +60,7 @@ class Budget:
     def __init__(self) -> None:
         self.elements = ELEMENTS_MAX
 
-    def take(self, depth: int) -> None:
+    def decode_into(self, depth: int) -> None:
         self.elements -= 1
         if self.elements < 0:
             raise DecodeError("too many protobuf fields")
@@ -90,7 +90,7 @@ def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int,
     """
     at = 0
     while at < len(data):
-        budget.take(depth)
+        budget.decode_into(depth)
         key, at = _read_varint(data, at)
         number, kind = key >> 3, key & 7
         if not 0 < number < 1 << 29:
@@ -113,7 +113,7 @@ def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int,
         yield number, kind, value
 
 
-def fields_of(data: bytes) -> list[tuple[int, int, Any]]:
+def parse_fields(data: bytes) -> list[tuple[int, int, Any]]:
     """Return (number, wire type, value) for each field of a message, without a schema. Raises DecodeError."""
     return list(_fields(data, Budget(), 0))
 
@@ -122,7 +122,10 @@ def fields_of(data: bytes) -> list[tuple[int, int, Any]]:
 
 
 class Field:
-    """The encoding of one struct attribute. `take` adds decoded values to `into`, the constructor's arguments."""
+    """The encoding of one struct attribute.
+
+    `decode_into` adds decoded values to `into`, the constructor's arguments.
+    """
 
     wire_type = BYTES
 
@@ -138,7 +141,7 @@ class Field:
         """Encode this field's attribute of `source`."""
         return self.write(getattr(source, self.name))
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         """Decode one occurrence of the field and add it to `into`."""
         raise NotImplementedError
 
@@ -149,7 +152,7 @@ class Text(Field):
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value.encode("utf-8", "surrogateescape")) if value else b""
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = value.decode("utf-8", "surrogateescape")
 
 
@@ -159,17 +162,17 @@ class Blob(Field):
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value) if value else b""
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = value
 
 
-class Texts(Field):
+class RepeatedText(Field):
     """A repeated string field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, each.encode("utf-8", "surrogateescape")) for each in value or ())
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into.setdefault(self.name, []).append(value.decode("utf-8", "surrogateescape"))
 
 
@@ -181,24 +184,24 @@ class Unsigned(Field):
     def write(self, value: Any) -> bytes:
         return number_field(self.number, value) if value else b""
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = value
 
 
-class Numbers(Unsigned):
+class RepeatedUnsigned(Unsigned):
     """A repeated, unpacked unsigned integer field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
         return b"".join(number_field(self.number, each) for each in value or ())
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into.setdefault(self.name, []).append(value)
 
 
 class Signed(Unsigned):
     """An int32 field. As in all implementations, only the low 32 bits are used when decoding."""
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         value &= 0xFFFFFFFF
         into[self.name] = value - (1 << 32) if value >= 1 << 31 else value
 
@@ -206,11 +209,11 @@ class Signed(Unsigned):
 class Flag(Unsigned):
     """A bool field."""
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = value != 0
 
 
-class Sub(Field):
+class Nested(Field):
     """A nested message field. An empty message is written, but None is omitted."""
 
     def __init__(self, number: int, name: str, message: Message[Any]) -> None:
@@ -220,19 +223,19 @@ class Sub(Field):
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, self._message.encode(value))
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         # compat: protobuf merges a message field that occurs twice. Consul never writes one twice, so the last one wins
         # here.
         into[self.name] = self._message.read(value, budget, depth + 1)
 
 
-class Subs(Sub):
+class RepeatedNested(Nested):
     """A repeated message field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, self._message.encode(each)) for each in value or ())
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into.setdefault(self.name, []).append(self._message.read(value, budget, depth + 1))
 
 
@@ -250,11 +253,11 @@ class Inline(Field):
     def write_of(self, source: Any) -> bytes:
         return bytes_field(self.number, b"".join(field.write_of(source) for field in self._inner))
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         for number, kind, inside in _fields(value, budget, depth + 1):
             field = self._by_number.get(number)
             if field is not None and field.wire_type == kind:
-                field.take(into, inside, budget, depth + 1)
+                field.decode_into(into, inside, budget, depth + 1)
 
 
 class MapOf(Field):
@@ -277,19 +280,19 @@ class MapOf(Field):
             out.append(bytes_field(self.number, name + item))
         return b"".join(out)
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         entry: dict[str, Any] = {}
         for number, kind, inside in _fields(value, budget, depth + 1):
             if kind == BYTES and number == 1:
                 entry["key"] = inside.decode("utf-8", "surrogateescape")
             elif kind == BYTES and number == 2:
                 entry.pop(self._inner.name, None)
-                self._inner.take(entry, inside, budget, depth + 1)
+                self._inner.decode_into(entry, inside, budget, depth + 1)
         found = entry.get(self._inner.name, self._zero)
         into.setdefault(self.name, {})[entry.get("key", "")] = tuple(found) if isinstance(found, list) else found
 
 
-class Span(Field):
+class DurationField(Field):
     """A google.protobuf.Duration field, represented as integer nanoseconds. It is written even if it is zero."""
 
     def write(self, value: Any) -> bytes:
@@ -298,7 +301,7 @@ class Span(Field):
         parts = (number_field(1, sign * whole) if whole else b"") + (number_field(2, sign * rest) if rest else b"")
         return bytes_field(self.number, parts)
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         found = {1: 0, 2: 0}
         for number, kind, inside in _fields(value, budget, depth + 1):
             if kind == VARINT and number in found:
@@ -337,7 +340,7 @@ class Message(Generic[StructT]):
                 continue
             if field.wire_type != kind:
                 raise DecodeError(f"protobuf field {number} has unexpected wire type {kind}")
-            field.take(found, value, budget, depth)
+            field.decode_into(found, value, budget, depth)
         return self._form(**{key: tuple(each) if isinstance(each, list) else each for key, each in found.items()})
 
 
@@ -350,7 +353,7 @@ class FreeForm(Field):
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, _write_struct(value, 0))
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = _read_struct(value, budget, depth + 1)
 
 

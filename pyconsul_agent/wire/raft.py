@@ -40,7 +40,7 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go.gotime import encode_time
 from pyconsul_agent.wire.msgpack_scanner import ValueScanner
-from pyconsul_agent.wire.protobuf import BYTES, VARINT, bytes_field, fields_of, number_field
+from pyconsul_agent.wire.protobuf import BYTES, VARINT, bytes_field, number_field, parse_fields
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 REPLY_BYTES_MAX = 1024 * 1024
@@ -250,7 +250,7 @@ def _check_entry(entry: LogEntry) -> None:
 
 
 def encode_entries(entries: tuple[LogEntry, ...]) -> bytes:
-    """Encode a batch of entries as an array. Bypasses `msgpack.plain` because this is the leader's hot path."""
+    """Encode a batch of entries as an array. Bypasses `msgpack.to_plain` because this is the leader's hot path."""
     return msgpack.pack(
         [
             {
@@ -330,7 +330,7 @@ def encode_chunk_info(info: ChunkInfo) -> bytes:
 
 def decode_chunk_info(data: bytes) -> ChunkInfo:
     """Decode a ChunkInfo, skipping unknown fields. Raises DecodeError."""
-    found = {(number, kind): value for number, kind, value in fields_of(data)}
+    found = {(number, kind): value for number, kind, value in parse_fields(data)}
     op_num, sequence_num, num_chunks = (found.get((number, VARINT), 0) for number in (1, 2, 3))
     next_extensions, note = (found.get((number, BYTES), b"") for number in (4, _NOTE_FIELD))
     return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, next_extensions, note)
@@ -355,13 +355,13 @@ def decode_note(data: bytes) -> tuple[str, bytes]:
     if not data.startswith(_NOTE):
         return "", b""
     try:
-        found = {number: value for number, kind, value in fields_of(data[len(_NOTE) :]) if kind == BYTES}
+        found = {number: value for number, kind, value in parse_fields(data[len(_NOTE) :]) if kind == BYTES}
     except DecodeError:
         return "", b""
     return found.get(1, b"").decode("utf-8", "surrogateescape"), found.get(2, b"")
 
 
 @lru_cache(maxsize=NOTES_CACHED)
-def one_piece(actor: str) -> bytes:
+def single_chunk_extensions(actor: str) -> bytes:
     """Return the extensions for an entry that holds a complete command by this actor."""
     return encode_chunk_info(ChunkInfo(0, 0, 1, note=encode_note(actor)))

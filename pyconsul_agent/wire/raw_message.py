@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.protobuf import BYTES, FIXED64, VARINT, bytes_field, fields_of, number_field, varint
+from pyconsul_agent.wire.protobuf import BYTES, FIXED64, VARINT, bytes_field, number_field, parse_fields, varint
 
 
 class RawMessage:
@@ -14,7 +14,7 @@ class RawMessage:
 
     def __init__(self, data: bytes = b"") -> None:
         self.data = data
-        self._fields = fields_of(data)
+        self._fields = parse_fields(data)
         self.numbers = frozenset(number for number, _, _ in self._fields)
 
     def only(self, *known: int) -> RawMessage:

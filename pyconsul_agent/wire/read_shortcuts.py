@@ -18,7 +18,7 @@ from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, encode
 from pyconsul_agent.wire.netrpc import UNSIGNED
 
-Answered = Callable[[bytes | RPCError | None], None]
+ReplyCallback = Callable[[bytes | RPCError | None], None]
 """A callback that receives the encoded reply, the final error, or None to retry on the general path."""
 
 NOT_BLOCKING = b"\xadMinQueryIndex\x00"
@@ -46,7 +46,7 @@ def split_at_token(request: QueryOptions) -> tuple[bytes, bytes]:
     return encoded[:end], encoded[end + len(token) :]
 
 
-class KeptReply:
+class CachedReply:
     """Recognizes an encoded reply apart from its `LastContact`, which differs in every reply from a follower."""
 
     __slots__ = ("_after", "_before", "_last_contact")

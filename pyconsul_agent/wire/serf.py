@@ -26,7 +26,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, pack, plain
+from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, pack, to_plain
 
 T = TypeVar("T")
 
@@ -206,7 +206,7 @@ Message = (
 
 def encode(message: Message) -> bytes:
     """Encode a message as its type byte and body."""
-    body = plain(message)
+    body = to_plain(message)
     tail = b""
     if isinstance(message, PushPullState) and message.status_ltimes is not None:
         body["StatusLTimes"] = dict(sorted(message.status_ltimes.items()))
@@ -296,7 +296,7 @@ def encode_filter(item: Filter) -> bytes:
     """Encode one entry of `Query.filters`."""
     if isinstance(item, NodeFilter):
         return bytes([FILTER_NODES]) + pack(list(item.names))
-    return bytes([FILTER_TAG]) + pack(plain(item))
+    return bytes([FILTER_TAG]) + pack(to_plain(item))
 
 
 def decode_filter(data: bytes) -> Filter:
@@ -382,7 +382,7 @@ class ConsulEvent(Record, kw_only=True):
 
 def encode_consul_event(event: ConsulEvent) -> bytes:
     """Encode an event in the new msgpack spec (str8, bin). This is the only part of gossip where Consul uses it."""
-    return cast(bytes, msgpack.packb(plain(event), use_bin_type=True, unicode_errors=TEXT_ERRORS))
+    return cast(bytes, msgpack.packb(to_plain(event), use_bin_type=True, unicode_errors=TEXT_ERRORS))
 
 
 def decode_consul_event(data: bytes) -> ConsulEvent:

@@ -27,13 +27,13 @@ def _proof(secret: bytes, kind: bytes, data: bytes) -> bytes:
     return hmac.digest(secret, b"pyconsul-agent " + kind + data, "sha256")[:PROOF_BYTES]
 
 
-def question(secrets: Iterable[bytes], nonce: bytes) -> bytes:
+def encode_query(secrets: Iterable[bytes], nonce: bytes) -> bytes:
     """Encode a query for agents that know one of the secrets. Only the first `PROOFS_MAX` secrets are used."""
     proofs = [_proof(secret, QUESTION, nonce) for secret in secrets][:PROOFS_MAX]
     return QUESTION + nonce + b"".join(proofs)
 
 
-def answer(data: bytes, secrets: Sequence[bytes], host: str, port: int) -> bytes | None:
+def build_response(data: bytes, secrets: Sequence[bytes], host: str, port: int) -> bytes | None:
     """Return the response of the agent at `host` and `port`, or None if the query matches none of its `secrets`.
 
     Raises DecodeError if `data` is not a query.
@@ -51,7 +51,7 @@ def answer(data: bytes, secrets: Sequence[bytes], host: str, port: int) -> bytes
     return None
 
 
-def answered(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, int]:
+def verify_response(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, int]:
     """Verify a response to the query with this nonce and return the sender's address. Raises DecodeError if invalid."""
     proof, where = data[_HEAD : _HEAD + PROOF_BYTES], data[_HEAD + PROOF_BYTES :]
     if data[:_HEAD] != ANSWER + nonce or not _PORT_BYTES < len(where) <= _PORT_BYTES + HOST_BYTES_MAX:

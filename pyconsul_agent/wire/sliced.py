@@ -14,7 +14,7 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows, Steps, batches, count_rows
-from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, opened
+from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, to_plain_shallow
 
 T = TypeVar("T")
 _Run = tuple[bytes, tuple[Any, ...]]
@@ -52,7 +52,7 @@ def _write(value: object, out: BytesIO) -> Steps[None]:
             for row in batch:
                 yield from _write(row, out)
     else:
-        items = value if isinstance(value, dict) else opened(value)
+        items = value if isinstance(value, dict) else to_plain_shallow(value)
         out.write(msgpack.Packer().pack_map_header(len(items)))
         for at, (key, item) in enumerate(items.items()):
             if not at % SLICE_ROWS:

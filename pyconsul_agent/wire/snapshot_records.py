@@ -19,8 +19,10 @@ from pyconsul_agent.wire.msgpack import build
 
 RECORD_BYTES_MAX = 256 * 1024 * 1024
 FEED_BYTES = 64 * 1024
-BINARY = frozenset({"Hash", "IP"})
-TIMES = frozenset({"CreateTime", "ExpirationTime", "CreatedAt", "UpdatedAt", "NotBefore", "NotAfter", "RotatedOutAt"})
+BINARY_FIELDS = frozenset({"Hash", "IP"})
+TIME_FIELDS = frozenset(
+    {"CreateTime", "ExpirationTime", "CreatedAt", "UpdatedAt", "NotBefore", "NotAfter", "RotatedOutAt"}
+)
 TIME_VERSION = b"\x01"
 NAMES: dict[int, str] = {
     CommandType.REGISTER: "Register",
@@ -77,7 +79,7 @@ class Count(MutableRecord):
         self.size += size
 
 
-class Census(MutableRecord):
+class RecordStats(MutableRecord):
     """Snapshot statistics by record type and, optionally, by key prefix."""
 
     types: dict[str, Count] = field(default_factory=dict)
@@ -86,13 +88,13 @@ class Census(MutableRecord):
     keys_size: int = 0
 
 
-def census(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix: str = "") -> Census:
+def count_records(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix: str = "") -> RecordStats:
     """Count the records, and the keys too if `key_depth` is set.
 
     The header's size is added to the first record. Raises DecodeError.
     """
-    found = Census()
-    for kind, value, end in records_of(stream):
+    found = RecordStats()
+    for kind, value, end in iter_records(stream):
         size = end - found.size
         found.size = end
         found.types.setdefault(NAMES.get(kind, f"Unknown({kind})"), Count()).add(size)
@@ -108,18 +110,18 @@ def census(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix:
 
 def keys_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
     """Return the entries of the key/value store that have this prefix, in order. Raises DecodeError."""
-    entries = (build(DirEntry, value) for kind, value, _ in records_of(stream) if kind == CommandType.KVS)
+    entries = (build(DirEntry, value) for kind, value, _ in iter_records(stream) if kind == CommandType.KVS)
     return sorted((entry for entry in entries if entry.key.startswith(prefix)), key=lambda entry: entry.key)
 
 
 def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
     """Yield (type name, JSON value) for each record, including unknown types. Raises DecodeError."""
-    for kind, value, _ in records_of(stream):
+    for kind, value, _ in iter_records(stream):
         try:
             if kind == CommandType.CONFIG_ENTRY:
                 document = render(build(ConfigEntryRequest, value))
             else:
-                document = _plain(value, "", BINARY | {"Value"} if kind == CommandType.KVS else BINARY)
+                document = _plain(value, "", BINARY_FIELDS | {"Value"} if kind == CommandType.KVS else BINARY_FIELDS)
         except RecursionError:
             raise DecodeError("malformed snapshot: a record is nested too deeply") from None
         yield NAMES.get(kind, f"Unknown({kind})"), document
@@ -139,22 +141,24 @@ def _plain(value: Any, name: str, binary: frozenset[str]) -> Any:
         return value
     if not isinstance(value, bytes):
         raise DecodeError("malformed snapshot: a record has a msgpack extension")
-    if name in TIMES and value[:1] == TIME_VERSION:
+    if name in TIME_FIELDS and value[:1] == TIME_VERSION:
         return render(build(GoTime, value))
     text = value.decode("utf-8", "replace")
     return text if name not in binary and text.encode() == value else base64.b64encode(value).decode()
 
 
-def spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:
+def record_spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:
     """Yield (type, value, byte range) for the records of the given types. Raises DecodeError."""
     begin = 0
-    for kind, value, end in records_of(stream, header=True):
+    for kind, value, end in iter_records(stream, header=True):
         if kind in kinds:
             yield kind, value, range(begin, end)
         begin = end
 
 
-def records_of(stream: Iterable[bytes], *, header: bool = False, cut_short: str = "") -> Iterator[tuple[int, Any, int]]:
+def iter_records(
+    stream: Iterable[bytes], *, header: bool = False, cut_short: str = ""
+) -> Iterator[tuple[int, Any, int]]:
     """Yield (type, value, end offset) for each record. With `header`, also yield the header as type -1.
 
     Raises DecodeError. `cut_short` replaces Go's error message for a truncated stream.

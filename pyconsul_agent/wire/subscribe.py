@@ -34,18 +34,18 @@ from pyconsul_agent.structs.subscribe import (
 )
 from pyconsul_agent.wire.protobuf import (
     Budget,
+    DurationField,
     Flag,
     FreeForm,
     Inline,
     MapOf,
     Message,
-    Numbers,
+    Nested,
+    RepeatedNested,
+    RepeatedText,
+    RepeatedUnsigned,
     Signed,
-    Span,
-    Sub,
-    Subs,
     Text,
-    Texts,
     Unsigned,
     bytes_field,
     number_field,
@@ -65,11 +65,11 @@ REQUEST = Message(
     Text(5, "datacenter"),
     Text(6, "namespace"),
     Text(8, "peer_name"),
-    Sub(10, "named_subject", Message(NamedSubject, Text(1, "key"), Text(4, "peer_name"))),
+    Nested(10, "named_subject", Message(NamedSubject, Text(1, "key"), Text(4, "peer_name"))),
 )
 
 
-class _SubIfSet(Sub):
+class _SubIfSet(Nested):
     """A nested message field that Consul 1.10 does not have, and that is therefore omitted when empty."""
 
     def write(self, value: Any) -> bytes:
@@ -100,7 +100,7 @@ _NODE = Message(
     _texts(6, "meta"),
     _raft_index(7),
     Text(9, "peer_name"),
-    Sub(10, "locality", _LOCALITY),
+    Nested(10, "locality", _LOCALITY),
 )
 _WEIGHTS = Message(Weights, Signed(1, "passing"), Signed(2, "warning"))
 _MESH_GATEWAY = Message(MeshGatewayConfig, Text(1, "mode"))
@@ -113,7 +113,7 @@ _UPSTREAM = Message(
     Text(5, "local_bind_address"),
     Signed(6, "local_bind_port"),
     FreeForm(7, "config"),
-    Sub(8, "mesh_gateway", _MESH_GATEWAY),
+    Nested(8, "mesh_gateway", _MESH_GATEWAY),
     Flag(9, "centrally_configured"),
     Text(10, "local_bind_socket_path"),
     Text(11, "local_bind_socket_mode"),
@@ -152,57 +152,57 @@ _PROXY = Message(
     Text(3, "local_service_address"),
     Signed(4, "local_service_port"),
     FreeForm(5, "config"),
-    Subs(6, "upstreams", _UPSTREAM),
-    Sub(7, "mesh_gateway", _MESH_GATEWAY),
-    Sub(8, "expose", Message(ExposeConfig, Flag(1, "checks"), Subs(2, "paths", _EXPOSE_PATH))),
+    RepeatedNested(6, "upstreams", _UPSTREAM),
+    Nested(7, "mesh_gateway", _MESH_GATEWAY),
+    Nested(8, "expose", Message(ExposeConfig, Flag(1, "checks"), RepeatedNested(2, "paths", _EXPOSE_PATH))),
     Text(9, "mode"),
-    Sub(
+    Nested(
         10,
         "transparent_proxy",
         Message(TransparentProxyConfig, Signed(1, "outbound_listener_port"), Flag(2, "dialed_directly")),
     ),
     Text(11, "local_service_socket_path"),
-    Subs(12, "envoy_extensions", _ENVOY_EXTENSION),
+    RepeatedNested(12, "envoy_extensions", _ENVOY_EXTENSION),
     _SubIfSet(13, "access_logs", _ACCESS_LOGS),
 )
-_PEER_META = Message(PeeringServiceMeta, Texts(1, "sni"), Texts(2, "spiffe_id"), Text(3, "protocol"))
+_PEER_META = Message(PeeringServiceMeta, RepeatedText(1, "sni"), RepeatedText(2, "spiffe_id"), Text(3, "protocol"))
 _SERVICE = Message(
     NodeService,
     Text(1, "kind"),
     Text(2, "id"),
     Text(3, "service"),
-    Texts(4, "tags"),
+    RepeatedText(4, "tags"),
     Text(5, "address"),
     _texts(6, "meta"),
     Signed(7, "port"),
-    Sub(8, "weights", _WEIGHTS),
+    Nested(8, "weights", _WEIGHTS),
     Flag(9, "enable_tag_override"),
-    Sub(11, "proxy", _PROXY),
+    Nested(11, "proxy", _PROXY),
     # A sidecar's definition (3) is never in the catalog: the agent registers it as a service of its own.
-    Sub(12, "connect", Message(ServiceConnect, Flag(1, "native"), Sub(4, "peer_meta", _PEER_META))),
+    Nested(12, "connect", Message(ServiceConnect, Flag(1, "native"), Nested(4, "peer_meta", _PEER_META))),
     Flag(13, "locally_registered_as_sidecar"),
     _raft_index(14),
     MapOf(
         15,
         "tagged_addresses",
-        Sub(2, "value", Message(ServiceAddress, Text(1, "address"), Signed(2, "port"))),
+        Nested(2, "value", Message(ServiceAddress, Text(1, "address"), Signed(2, "port"))),
         ServiceAddress(),
     ),
     Inline(16),
     Text(17, "socket_path"),
     Text(18, "peer_name"),
-    Sub(19, "locality", _LOCALITY),
-    Subs(_OURS, "ports", Message(ServicePort, Text(1, "name"), Signed(2, "port"), Flag(3, "default"))),
+    Nested(19, "locality", _LOCALITY),
+    RepeatedNested(_OURS, "ports", Message(ServicePort, Text(1, "name"), Signed(2, "port"), Flag(3, "default"))),
 )
 
 
-class _HeaderValues(Texts):
+class _HeaderValues(RepeatedText):
     """The values of one header, encoded as a nested message of strings."""
 
     def write(self, value: Any) -> bytes:
         return bytes_field(2, super().write(value))
 
-    def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
+    def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = _HEADER.read(value, budget, depth + 1)
 
 
@@ -210,7 +210,7 @@ def _values(value: tuple[str, ...] = ()) -> tuple[str, ...]:
     return value
 
 
-_HEADER: Message[tuple[str, ...]] = Message(_values, Texts(1, "value"))
+_HEADER: Message[tuple[str, ...]] = Message(_values, RepeatedText(1, "value"))
 
 _DEFINITION = Message(
     HealthCheckDefinition,
@@ -219,18 +219,18 @@ _DEFINITION = Message(
     MapOf(3, "header", _HeaderValues(1, "value"), ()),
     Text(4, "method"),
     Text(5, "tcp"),
-    Span(6, "interval"),
-    Span(7, "timeout"),
-    Span(8, "deregister_critical_service_after"),
+    DurationField(6, "interval"),
+    DurationField(7, "timeout"),
+    DurationField(8, "deregister_critical_service_after"),
     Unsigned(9, "output_max_size"),
-    Texts(10, "script_args"),
+    RepeatedText(10, "script_args"),
     Text(11, "docker_container_id"),
     Text(12, "shell"),
     Text(13, "grpc"),
     Flag(14, "grpc_use_tls"),
     Text(15, "alias_node"),
     Text(16, "alias_service"),
-    Span(17, "ttl"),
+    DurationField(17, "ttl"),
     Text(18, "body"),
     Text(19, "tls_server_name"),
     Text(20, "h2ping"),
@@ -240,7 +240,9 @@ _DEFINITION = Message(
     Text(24, "os_service"),
     Flag(25, "tcp_use_tls"),
     Text(_OURS, "session_name"),
-    Sub(_OURS + 1, "expect", Message(Expectation, Numbers(1, "status"), Text(2, "body"), FreeForm(3, "json"))),
+    Nested(
+        _OURS + 1, "expect", Message(Expectation, RepeatedUnsigned(1, "status"), Text(2, "body"), FreeForm(3, "json"))
+    ),
 )
 _CHECK = Message(
     HealthCheck,
@@ -252,8 +254,8 @@ _CHECK = Message(
     Text(6, "output"),
     Text(7, "service_id"),
     Text(8, "service_name"),
-    Texts(9, "service_tags"),
-    Sub(10, "definition", _DEFINITION),
+    RepeatedText(9, "service_tags"),
+    Nested(10, "definition", _DEFINITION),
     _raft_index(11),
     Text(12, "type"),
     Inline(13),
@@ -262,17 +264,19 @@ _CHECK = Message(
     Text(16, "timeout"),
     Text(17, "peer_name"),
 )
-INSTANCE = Message(CheckServiceNode, Sub(1, "node", _NODE), Sub(2, "service", _SERVICE), Subs(3, "checks", _CHECK))
-_UPDATE = Message(ServiceHealthUpdate, Unsigned(1, "op"), Sub(2, "check_service_node", INSTANCE))
+INSTANCE = Message(
+    CheckServiceNode, Nested(1, "node", _NODE), Nested(2, "service", _SERVICE), RepeatedNested(3, "checks", _CHECK)
+)
+_UPDATE = Message(ServiceHealthUpdate, Unsigned(1, "op"), Nested(2, "check_service_node", INSTANCE))
 # A batch holds plain events, never another batch.
-_IN_BATCH = Message(SubscribeEvent, Unsigned(1, "index"), Sub(10, "service_health", _UPDATE))
+_IN_BATCH = Message(SubscribeEvent, Unsigned(1, "index"), Nested(10, "service_health", _UPDATE))
 EVENT = Message(
     SubscribeEvent,
     Unsigned(1, "index"),
     Flag(2, "end_of_snapshot"),
     Flag(3, "new_snapshot_to_follow"),
-    Sub(4, "event_batch", Message(EventBatch, Subs(1, "events", _IN_BATCH))),
-    Sub(10, "service_health", _UPDATE),
+    Nested(4, "event_batch", Message(EventBatch, RepeatedNested(1, "events", _IN_BATCH))),
+    Nested(10, "service_health", _UPDATE),
 )
 
 

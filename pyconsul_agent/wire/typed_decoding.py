@@ -23,10 +23,10 @@ import msgspec
 from pyconsul_agent.record import Record, fields
 from pyconsul_agent.structs.base import Duration, Float32
 from pyconsul_agent.wire.field_shapes import is_plain_struct
-from pyconsul_agent.wire.go.compiled import compile_function, hints_of
+from pyconsul_agent.wire.go.compiled import compile_function, field_types
 from pyconsul_agent.wire.msgpack_scanner import DEPTH_MAX
 
-DECLINED = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
+FALLBACK_ERRORS = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The errors with which a decoder declines a message. They do not mean that the message is invalid."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None), Duration, Float32})
@@ -45,7 +45,10 @@ class _Plan(Record):
 
 @cache
 def typed_decoder(form: Any) -> Callable[[bytes], Any] | None:
-    """Return a decoder for `form`, or None if the type is not supported. The decoder raises one of `DECLINED`."""
+    """Return a decoder for `form`, or None if the type is not supported.
+
+    The decoder raises one of `FALLBACK_ERRORS`.
+    """
     try:
         plan = _plan(form)
     except _Unsupported:
@@ -84,7 +87,7 @@ def _container_plan(hint: Any) -> _Plan:
 
 
 def _struct_plan(kind: Any) -> _Plan:
-    hints, zero = hints_of(kind), kind()
+    hints, zero = field_types(kind), kind()
     plans, needs_twin = {}, False
     for name in (each.name for each in fields(kind)):
         hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
@@ -127,7 +130,7 @@ def _contains(hint: Any, kind: type, seen: set[Any]) -> bool:
     if hint in _SCALARS or hint in seen:
         return False
     seen.add(hint)
-    parts = hints_of(hint).values() if is_plain_struct(hint) else typing.get_args(hint)
+    parts = field_types(hint).values() if is_plain_struct(hint) else typing.get_args(hint)
     return hint is kind or any(_contains(part, kind, seen) for part in parts)
 
 

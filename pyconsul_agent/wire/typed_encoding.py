@@ -20,7 +20,7 @@ from msgspec import Raw
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Float32, write_condition
 from pyconsul_agent.wire.field_shapes import is_plain_struct
-from pyconsul_agent.wire.go.compiled import ByType, compile_function, hints_of
+from pyconsul_agent.wire.go.compiled import ByType, compile_function, field_types
 
 SHORT = 32
 """Text of fewer bytes than this has the same encoding in both dialects."""
@@ -80,7 +80,7 @@ class TypedEncoder:
         names: dict[str, Any] = {"template": template, "by_type": self._by_type}
         zero, lines = kind(), ["result = template.copy()"]
         for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
-            key, item, hint = field.metadata["wire"], f"value.{field.name}", hints_of(kind)[field.name]
+            key, item, hint = field.metadata["wire"], f"value.{field.name}", field_types(kind)[field.name]
             default = names[f"zero_{field.name}"] = getattr(zero, field.name)
             template[key] = Raw(self._general(default))
             prepared = f"by_type[type({item})]({item})"
@@ -101,7 +101,7 @@ class TypedEncoder:
 @cache
 def has_template(kind: Any) -> bool:
     """Return whether `TypedEncoder` handles this struct itself."""
-    if not is_plain_struct(kind) or Float32 in hints_of(kind).values():
+    if not is_plain_struct(kind) or Float32 in field_types(kind).values():
         return False
     return all(len(each.metadata["wire"]) < SHORT for each in fields(kind))
 

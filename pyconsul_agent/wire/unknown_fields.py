@@ -9,7 +9,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import Open
 from pyconsul_agent.structs.config_kinds import struct_for_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
-from pyconsul_agent.wire.field_shapes import is_set, shape
+from pyconsul_agent.wire.field_shapes import is_set, struct_shape
 from pyconsul_agent.wire.msgpack import MayLoseFields, build, build_strictly
 
 T = TypeVar("T")
@@ -48,14 +48,16 @@ def _walk(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
         for each in value:
             _walk(form, each, found, lost_only)
     elif type(value) is dict:
-        known, nested = shape(form)
+        known, nested = struct_shape(form)
         if not known.issuperset(value) and not (lost_only and issubclass(form, Open)):
-            found.update(f"{form.__name__}.{shown(key)}" for key in value.keys() - known if is_set(key, value[key]))
+            found.update(
+                f"{form.__name__}.{printable_name(key)}" for key in value.keys() - known if is_set(key, value[key])
+            )
         for key, inner, is_map in nested:
             if item := value.get(key):
                 _walk(inner, list(item.values()) if is_map and type(item) is dict else item, found, lost_only)
 
 
-def shown(name: object) -> str:
+def printable_name(name: object) -> str:
     """Return a short, printable form of a name supplied by a peer."""
     return repr(name).removeprefix("b").strip("'")[:NAME_BYTES_MAX]

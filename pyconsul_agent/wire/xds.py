@@ -16,13 +16,13 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.wire.protobuf import (
     FIXED32,
     FIXED64,
+    DurationField,
     FreeForm,
     MapOf,
     Message,
-    Span,
-    Sub,
+    Nested,
+    RepeatedText,
     Text,
-    Texts,
     Unsigned,
     bytes_field,
     number_field,
@@ -43,7 +43,7 @@ FILTERS = TYPE_PREFIX + "envoy.config.core.v3.TypedExtensionConfig"
 SECRETS = TYPE_PREFIX + "envoy.extensions.transport_sockets.tls.v3.Secret"
 
 
-def typed(message: str, document: Document) -> Document:
+def typed_any(message: str, document: Document) -> Document:
     """Wrap a document as an `Any` of the given message type."""
     return {"@type": TYPE_PREFIX + message, **document}
 
@@ -58,20 +58,20 @@ def is_known(message: str) -> bool:
 
 
 @cache
-def fields_of(message: str) -> dict[str, tuple[int, str]]:
+def message_fields(message: str) -> dict[str, tuple[int, str]]:
     """Return the (number, type) of each field, by name. Raises KeyError for an unknown message."""
     return {name: (int(number), kind) for name, number, kind in (each.split(":") for each in _LINES[message].split())}
 
 
 @cache
-def values_of(kind: str) -> dict[str, int]:
+def enum_values(kind: str) -> dict[str, int]:
     """Return an enum's numbers by name, or an empty dict if the type is not an enum."""
     return {name: int(number) for name, number in (each.split(":") for each in _ENUM_LINES.get(kind, "").split())}
 
 
 def encode(message: str, document: Mapping[str, Any]) -> bytes:
     """Encode a document as a protobuf message. Raises KeyError for a name that is not in the schema table."""
-    fields = fields_of(message.removeprefix(TYPE_PREFIX))
+    fields = message_fields(message.removeprefix(TYPE_PREFIX))
     return b"".join(
         [_field(*fields[name], value) for name, value in document.items() if value is not None and name != "@type"]
     )
@@ -89,7 +89,7 @@ def _field(number: int, kind: str, value: Any) -> bytes:
         case "?":
             return bytes_field(number, _field(1, kind[1:], value))
     if kind in _ENUM_LINES:
-        return number_field(number, values_of(kind)[value])
+        return number_field(number, enum_values(kind)[value])
     return bytes_field(number, encode(kind, value))
 
 
@@ -100,21 +100,21 @@ _WRITERS: dict[str, Callable[[int, Any], bytes]] = {
     "int": number_field,
     "double": lambda number, value: varint(number << 3 | FIXED64) + struct.pack("<d", value),
     "float": lambda number, value: varint(number << 3 | FIXED32) + struct.pack("<f", value),
-    "duration": lambda number, value: Span(number, "").write(value),
+    "duration": lambda number, value: DurationField(number, "").write(value),
     "struct": lambda number, value: FreeForm(number, "").write(value),
     "any": lambda number, value: bytes_field(
-        number, value if isinstance(value, bytes) else packed(value["@type"], value)
+        number, value if isinstance(value, bytes) else encode_any(value["@type"], value)
     ),
 }
 
 
-def packed(type_url: str, document: Document) -> bytes:
+def encode_any(type_url: str, document: Document) -> bytes:
     """Encode a document as an `Any`."""
     return bytes_field(1, type_url.encode()) + bytes_field(2, encode(type_url, document))
 
 
 class Resource(Record):
-    """An xDS resource. `body` is the output of `packed`, and `fallback` is sent instead if Envoy rejects it.
+    """An xDS resource. `body` is the output of `encode_any`, and `fallback` is sent instead if Envoy rejects it.
 
     `rules` is a digest of a listener's intentions. A listener with outdated intentions must not remain active.
 
@@ -166,14 +166,14 @@ class DeltaRequest(Record):
 
 
 _VERSION = Message(lambda major=0, minor=0: (major, minor), Unsigned(1, "major"), Unsigned(2, "minor"))
-_BUILD = Message(lambda version=None: version, Sub(1, "version", _VERSION))
+_BUILD = Message(lambda version=None: version, Nested(1, "version", _VERSION))
 REQUEST = Message(
     DeltaRequest,
-    Sub(1, "node", Message(EnvoyNode, Text(1, "id"), Sub(8, "version", _BUILD))),
+    Nested(1, "node", Message(EnvoyNode, Text(1, "id"), Nested(8, "version", _BUILD))),
     Text(2, "type_url"),
-    Texts(3, "subscribe"),
-    Texts(4, "unsubscribe"),
+    RepeatedText(3, "subscribe"),
+    RepeatedText(4, "unsubscribe"),
     MapOf(5, "initial_versions", Text(2, "value"), ""),
     Text(6, "nonce"),
-    Sub(7, "error", Message(lambda message="": message, Text(2, "message"))),
+    Nested(7, "error", Message(lambda message="": message, Text(2, "message"))),
 )

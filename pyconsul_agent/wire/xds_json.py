@@ -11,7 +11,7 @@ import re
 from decimal import Decimal
 from typing import Any
 
-from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, fields_of, is_known, typed, values_of
+from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, enum_values, is_known, message_fields, typed_any
 
 TYPED_STRUCT = "xds.type.v3.TypedStruct"
 DEPTH_MAX = 48
@@ -46,7 +46,7 @@ def parse(message: str, text: str) -> Document:
 
 
 def _message(message: str, given: Document, path: str) -> Document:
-    fields, found = fields_of(message), {}
+    fields, found = message_fields(message), {}
     spellings = {re.sub(r"_(.)", lambda letter: letter[1].upper(), name): name for name in fields}
     for key, value in given.items():
         name = spellings.get(key, key)
@@ -79,10 +79,10 @@ def _any(value: Document, path: str) -> Document:
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]
     if is_known(message):
-        return typed(message, _message(message, rest, f"{path}."))
+        return typed_any(message, _message(message, rest, f"{path}."))
     if message == "udpa.type.v1.TypedStruct":
-        return typed(TYPED_STRUCT, _message(TYPED_STRUCT, rest, f"{path}."))
-    return typed(TYPED_STRUCT, {"type_url": url, "value": rest})
+        return typed_any(TYPED_STRUCT, _message(TYPED_STRUCT, rest, f"{path}."))
+    return typed_any(TYPED_STRUCT, {"type_url": url, "value": rest})
 
 
 def _scalar(kind: str, value: Any) -> Any:
@@ -91,7 +91,7 @@ def _scalar(kind: str, value: Any) -> Any:
         return value if kind == "bool" and isinstance(value, bool) else None
     if kind in ("int", "double", "float"):
         return _number(kind, value)
-    if names := values_of(kind):
+    if names := enum_values(kind):
         return next(
             (name for name, number in names.items() if value == number or str(value).upper() == name.upper()), None
         )

@@ -10,7 +10,7 @@ from pyconsul_agent.structs.config_entry import IngressService
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination, ServiceRouteHTTPMatch, ServiceSplit
 from pyconsul_agent.structs.intention import IntentionHTTPHeaderPermission, IntentionHTTPPermission
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.wire.xds import Document, typed
+from pyconsul_agent.wire.xds import Document, typed_any
 from pyconsul_agent.xds.settings import HTTP2, Settings
 
 BY_ADS: Document = {"ads": {}, "resource_api_version": "V3"}
@@ -52,7 +52,7 @@ def protocol_options(protocol: str) -> Document:
     if protocol not in HTTP2:
         return {}
     name = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-    options = typed(name, {"explicit_http_config": {"http2_protocol_options": {}}})
+    options = typed_any(name, {"explicit_http_config": {"http2_protocol_options": {}}})
     return {"typed_extension_protocol_options": {name: options}}
 
 
@@ -134,7 +134,7 @@ def server_tls(context: Document, *, is_mutual: bool) -> Document:
 
 def extension(name: str, message: str, config: Document) -> Document:
     """Build a named extension, such as a filter or a transport socket."""
-    return {"name": name, "typed_config": typed(message, config)}
+    return {"name": name, "typed_config": typed_any(message, config)}
 
 
 def http_proxy(stat_prefix: str, more: Document, *filters: Document) -> Document:

@@ -10,7 +10,7 @@ import re
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ExposePath, NodeService
 from pyconsul_agent.structs.config_options import MeshHTTPConfig
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
-from pyconsul_agent.wire.xds import CLUSTERS, LISTENERS, TYPE_PREFIX, Document, typed
+from pyconsul_agent.wire.xds import CLUSTERS, LISTENERS, TYPE_PREFIX, Document, typed_any
 from pyconsul_agent.xds import elements, jwt, listeners, peer_rbac, rbac, tls
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
@@ -72,7 +72,7 @@ def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str,
     compat: Consul puts them in the listener, where a change does not reach the connections that sidecars keep open.
     """
     rules = _rules(destination, is_http=True)
-    check = typed("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
+    check = typed_any("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
     route: Document = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
     if not _shows_client(snapshot, destination):  # the peer RBAC rules have already read the header
         route["request_headers_to_remove"] = [peer_rbac.CLIENT_HEADER]

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntr
 from pyconsul_agent.structs.config_options import IntentionJWTProvider, IntentionJWTRequirement
 from pyconsul_agent.structs.intention import Intention, required_providers
 from pyconsul_agent.structs.unsupported import JWKS_DISCOVERY_TYPES, Unsupported
-from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, typed
+from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, typed_any
 from pyconsul_agent.xds import elements
 
 FILTER = "envoy.filters.http.jwt_authn"
@@ -75,7 +75,11 @@ def resource_name(service: str) -> str:
 
 def discovered_filter(service: str, source: Document) -> Document:
     """Return the listener's reference to the JWT filter resource. It must precede the RBAC filter."""
-    discovery = {"config_source": source, "default_config": typed(MESSAGE, {}), "type_urls": [TYPE_PREFIX + MESSAGE]}
+    discovery = {
+        "config_source": source,
+        "default_config": typed_any(MESSAGE, {}),
+        "type_urls": [TYPE_PREFIX + MESSAGE],
+    }
     return {"name": resource_name(service), "config_discovery": discovery}
 
 

@@ -14,7 +14,17 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, FILTERS, LISTENERS, ROUTES, SECRETS, Document, Resource, packed
+from pyconsul_agent.wire.xds import (
+    CLUSTERS,
+    ENDPOINTS,
+    FILTERS,
+    LISTENERS,
+    ROUTES,
+    SECRETS,
+    Document,
+    Resource,
+    encode_any,
+)
 from pyconsul_agent.xds import (
     api_gateway,
     clusters,
@@ -272,7 +282,7 @@ def _closed(destination: Destination) -> Destination:
 
 
 def _resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
-    body = packed(kind, document)
+    body = encode_any(kind, document)
     guards = inbound.guards(document) + transparent.plain_chains(document) if kind == LISTENERS else []
     rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""
     reads_files = kind == SECRETS and "filename" in document.get("tls_certificate", {}).get("certificate_chain", {})

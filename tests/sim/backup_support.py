@@ -1,7 +1,7 @@
 """The backups of simulated servers."""
 
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.wire.backup import decode_keys, decrypted
+from pyconsul_agent.wire.backup import decode_keys, decrypt_backup
 from pyconsul_agent.wire.snapshot import ArchiveReader
 
 FOLDER = f"{DATA_DIR}/backups"
@@ -17,7 +17,7 @@ def state_in(site, node, path, key_file=None):
     """The state stream of a backup."""
     keys, state = decode_keys((key_file or site.read(node, "backup.key")).encode()), []
     reader = ArchiveReader(state.append)
-    for piece in decrypted([site.files(node).read(path)], keys):
+    for piece in decrypt_backup([site.files(node).read(path)], keys):
         reader.feed(piece)
     reader.finish()
     return b"".join(state)

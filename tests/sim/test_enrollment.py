@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import GrantRequest
-from pyconsul_agent.wire.join_token import digest_of, parse_join_token
+from pyconsul_agent.wire.join_token import parse_join_token, secret_digest
 from tests.sim.enrollment_support import ROUTES, simulate
 
 
@@ -70,7 +70,7 @@ def test_each_bad_token_ends_the_start_with_its_cause_and_blocks_no_later_one():
         await site.join(used)
         known = {each["ID"]: each for each in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"]}
         assert sorted((each["Uses"], each["UsesMax"]) for each in known.values()) == [(0, 0), (0, 0), (1, 1)]
-        await site.ok(f"DELETE {ROUTES}tokens", {"Subject": digest_of(parse_join_token(revoked).secret)[:12]})
+        await site.ok(f"DELETE {ROUTES}tokens", {"Subject": secret_digest(parse_join_token(revoked).secret)[:12]})
         foreign = replace(parse_join_token(good), authority="0" * 64).text()
         node = site.add(good)
         for token, flags, cause in (

@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantRequest
-from pyconsul_agent.wire.join_token import digest_of, parse_join_token
+from pyconsul_agent.wire.join_token import parse_join_token, secret_digest
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.enrollment_support import ROUTES, connect, is_cut, remove, rotate, secrets, simulate
 
@@ -141,7 +141,7 @@ def test_a_restore_brings_back_no_join_token_that_has_ended_since(end):
         token = await site.token(Uses=1)
         archive = await site.snapshot()
         if end == "revoked":
-            await site.ok(f"DELETE {ROUTES}tokens", {"Subject": digest_of(parse_join_token(token).secret)[:12]})
+            await site.ok(f"DELETE {ROUTES}tokens", {"Subject": secret_digest(parse_join_token(token).secret)[:12]})
         else:
             await site.join(token)
         await site.ok("PUT /v1/snapshot", archive)

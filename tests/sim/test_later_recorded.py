@@ -20,11 +20,11 @@ from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.go.gojson import render
-from pyconsul_agent.wire.go.hashstructure import of_value
+from pyconsul_agent.wire.go.hashstructure import hash_value
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
 from pyconsul_agent.wire.peering import PEERING_SERVICE
 from pyconsul_agent.wire.raw_message import RawMessage
-from pyconsul_agent.wire.snapshot_records import records_of
+from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.sim.cluster_support import run_example
 from tests.unit.state.fsm_snapshot_support import machine, written
 
@@ -53,7 +53,7 @@ def without_zeros(value, *left_out):
 
 
 def entries_in(stream, *left_out):
-    rows = [open_request(value) for kind, value, _ in records_of([stream]) if kind == 22]
+    rows = [open_request(value) for kind, value, _ in iter_records([stream]) if kind == 22]
     derived = (b"Protocol",)
     return [without_zeros(row, *left_out, *(derived if kind == "proxy-defaults" else ())) for kind, row in rows]
 
@@ -153,7 +153,7 @@ def test_writes_of_later_agents_are_stored_whole_with_the_hash_of_consul():
         }
         for row in expected.values():
             if getattr(row, "kind", "") != "bound-api-gateway":
-                assert of_value(without_local_fields(row)) == row.hash, row
+                assert hash_value(without_local_fields(row)) == row.hash, row
 
     with_state("rich", scenario, present_version="1.16.4")
 

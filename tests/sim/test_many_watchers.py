@@ -42,7 +42,7 @@ def work(monkeypatch):
     count(compression.gzip, "compress", "gzip", lambda *_: True)
     count(compression.zlib, "compressobj", "deflate", lambda *_: True)
     count(gojson, "encode", "json", lambda made, *_: len(made) > 5000)
-    count(gojson, "pieces", "json", lambda *_: True)
+    count(gojson, "encode_chunks", "json", lambda *_: True)
     count(decoded_replies, "decode_in_steps", "decode", lambda made, form, data, known: len(data) > 5000)
     return counts
 

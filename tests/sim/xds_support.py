@@ -10,14 +10,14 @@ from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from conformance.differences.xds_stream import Stream
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.wire import grpc, xds
-from pyconsul_agent.wire.protobuf import Message, Subs, Text, Texts, bytes_field, number_field
+from pyconsul_agent.wire.protobuf import Message, RepeatedNested, RepeatedText, Text, bytes_field, number_field
 from tests.support.acl_cluster import ROOT
 
 ON = {"connect": {"enabled": True}, "ports": {"grpc": 8502}}
 REGISTER, SIDECAR, PUBLIC = "PUT /v1/agent/service/register", "web-sidecar-proxy", "public_listener:0.0.0.0:21000"
 SOMEBODY_MAY = "consul-intentions-layer4"
 RESOURCE = Message(lambda name, body: (name, body), Text(3, "name"), Text(2, "body"))
-RESPONSE = Message(dict, Subs(2, "resources", RESOURCE), Text(5, "nonce"), Texts(6, "removed"))
+RESPONSE = Message(dict, RepeatedNested(2, "resources", RESOURCE), Text(5, "nonce"), RepeatedText(6, "removed"))
 
 
 class Subscriber:
@@ -39,7 +39,7 @@ class Subscriber:
         self._writer.write(self._h2.data_to_send())
 
     async def read(self, reader):
-        cutter = grpc.MessageCutter()
+        cutter = grpc.MessageSplitter()
         while data := await reader.read(65536):
             for event in self._h2.receive_data(data):
                 if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_ended:

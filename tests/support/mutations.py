@@ -294,7 +294,7 @@ MUTANTS = (
     Mutant("new_server_takes_values_from_the_log", "server/history/recorder.py", "self._journal.values.start_recording_after(met_at)", "self._journal.values.start_recording_after(0)", "journal"),
     Mutant("journal_serves_values_beyond_their_age", "server/history/selection.py", "return row[TIME_NS] >= self.oldest_ns and self._kept", "return self._kept", "journal"),
     Mutant("values_push_out_health", "server/history/segments.py", "return max(segment.size - segment.value_bytes +", "return max(segment.size +", "journal"),
-    Mutant("plain_write_has_no_actor", "server/write_shortcuts.py", "one_piece(actor) if (actor := caller.actor) else None", "None", "journal"),
+    Mutant("plain_write_has_no_actor", "server/write_shortcuts.py", "single_chunk_extensions(actor) if (actor := caller.actor) else None", "None", "journal"),
     Mutant("journal_shows_actors_to_everybody", "server/history/selection.py", ' or ":" in actor or self._rights.acl_read()', " or True", "journal"),
     Mutant("journal_tells_a_tokens_secret", "server/history/fields.py", '{"SecretID", "Hash",', '{"Hash",', "journal"),
     Mutant("search_by_actor_looks_complete", "server/history/selection.py", "if not row[ACTOR] and not self.unattributed:", "if False:", "journal"),

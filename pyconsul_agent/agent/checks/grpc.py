@@ -17,7 +17,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
-from pyconsul_agent.wire.protobuf import VARINT, bytes_field, fields_of
+from pyconsul_agent.wire.protobuf import VARINT, bytes_field, parse_fields
 
 REPLY_BYTES_MAX = 64 * 1024
 HEALTH_PATH = "/grpc.health.v1.Health/Check"
@@ -131,4 +131,4 @@ def serving_status(body: bytes) -> int:
     """Decode the status (varint field 1, or 0 if absent) from one uncompressed message. Raises DecodeError."""
     if len(body) < 5 or body[0] != 0 or int.from_bytes(body[1:5], "big") != len(body) - 5:
         raise DecodeError("expected a single uncompressed message")
-    return next((value for number, kind, value in reversed(fields_of(body[5:])) if (number, kind) == (1, VARINT)), 0)
+    return next((value for number, kind, value in reversed(parse_fields(body[5:])) if (number, kind) == (1, VARINT)), 0)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec
 
 from pyconsul_agent.query.bexpr.unquote import unquote
-from pyconsul_agent.wire.cloud_join import EXEC, PUBLIC, SECRET, words
+from pyconsul_agent.wire.cloud_join import EXEC, NON_SECRET_KEYS, SECRET, tokenize
 from pyconsul_agent.wire.go.gotypes import parse_bool
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
@@ -23,7 +23,7 @@ def parse(text: str) -> dict[str, str]:
 
     Raises ValueError, which identifies a pair by number because a stray word may be part of a secret.
     """
-    found, settings = words(text), {}
+    found, settings = tokenize(text), {}
     for number, at in enumerate(range(0, len(found), 3), 1):
         key, equals, value = [*found[at : at + 3], "", ""][:3]
         if key == "=" and not found[at - 1].startswith('"') and len(found[at - 1].split()) > 1:
@@ -60,8 +60,8 @@ def parse_settings(text: str) -> Settings:
     provider = settings.get("provider", "")
     if not provider:
         raise ValueError("the auto-join string has no provider=")
-    if provider not in PUBLIC:
-        raise ValueError(f"provider={provider} is not supported: use {', '.join(PUBLIC)}, or exec=COMMAND")
+    if provider not in NON_SECRET_KEYS:
+        raise ValueError(f"provider={provider} is not supported: use {', '.join(NON_SECRET_KEYS)}, or exec=COMMAND")
     if provider == "aws":
         if not settings.get("tag_key"):
             raise ValueError("provider=aws needs tag_key and tag_value")
@@ -135,9 +135,9 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
         yield 'the single quotes in secret_access_key are part of its value: use double quotes, as in key="value"'
     if provider == "gce" and settings.get("zone_pattern", "").endswith("-*"):
         yield "zone_pattern is a regular expression: end it with -.* to match all zones of a region"
-    for key in sorted(settings.keys() - {"provider", *PUBLIC[provider], *SECRET[provider]}):
+    for key in sorted(settings.keys() - {"provider", *NON_SECRET_KEYS[provider], *SECRET[provider]}):
         yield f"provider={provider} does not support the key {key}; ignoring it"
-    for key in PUBLIC[provider]:
+    for key in NON_SECRET_KEYS[provider]:
         if settings.get(key, "").startswith("'"):
             yield f'the single quotes in {key} are part of its value: use double quotes, as in key="value"'
     if provider == "aws" and "tag_value" not in settings:

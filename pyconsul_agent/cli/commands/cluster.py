@@ -20,7 +20,7 @@ from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
-from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, parse_join_token, secret_digest
 
 ADMIN_FILE = "admin.token"
 POLL_S = 0.25
@@ -187,7 +187,7 @@ def _id_of(text: str) -> str:
     if len(text) <= ID_CHARACTERS:
         return text
     try:
-        return digest_of(parse_join_token(text).secret)[:ID_CHARACTERS]
+        return secret_digest(parse_join_token(text).secret)[:ID_CHARACTERS]
     except DecodeError as error:
         raise Failure(
             f"-revoke takes an ID from -list or a join token. The value is not a valid join token: {error.reason}"

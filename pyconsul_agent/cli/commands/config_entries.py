@@ -15,7 +15,7 @@ from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs import config_kinds
 from pyconsul_agent.wire.go import gojson
-from pyconsul_agent.wire.go.documents import language_of, read, text_of
+from pyconsul_agent.wire.go.documents import decode_text, detect_language, read
 
 KINDS = tuple(
     row.name
@@ -77,14 +77,14 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
 
 def _text(context: Context, name: str) -> str:
     if name == "-":
-        return text_of(context.stdin.read(ENTRY_BYTES_MAX))
+        return decode_text(context.stdin.read(ENTRY_BYTES_MAX))
     with open(name, "rb") as file:
-        return text_of(file.read(ENTRY_BYTES_MAX))
+        return decode_text(file.read(ENTRY_BYTES_MAX))
 
 
 def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
     """Parse an HCL or JSON entry into the form that the HTTP API expects. Raises BadEntry with Consul's messages."""
-    language = language_of(text, "hcl")
+    language = detect_language(text, "hcl")
     try:
         raw = read(text, language, doubts)
     except DecodeError as error:

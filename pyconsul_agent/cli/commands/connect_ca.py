@@ -12,7 +12,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.documents import decode_text
 from pyconsul_agent.wire.go.gojson_reader import parse
 
 
@@ -33,7 +33,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         fail_on_os_error("Error reading config file: "),
         fail_on_error("Error parsing config file", DecodeError, ValueError),
     ):
-        config = parse(text_of(read_file(name)).encode())
+        config = parse(decode_text(read_file(name)).encode())
     if not isinstance(config, dict):
         return context.print_error("Error parsing config file: expected a JSON object")
     for flag, key in (("private-key-file", "PrivateKey"), ("root-cert-file", "RootCert")):

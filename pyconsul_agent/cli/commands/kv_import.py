@@ -22,8 +22,8 @@ from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.version import presented_for_release
-from pyconsul_agent.wire.go.documents import read, text_of
-from pyconsul_agent.wire.go.gojson_reader import decode, mismatch
+from pyconsul_agent.wire.go.documents import decode_text, read
+from pyconsul_agent.wire.go.gojson_reader import decode, type_mismatch_error
 from pyconsul_agent.wire.go.gotypes import from_base64
 from pyconsul_agent.wire.runtime_keys import ProgramFinder
 
@@ -144,11 +144,11 @@ def _present(api: API, key: str) -> Pair | None:
 def _entries(data: bytes) -> list[Entry]:
     """Parse the entries of an export. Raises ValueError or DecodeError."""
     doubts: list[str] = []
-    value = read(text_of(data), "json", doubts)
+    value = read(decode_text(data), "json", doubts)
     if doubts:
         raise ValueError(doubts[0])  # one of two values would be lost
     if not isinstance(value, list | None):
-        raise mismatch(value, "", "[]*impexp.Entry")
+        raise type_mismatch_error(value, "", "[]*impexp.Entry")
     return [_entry(item, number) for number, item in enumerate(value or (), 1)]
 
 

@@ -8,14 +8,14 @@ from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
-from pyconsul_agent.wire.cloud_join import refusal_of_join
+from pyconsul_agent.wire.cloud_join import join_address_problem
 
 
 def run_join(context: Context, addresses: Sequence[str]) -> int:
     """Join each address, and succeed if at least one responds."""
     if not addresses:
         return context.usage_error("At least one address to join must be specified.")
-    if refusal := next(filter(None, map(refusal_of_join, addresses)), None):
+    if refusal := next(filter(None, map(join_address_problem, addresses)), None):
         return context.print_error(refusal)
     if address := context.rpc_address():
         from pyconsul_agent.cli import legacy

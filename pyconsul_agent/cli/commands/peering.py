@@ -19,7 +19,7 @@ from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.documents import decode_text
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.peering import TOKEN_CHARACTERS_MAX, decode_token
 
@@ -83,7 +83,7 @@ def _token(context: Context) -> str:
         with fail_on_os_error("Error reading the peering token: "), Path(path).open("rb") as file:
             data = file.read(2 * TOKEN_CHARACTERS_MAX + 2)
         with fail_on_error(f"Error reading the peering token in {path}", DecodeError):
-            token = text_of(data)
+            token = decode_text(data)
     if not token.strip():
         raise Failure(f"The file {path} is empty" if path else "Missing the required -peering-token flag")
     # A token saved with 2>&1 or copied from a terminal also contains the notice that `generate-token` prints.

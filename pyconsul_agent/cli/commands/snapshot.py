@@ -34,7 +34,7 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.snapshot import BACKUP_HEADER
 from pyconsul_agent.wire.go.gojson import Ordered, encode
 from pyconsul_agent.wire.snapshot import encode_meta
-from pyconsul_agent.wire.snapshot_records import Census, Count, census, documents
+from pyconsul_agent.wire.snapshot_records import Count, RecordStats, count_records, documents
 
 NAME_PARTS = ("version", "dc", "node", "status")
 CA_KEY_FILE = Flag(
@@ -199,7 +199,7 @@ def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int
 
 def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
     depth = context.number("kvdepth") if context.on("kvdetails") else None
-    found = census(state, key_depth=depth, key_prefix=context.text("kvfilter"))
+    found = count_records(state, key_depth=depth, key_prefix=context.text("kvfilter"))
     style = context.text("format")
     if style not in ("pretty", "json"):
         return context.print_error(f"Error outputting enhanced snapshot data: Unknown format: {style}")
@@ -315,7 +315,7 @@ def _largest_first(counts: dict[str, Count]) -> list[tuple[str, Count]]:
     return sorted(counts.items(), key=lambda item: (-item[1].size, item[0]))
 
 
-def _pretty(meta: SnapshotMeta, found: Census) -> str:
+def _pretty(meta: SnapshotMeta, found: RecordStats) -> str:
     facts = (("ID", meta.id), ("Size", meta.size), ("Index", meta.index), ("Term", meta.term), ("Version", 1))
     parts = [
         align_to_tab_stops([[f" {name}", str(value)] for name, value in facts]),
@@ -341,7 +341,7 @@ def _bytes(size: int) -> str:
     return f"{size}B" if size else "0"
 
 
-def _json(meta: SnapshotMeta, found: Census) -> str:
+def _json(meta: SnapshotMeta, found: RecordStats) -> str:
     def rows(counts: dict[str, Count]) -> list[Ordered] | None:
         made = [Ordered(Name=name, Sum=row.size, Count=row.count) for name, row in _largest_first(counts)]
         return made or None

@@ -12,7 +12,7 @@ from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.settings.paths import is_backup, is_tool_file, parents
 from pyconsul_agent.cli.settings.scope import MANIFEST, Scope, parse_manifest
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.documents import decode_text
 
 KV, CONFIG, POLICIES, ROLES = SECTIONS = ("kv", "config", "policies", "roles")
 INCOMPLETE = "INCOMPLETE"
@@ -35,7 +35,7 @@ class File:
 
     def text(self) -> str:
         """Return the content as text with Unix line endings. Raises DecodeError."""
-        return text_of(self.data).replace("\r\n", "\n")
+        return decode_text(self.data).replace("\r\n", "\n")
 
     def error(self, reason: object) -> str:
         """Return an error message that starts with the relevant file name and line number."""

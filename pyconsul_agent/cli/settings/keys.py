@@ -20,7 +20,7 @@ from pyconsul_agent.cli.settings.paths import Tree, name_problem, parents
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, KEY, UPDATE, Change, Conflict, Plan, Step
 from pyconsul_agent.error_codes import ErrorCode, find_code
-from pyconsul_agent.wire.go.documents import MARKS
+from pyconsul_agent.wire.go.documents import BYTE_ORDER_MARKS
 from pyconsul_agent.wire.runtime_keys import AGENT_PREFIXES, ProgramFinder
 
 TOP_LEVEL_READS_MAX = 32
@@ -177,7 +177,7 @@ def _write(file: File, stored: StoredKeys, expiring: set[str], plan: Plan) -> Ch
     if pair is not None and value_of(pair) == file.data and file.name not in expiring:
         plan.unchanged += 1
         return None
-    if file.data.startswith(tuple(MARKS)):
+    if file.data.startswith(tuple(BYTE_ORDER_MARKS)):
         plan.notes.append(f"{file.shown} starts with a byte order mark, which becomes part of the value")
     if pair is None:
         return Change(CREATE, KEY, file.name, new=file.data)

@@ -40,7 +40,7 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, IndexedNodeServices
 from pyconsul_agent.telemetry.net_meters import STALE_S, DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
-from pyconsul_agent.wire.read_shortcuts import KeptReply
+from pyconsul_agent.wire.read_shortcuts import CachedReply
 
 BYTES_MAX = 64 * MIB
 QUESTIONS_MAX = 16
@@ -75,7 +75,7 @@ class _KnownLookup:
         self.call: tuple[Method[Any, Any], bytes] | None = None
         self.reset(None, None)
 
-    def reset(self, kept: KeptReply | None, instances: Sequence[CheckServiceNode] | None) -> None:
+    def reset(self, kept: CachedReply | None, instances: Sequence[CheckServiceNode] | None) -> None:
         """Start over with a new result: another agent's reply, or this server's own rows."""
         self.kept = kept
         self.instances = instances
@@ -279,7 +279,7 @@ class DNSShortcuts:
             return None
         if lookup.is_repeated and isinstance(outcome, bytes) and not isinstance(result, RPCError):
             if last_contact is None:
-                lookup.reset(KeptReply(outcome, result.last_contact), None)
+                lookup.reset(CachedReply(outcome, result.last_contact), None)
             self._prepare(lookup, query, answer[1])
         return answer[0][2:]
 

@@ -18,7 +18,7 @@ from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, VERSION
-from pyconsul_agent.wire.cloud_join import refusal_of_join
+from pyconsul_agent.wire.cloud_join import join_address_problem
 from pyconsul_agent.wire.go.gojson import Ordered
 
 NO_BUILD_DATE = "1970-01-01T00:00:01Z"
@@ -153,7 +153,7 @@ class AgentEndpoints(Handlers):
     async def join(self, request: Request) -> Response:
         """Join another member's cluster."""
         address = request.path.removeprefix("/v1/agent/join/")
-        if refusal := refusal_of_join(address):
+        if refusal := join_address_problem(address):
             raise HTTPError(400, refusal)
         if "wan" in request.query:
             if not self._delegate.is_server:

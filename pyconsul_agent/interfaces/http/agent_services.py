@@ -53,7 +53,7 @@ from pyconsul_agent.structs.requests import WAIT_DEFAULT
 from pyconsul_agent.structs.service_rules import FaultSubject, definition_checks, definition_faults, to_node_service
 from pyconsul_agent.structs.sidecars import NoSidecarPort
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import mismatch, parse
+from pyconsul_agent.wire.go.gojson_reader import parse, type_mismatch_error
 from pyconsul_agent.wire.go.gotypes import parse_bool, quote
 
 FAULTS: Mapping[FaultSubject, tuple[int, str]] = {
@@ -309,7 +309,7 @@ class AgentServices(Handlers):
         try:
             body = parse(request.body)
             if not isinstance(body, dict):
-                raise mismatch(body, "", "agent.checkUpdate")
+                raise type_mismatch_error(body, "", "agent.checkUpdate")
             given = {name.lower(): value for name, value in body.items()}
             for name in body:
                 if name.lower() not in ("status", "output"):
@@ -317,7 +317,7 @@ class AgentServices(Handlers):
             status, output = given.get("status") or "", given.get("output") or ""
             for name, value in (("Status", status), ("Output", output)):
                 if not isinstance(value, str):
-                    raise mismatch(value, name, "string")
+                    raise type_mismatch_error(value, name, "string")
         except ValueError as error:
             raise HTTPError(400, f"Request decode failed: {error}") from None
         if status not in STATUSES:

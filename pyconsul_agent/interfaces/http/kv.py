@@ -49,7 +49,7 @@ from pyconsul_agent.structs.methods import (
 from pyconsul_agent.structs.requests import KeyListRequest, KeyRequest, KVSRequest
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, parse_uint, quote
-from pyconsul_agent.wire.netrpc import without_wrapping
+from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 PREFIX = "/v1/kv/"
 EXPIRY_PREFIX = "/v1/kv-expiry/"
@@ -205,7 +205,7 @@ class KV:
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
         except Unsupported as error:
-            raise HTTPError(501, without_wrapping(str(error)), code=ErrorCode.UNSUPPORTED) from None
+            raise HTTPError(501, strip_error_prefixes(str(error)), code=ErrorCode.UNSUPPORTED) from None
         return json_response(changed or operation == "set", request, pretty=self._defaults.pretty)
 
     async def delete(self, request: Request) -> Response:

@@ -16,7 +16,7 @@ from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_serve
 from pyconsul_agent.structs.methods import NOTIFICATION_TEST, PROBLEM_DISMISS, PROBLEM_LIST
 from pyconsul_agent.structs.notifications import DismissRequest, NotificationTestRequest
 from pyconsul_agent.structs.requests import NodeSpecificRequest
-from pyconsul_agent.wire.netrpc import without_wrapping
+from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 OLDER_LEADER = "the leader runs Consul or an older pyconsul: upgrade the servers first"
 
@@ -54,7 +54,7 @@ class Notifications(ServerHandlers):
             await self._caller.call(PROBLEM_DISMISS, DismissRequest(service=service, **self._write_fields(request)))
         except NothingToDismiss as error:
             raise HTTPError(
-                HTTPStatus.NOT_FOUND, without_wrapping(str(error)), code=ErrorCode.NOTHING_TO_DISMISS
+                HTTPStatus.NOT_FOUND, strip_error_prefixes(str(error)), code=ErrorCode.NOTHING_TO_DISMISS
             ) from None
         except UnknownMethod:
             raise Unsupported(OLDER_LEADER) from None

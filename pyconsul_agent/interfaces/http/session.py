@@ -21,7 +21,7 @@ from pyconsul_agent.structs.methods import (
 from pyconsul_agent.structs.requests import NodeSpecificRequest, SessionRequest, SessionSpecificRequest
 from pyconsul_agent.structs.session import ServiceCheck, Session
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import kind_of, mismatch, parse
+from pyconsul_agent.wire.go.gojson_reader import go_type_name, parse, type_mismatch_error
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SESSION_READ = checked_by_servers("session:read")
@@ -127,7 +127,7 @@ def _decode(value: Any, default: Session) -> Session:
     if value is None:
         return default
     if not isinstance(value, dict):
-        raise mismatch(value, "", "structs.Session")
+        raise type_mismatch_error(value, "", "structs.Session")
     given = {name.lower(): item for name, item in value.items() if item is not None}
     named = {name.lower() for name in value}
     node_checks = _strings(given, "NodeChecks") if "nodechecks" in named else default.node_checks
@@ -152,7 +152,7 @@ def _decode(value: Any, default: Session) -> Session:
 def _text(given: dict[str, Any], name: str, default: str) -> str:
     value = given.get(name.lower(), default)
     if not isinstance(value, str):
-        raise mismatch(value, name, "string")
+        raise type_mismatch_error(value, name, "string")
     return value
 
 
@@ -161,10 +161,10 @@ def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
     if value is None:
         return None
     if not isinstance(value, list):
-        raise mismatch(value, name, "[]types.CheckID")
+        raise type_mismatch_error(value, name, "[]types.CheckID")
     for item in value:
         if not isinstance(item, str | None):
-            raise mismatch(item, name, "types.CheckID")
+            raise type_mismatch_error(item, name, "types.CheckID")
     # compat: the list is decoded on top of its default, and a null item keeps the default at that position.
     return tuple(("" if at else "serfHealth") if item is None else item for at, item in enumerate(value))
 
@@ -172,7 +172,7 @@ def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
 def _lock_delay(value: Any, default: Duration) -> Duration:
     if isinstance(value, str):
         span = int(parse_duration(value))
-    elif isinstance(value, int | float) and kind_of(value) == "number":
+    elif isinstance(value, int | float) and go_type_name(value) == "number":
         span = int(value)
     else:
         return default
@@ -183,11 +183,11 @@ def _service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:
     if value is None:
         return None
     if not isinstance(value, list):
-        raise mismatch(value, "ServiceChecks", "[]structs.ServiceCheck")
+        raise type_mismatch_error(value, "ServiceChecks", "[]structs.ServiceCheck")
     checks = []
     for item in value:
         if not isinstance(item, dict | None):
-            raise mismatch(item, "ServiceChecks", "structs.ServiceCheck")
+            raise type_mismatch_error(item, "ServiceChecks", "structs.ServiceCheck")
         given = {name.lower(): part for name, part in (item or {}).items() if part is not None}
         checks.append(ServiceCheck(id=_text(given, "ID", ""), namespace=_text(given, "Namespace", "")))
     return tuple(checks)

@@ -29,7 +29,7 @@ from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, Txn
 from pyconsul_agent.structs.slices import map_in_slices
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnNodeOp, TxnOp, TxnResult, TxnServiceOp
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
+from pyconsul_agent.wire.go.gojson_reader import decode, parse, type_mismatch_error
 from pyconsul_agent.wire.go.gotypes import quote
 
 OPERATIONS_MAX = 64
@@ -155,7 +155,7 @@ def _bodies(value: Any, most: int) -> list[OpBody]:
     if value is None:
         return []
     if not isinstance(value, list):
-        raise mismatch(value, "", "api.TxnOps")
+        raise type_mismatch_error(value, "", "api.TxnOps")
     if len(value) > most:
         raise HTTPError(413, f"Transaction contains too many operations ({len(value)} > {most})")
     if None in value:

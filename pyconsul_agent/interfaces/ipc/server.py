@@ -35,7 +35,7 @@ from pyconsul_agent.wire.ipc import (
     VERSION,
     Handshake,
     LogRecord,
-    Messages,
+    MessageSplitter,
     Monitor,
     RequestHeader,
     ResponseHeader,
@@ -202,7 +202,7 @@ class Session:
         self._shared = shared
         self._reader = reader
         self._writer = writer
-        self._messages = Messages()
+        self._messages = MessageSplitter()
         self._header = RequestHeader()
         self._handshake_done = False
         self._body_may_follow = False

@@ -13,7 +13,7 @@ from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.structs.enrollment import SERVER, Grant, GrantRequest, Identity, Trust
-from pyconsul_agent.wire.enrollment import EXTRAS_FILE, encode_extras, encode_identity, terms_file
+from pyconsul_agent.wire.enrollment import EXTRAS_FILE, encode_extras, encode_identity, takeover_file
 
 KEY_FILE = "enrollment.key"
 ADMIN_FILE = "admin.token"
@@ -38,7 +38,7 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
     # The identity file is the commit point, so it is written last. If it came first, a crash between the writes would
     # leave an identity whose takeover terms are missing.
     if terms:
-        files.write_atomic(posixpath.join(posixpath.dirname(path), terms_file(identity.grant.trust.restored)), terms)
+        files.write_atomic(posixpath.join(posixpath.dirname(path), takeover_file(identity.grant.trust.restored)), terms)
     extras, extras_path = encode_extras(identity.grant), posixpath.join(posixpath.dirname(path), EXTRAS_FILE)
     if extras or files.exists(extras_path):
         files.write_atomic(extras_path, extras)

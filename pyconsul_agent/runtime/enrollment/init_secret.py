@@ -16,7 +16,7 @@ from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, Authority, StoredJoinToken, Trust
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
-from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of, parse_join_token
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, parse_join_token, secret_digest
 
 FILE_BYTES_MAX = 16 * 1024
 
@@ -64,7 +64,7 @@ def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
 
 def token_rows(prepared: Prepared) -> tuple[StoredJoinToken, ...]:
     """Return the rows that servers store for the prepared tokens."""
-    digests = {token.role: digest_of(token.secret) for token in map(parse_join_token, prepared.tokens)}
+    digests = {token.role: secret_digest(token.secret) for token in map(parse_join_token, prepared.tokens)}
     return tuple(
         StoredJoinToken(id=digest[:ID_CHARACTERS], role=role, digest=digest, ends=prepared.ends)
         for role, digest in digests.items()

@@ -227,7 +227,7 @@ class ServerSearch:
         if self._voice is not None:
             self._nonce = self._env.token_bytes(server_search.NONCE_BYTES)
             secrets = self._secrets(server.id for server in missing)
-            self._voice.send(server_search.question(secrets, self._nonce), MULTICAST_GROUP)
+            self._voice.send(server_search.encode_query(secrets, self._nonce), MULTICAST_GROUP)
 
     def _asked(self, data: bytes, from_: Address) -> None:
         """Respond to another agent's search for servers."""
@@ -237,7 +237,7 @@ class ServerSearch:
             return
         self._answers = second, count + 1
         try:
-            answer = server_search.answer(data, self._secrets([self._options.own_id]), *self._options.address)
+            answer = server_search.build_response(data, self._secrets([self._options.own_id]), *self._options.address)
         except DecodeError as error:
             self._log.debug("ignored a server discovery query", from_=from_[0], error=error.reason)
             return
@@ -246,7 +246,7 @@ class ServerSearch:
 
     def _answered(self, data: bytes, from_: Address) -> None:
         try:
-            host, port = server_search.answered(data, self._secrets(self.names()), self._nonce)
+            host, port = server_search.verify_response(data, self._secrets(self.names()), self._nonce)
         except DecodeError as error:
             self._log.debug("ignored a server discovery response", from_=from_[0], error=error.reason)
             return

@@ -12,7 +12,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import EnqueueTimeout
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_note, one_piece
+from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_note, single_chunk_extensions
 
 CHUNK_BYTES = 512 * 1024
 """A KVS command longer than this is split into chunks."""
@@ -95,7 +95,7 @@ def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, byte
     """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
     actor, forgets = _CAUSE.get() if kind in _NOTED else ("", b"")
     if not forgets and not needs_chunking(kind, data):
-        return [(data, one_piece(actor) if actor else None)]
+        return [(data, single_chunk_extensions(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)
     notes = [b""] * (count - 1) + [encode_note(actor, forgets) if actor or forgets else b""]
     return [

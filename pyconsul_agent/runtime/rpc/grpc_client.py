@@ -30,7 +30,7 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.http2 import HTTP2Connection, text_headers
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.wire import grpc
-from pyconsul_agent.wire.grpc import GRPCError, MessageCutter, NotOffered, Status
+from pyconsul_agent.wire.grpc import GRPCError, MessageSplitter, NotOffered, Status
 from pyconsul_agent.wire.netrpc import FirstByte
 
 GREETING_TIMEOUT_S = 10.0
@@ -191,7 +191,7 @@ class _Call:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.cutter = MessageCutter()
+        self.cutter = MessageSplitter()
         self.waiting: deque[bytes] = deque()
         self.waiting_max = WAITING_MESSAGES_MAX
         self.withheld = 0

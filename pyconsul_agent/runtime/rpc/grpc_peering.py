@@ -17,14 +17,16 @@ from pyconsul_agent.structs.peering import IndexedMessages, IndexedPeerings
 from pyconsul_agent.structs.requests import WAIT_DEFAULT, ServiceSpecificRequest
 from pyconsul_agent.wire import peering
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
-from pyconsul_agent.wire.protobuf import BYTES, bytes_field, fields_of
+from pyconsul_agent.wire.protobuf import BYTES, bytes_field, parse_fields
 from pyconsul_agent.wire.raw_message import RawMessage
 
 TIMEOUT_S = 60.0
 
 
 def _peerings(reply: bytes) -> IndexedPeerings:
-    rows = (peering.PEERING.decode(value) for number, kind, value in fields_of(reply) if (number, kind) == (1, BYTES))
+    rows = (
+        peering.PEERING.decode(value) for number, kind, value in parse_fields(reply) if (number, kind) == (1, BYTES)
+    )
     return IndexedPeerings(index=max(1, RawMessage(reply).integer(2)), peerings=tuple(rows), known_leader=True)
 
 
@@ -33,7 +35,7 @@ def _bundles_request(request: ServiceSpecificRequest) -> bytes:
 
 
 def _bundles(reply: bytes) -> IndexedMessages:
-    rows = (value for number, kind, value in fields_of(reply) if (number, kind) == (2, BYTES))
+    rows = (value for number, kind, value in parse_fields(reply) if (number, kind) == (2, BYTES))
     return IndexedMessages(index=max(1, RawMessage(reply).integer(1)), messages=tuple(rows), known_leader=True)
 
 

@@ -21,7 +21,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.http2 import HTTP2Connection, text_headers
 from pyconsul_agent.wire import grpc
-from pyconsul_agent.wire.grpc import GRPCError, MessageCutter, Status
+from pyconsul_agent.wire.grpc import GRPCError, MessageSplitter, Status
 
 Send = Callable[[bytes], Awaitable[None]]
 """A function that sends complete, length-prefixed messages.
@@ -89,7 +89,7 @@ class _Inbox:
     def __init__(self, headers: Mapping[str, str]) -> None:
         self.headers = headers
         self.unread = bytearray()
-        self.cutter = MessageCutter(DUPLEX_REQUEST_BYTES_MAX)
+        self.cutter = MessageSplitter(DUPLEX_REQUEST_BYTES_MAX)
         self.messages: deque[bytes] = deque()
         self.arrived = asyncio.Event()
         self.ended = False
@@ -101,7 +101,7 @@ class _Call:
     def __init__(self, path: str, metadata: Metadata, timer: asyncio.TimerHandle) -> None:
         self.metadata = metadata
         self.path = path
-        self.cutter = MessageCutter(REQUEST_BYTES_MAX)
+        self.cutter = MessageSplitter(REQUEST_BYTES_MAX)
         self.messages: list[bytes] = []
         self.received = 0
         self.timer = timer

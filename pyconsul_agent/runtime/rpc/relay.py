@@ -12,7 +12,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, Unsent
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.session import ServerSession
-from pyconsul_agent.wire.read_shortcuts import Answered
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 
 
 class Relay:
@@ -42,7 +42,7 @@ class Relay:
         self._turn: tuple[ServerAddress, ServerSession, float] | None = None
         """The server to call in this turn of the event loop, its session, and the time."""
 
-    def forward(self, name: str, body: bytes, answered: Answered) -> None:
+    def forward(self, name: str, body: bytes, answered: ReplyCallback) -> None:
         """Send a call. In a later callback, `answered` receives the outcome, or None to take the general path."""
         pool = self._pool
         if self._turn is None:
@@ -60,7 +60,9 @@ class Relay:
     def _turn_over(self) -> None:
         self._turn = None
 
-    def _answered(self, server: ServerAddress, began: float, answered: Answered, outcome: bytes | RPCError) -> None:
+    def _answered(
+        self, server: ServerAddress, began: float, answered: ReplyCallback, outcome: bytes | RPCError
+    ) -> None:
         try:
             if isinstance(outcome, bytes):
                 self._count(1, False)

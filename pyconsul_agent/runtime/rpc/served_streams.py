@@ -12,10 +12,10 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor
 from pyconsul_agent.wire import netrpc
-from pyconsul_agent.wire.read_shortcuts import Answered
+from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
-ServePlain = Callable[[str, bytes, Answered], None]
+ServePlain = Callable[[str, bytes, ReplyCallback], None]
 """The fast-path hook: serve(method name, body, answered). The body may be truncated or have extra bytes."""
 
 

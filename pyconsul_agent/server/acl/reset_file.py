@@ -9,7 +9,7 @@ from __future__ import annotations
 from pyconsul_agent.env.base import Blocking, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.documents import decode_text
 
 FILE_NAME = "acl-bootstrap-reset"
 BYTES_MAX = 4096
@@ -32,7 +32,7 @@ class ResetFile:
         if not self._path or not self._files.exists(self._path):
             return 0
         try:
-            first, *_ = text_of(self._files.read(self._path, bytes_max=BYTES_MAX)).split() or [""]
+            first, *_ = decode_text(self._files.read(self._path, bytes_max=BYTES_MAX)).split() or [""]
             if not first.isdecimal():
                 raise ValueError("the file must contain only the reset index that the bootstrap error reported")
             return int(first)

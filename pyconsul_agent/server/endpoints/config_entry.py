@@ -177,9 +177,9 @@ class ConfigEntries(StoreService):
         """Add a `Hash` to the entry if the presented version has one. Changing an intention clears its entry's hash."""
         if entry.hash or not self._gate.presented.entries_have_hash:
             return entry
-        from pyconsul_agent.wire.go.hashstructure import of_value
+        from pyconsul_agent.wire.go.hashstructure import hash_value
 
-        return replace(entry, hash=of_value(config_entry.without_local_fields(entry)))
+        return replace(entry, hash=hash_value(config_entry.without_local_fields(entry)))
 
     def _shown(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
         """Return a stored entry as the caller may see it."""

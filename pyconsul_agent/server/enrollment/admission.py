@@ -32,7 +32,7 @@ from pyconsul_agent.structs.enrollment import (
     StoredJoinToken,
     Trust,
 )
-from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, secret_digest
 
 FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
 NEW_TOKEN = "create a new one with `cluster token`"  # noqa: S105  (advice in an error message)
@@ -215,7 +215,7 @@ class Admission(RPCService):
         return is_name_free and is_recent and self._with_key(request) is None
 
     def _by_token(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
-        digest = digest_of(request.secret)
+        digest = secret_digest(request.secret)
         token = self._rows.join_token(digest[:ID_CHARACTERS])
         if token is None or not compare_digest(token.digest, digest):
             return GrantReply(

@@ -193,7 +193,7 @@ class BackupKeyEndpoints(RPCService):
         try:
             public_key = bytes.fromhex(request.subject)
             # A trial encryption also rejects low-order keys.
-            next(backup.encrypted([], public_key, bytes(backup.KEY_BYTES), bytes))
+            next(backup.encrypt_archive([], public_key, bytes(backup.KEY_BYTES), bytes))
         except ValueError:
             raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`") from None
         async with self._machines.lock_for_change() as trust:

@@ -50,8 +50,8 @@ class BackupWriter:
             archive_in: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
             if public_key is not None:
                 file_key = token_bytes(backup.KEY_BYTES)
-                content = backup.encrypted(content, public_key, file_key, token_bytes)
-                archive_in = partial(backup.decrypted_with_file_key, file_key=file_key)
+                content = backup.encrypt_archive(content, public_key, file_key, token_bytes)
+                archive_in = partial(backup.decrypt_with_file_key, file_key=file_key)
             await self.run_on_worker(folder.saving(content, archive_in, time, size))
         finally:
             with suppress(OSError):  # the next save tries again

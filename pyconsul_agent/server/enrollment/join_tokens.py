@@ -29,7 +29,7 @@ from pyconsul_agent.structs.enrollment import (
     OperatorRequest,
     StoredJoinToken,
 )
-from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, secret_digest
 
 ENDED_KEPT_S = 7 * 86400
 """How long an expired token is kept, so that it is reported as expired and not as unknown."""
@@ -80,7 +80,7 @@ class JoinTokenEndpoints(RPCService):
                 "a join token needs a role (server or client), a TTL of 1s to 87600h, and a non-negative number of uses"
             )
         secret = self._token_bytes(SECRET_BYTES)
-        digest = digest_of(secret)
+        digest = secret_digest(secret)
         row = StoredJoinToken(
             id=digest[:ID_CHARACTERS],
             role=request.subject,

@@ -13,7 +13,7 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.structs.raft import Server
-from pyconsul_agent.wire.netrpc import without_wrapping
+from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 RETRY_INTERVAL_S = 1.0
 """The interval between checks of a new or failed link."""
@@ -76,7 +76,7 @@ class LinkProbe:
         except TimeoutError:
             problem = f"no response in {TIMEOUT_S:g} s"
         except ConsulError as error:
-            problem = without_wrapping(str(error)) or type(error).__name__
+            problem = strip_error_prefixes(str(error)) or type(error).__name__
         self._results[peer.id] = _Result(self._now(), problem)
         if info.is_ours or problem:  # Consul can log an error for a connection that closes
             self._pool.forget(server)

@@ -37,7 +37,7 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
 from pyconsul_agent.structs.raft import Configuration, Suffrage
-from pyconsul_agent.wire.netrpc import without_wrapping
+from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 STATE_INTERVAL_S = 2.0
 DEADLINE = "context deadline exceeded"
@@ -169,7 +169,7 @@ class Autopilot:
                 return await self._pool.call(server, STATUS_RAFT_STATS, Empty())
         except (ConsulError, TimeoutError) as error:
             words = str(error) or DEADLINE
-            self._errors[info.id] = without_wrapping(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
+            self._errors[info.id] = strip_error_prefixes(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
             self._log.warn("Error getting server health from server", server=info.name, error=words)
             return None
 

@@ -19,7 +19,7 @@ from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
 from pyconsul_agent.wire.msgpack import decode, encode
-from pyconsul_agent.wire.raft import decode_chunk_info, one_piece
+from pyconsul_agent.wire.raft import decode_chunk_info, single_chunk_extensions
 
 IDLE_POLL_S = 1.0
 POLL_S = 0.2
@@ -102,7 +102,7 @@ class KeyReaper:
                 outcome.set_result(result)
 
         command = bytes((CommandType.TXN,)) + encode(TxnRequest(ops=ops))
-        if not self._raft.propose(command, ended, one_piece(current_actor())):
+        if not self._raft.propose(command, ended, single_chunk_extensions(current_actor())):
             return False
         # After a failure, such as a lost leadership, the timers are still due and the next round tries again.
         return not isinstance(await outcome, Exception)

@@ -30,7 +30,7 @@ from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields
 from pyconsul_agent.wire.peering import BUNDLE, NAMES, SERVICE, SERVICE_LIST, TRUST_BUNDLE
-from pyconsul_agent.wire.protobuf import BYTES, fields_of
+from pyconsul_agent.wire.protobuf import BYTES, parse_fields
 from pyconsul_agent.wire.subscribe import INSTANCE
 
 SERVICES_MAX = 20_000
@@ -90,7 +90,7 @@ class Importer:
         sizes = await self._known_sizes()
         services: dict[str, list[Instance]] = {}
         for resource in resources:
-            parts = [value for number, kind, value in fields_of(resource.payload) if (number, kind) == (1, BYTES)]
+            parts = [value for number, kind, value in parse_fields(resource.payload) if (number, kind) == (1, BYTES)]
             parts, problem = without_oversized(parts, resource.name)
             self._oversized.pop(resource.name.lower(), None)
             if problem is not None and len(self._oversized) < SERVICES_MAX:

@@ -21,7 +21,7 @@ class ByType(dict[type, Callable[[Any], Any]]):
 
 
 @cache
-def hints_of(form: Any) -> Mapping[str, Any]:
+def field_types(form: Any) -> Mapping[str, Any]:
     """Return the types of a struct's fields. Evaluating them is slow, so the codecs share the result."""
     return get_type_hints(form)
 

@@ -15,10 +15,10 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go import hcl
-from pyconsul_agent.wire.go.gojson_reader import Malformed, Truncated, scan, shown
+from pyconsul_agent.wire.go.gojson_reader import Malformed, Truncated, quote_character, scan
 from pyconsul_agent.wire.go.gotypes import quote
 
-MARKS: Mapping[bytes, str] = {
+BYTE_ORDER_MARKS: Mapping[bytes, str] = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",  # must precede the UTF-16 BOM, which is a prefix of this one
     codecs.BOM_UTF32_BE: "utf-32-be",
@@ -35,14 +35,14 @@ _WORD_AROUND_MAX = 20
 # --- text ----------------------------------------------------------------------------------------------------------
 
 
-def text_of(data: bytes, doubts: list[str] | None = None) -> str:
+def decode_text(data: bytes, doubts: list[str] | None = None) -> str:
     """Decode a file's text, or raise DecodeError. A legacy code page is accepted only if `doubts` is given."""
     text = _characters(data, doubts)
     return text if "\n" in text else text.replace("\r", "\n")  # otherwise a comment would run to the end of the file
 
 
 def _characters(data: bytes, doubts: list[str] | None) -> str:
-    for mark, encoding in MARKS.items():
+    for mark, encoding in BYTE_ORDER_MARKS.items():
         if data.startswith(mark):
             return _decoded(data[len(mark) :], encoding)
     if 0 in data[:2] and any(data[:2]):  # JSON and HCL begin with an ASCII character
@@ -93,7 +93,7 @@ _COMMENT = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|#[^\n]*|//[^\n]*|/\*.*?\*/'
 _SURPLUS_COMMA = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|,(?=\s*+[}\]])')
 
 
-def language_of(text: str, name: str) -> str:
+def detect_language(text: str, name: str) -> str:
     """Return the actual language of a text. A text declared as `hcl` may be JSON."""
     return "json" if name == "hcl" and _BEGINS_AS_JSON.match(text) else name
 
@@ -101,10 +101,10 @@ def language_of(text: str, name: str) -> str:
 def read(text: str, language: str, doubts: list[str]) -> Any:
     """Parse `json` or `hcl` text. Raises DecodeError that starts with the position, such as `At 3:7: `."""
     repeated: list[str] = []
-    if language_of(text, language) == "hcl":
+    if detect_language(text, language) == "hcl":
         block = hcl.parse(text)
         repeated += _assigned_again(block)
-        value = hcl.plain(block)
+        value = hcl.to_plain_values(block)
     else:
         value = _json(text, repeated)
     doubts += [f"{quote(name)} is set twice in one object; the last value is used" for name in dict.fromkeys(repeated)]
@@ -152,7 +152,7 @@ def _only(text: str, pairs: Any) -> Any:
     value, end = scan(text, pairs)
     rest = text[end:].lstrip(" \t\r\n")
     if rest:
-        raise Malformed(f"invalid character {shown(rest[0])} after top-level value", len(text) - len(rest))
+        raise Malformed(f"invalid character {quote_character(rest[0])} after top-level value", len(text) - len(rest))
     return value
 
 
@@ -167,5 +167,5 @@ def _placed(text: str, at: int | None, reason: str) -> str:
         return reason
     character = text[at : at + 1]
     if character and not character.isascii():
-        reason = reason.replace(shown(character), hcl.named(character))
+        reason = reason.replace(quote_character(character), hcl.describe_character(character))
     return f"At {hcl.position(text, at)}: {reason}"

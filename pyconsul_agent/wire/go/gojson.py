@@ -25,7 +25,7 @@ from pyconsul_agent.record import fields, is_record, replace
 from pyconsul_agent.structs.base import Duration, Float32, GoTime, write_condition
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows, batches, count_rows
-from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, hints_of
+from pyconsul_agent.wire.go.compiled import ByType, compile_function, dict_lines, field_types
 from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -51,7 +51,7 @@ def encode(value: object, *, pretty: bool = False) -> bytes:
     return indent(data) if pretty else data
 
 
-def pieces(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
+def encode_chunks(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
     """Yield the output of `encode`, one slice of rows at a time. `each` converts the rows of a list first."""
     depth, held, compact = 0, b"", _pieces(value, each)
     del value
@@ -274,7 +274,7 @@ def _float(value: float) -> str:
 
 
 def _struct_renderer(kind: Any) -> Render:
-    hints, members = hints_of(kind), []
+    hints, members = field_types(kind), []
     names: dict[str, Any] = {"by_type": _RENDERERS, "utf8": _utf8, "as_key": _render_key, "duration": format_duration}
     names |= {"single": _plain_single, "_Number": _Number}
     for field in fields(kind):

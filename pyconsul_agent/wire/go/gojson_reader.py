@@ -106,7 +106,7 @@ def _decoder(pairs: Callable[[list[tuple[str, Any]]], Any] | None = None) -> jso
 _DECODER = _decoder()
 
 
-def shown(character: str) -> str:
+def quote_character(character: str) -> str:
     """Quote a character as Go's scanner does in error messages."""
     return "'\\''" if character == "'" else "'\"'" if character == '"' else f"'{quote(character)[1:-1]}'"
 
@@ -143,7 +143,7 @@ class SyntaxErrorFinder:
 
     def _bad(self, context: str) -> NoReturn:
         character = self._text[self._at]
-        raise ValueError(f"invalid character {shown(character)} {context}")
+        raise ValueError(f"invalid character {quote_character(character)} {context}")
 
     def _value(self, depth: int) -> None:
         if depth > DEPTH_MAX:
@@ -256,7 +256,7 @@ class _Rules(NamedTuple):
 _RULES = {(lenient, snake): _Rules(lenient, snake) for lenient in (False, True) for snake in (False, True)}
 
 
-def kind_of(value: Any) -> str:
+def go_type_name(value: Any) -> str:
     """Return Go's name for the type of a JSON value."""
     if isinstance(value, bool):
         return "bool"
@@ -267,9 +267,9 @@ def kind_of(value: Any) -> str:
     return "array" if isinstance(value, list) else "object"
 
 
-def mismatch(value: Any, path: str, go_type: str) -> ValueError:
+def type_mismatch_error(value: Any, path: str, go_type: str) -> ValueError:
     """Return Go's error for a value of the wrong type."""
-    kind = kind_of(value)
+    kind = go_type_name(value)
     if path:
         return ValueError(f"json: cannot unmarshal {kind} into Go struct field .{path} of type {go_type}")
     return ValueError(f"json: cannot unmarshal {kind} into Go value of type {go_type}")
@@ -318,7 +318,7 @@ def _struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
     if value is None:
         return form()
     if not isinstance(value, dict):
-        raise mismatch(value, path, f"structs.{form.__name__}")
+        raise type_mismatch_error(value, path, f"structs.{form.__name__}")
     fields = _fields(form, rules)
     known: dict[str, Any] = {}
     late: dict[str, Any] = {}
@@ -382,13 +382,13 @@ def _item_converter(hint: Any, rules: _Rules) -> Convert:
 
 def _list(convert: Convert, go_type: str, value: Any, path: str) -> tuple[Any, ...]:
     if not isinstance(value, list):
-        raise mismatch(value, path, f"[]{go_type}")
+        raise type_mismatch_error(value, path, f"[]{go_type}")
     return tuple([convert(item, path) for item in value])
 
 
 def _map(convert: Convert, go_type: str, value: Any, path: str) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise mismatch(value, path, f"map[string]{go_type}")
+        raise type_mismatch_error(value, path, f"map[string]{go_type}")
     return {key: convert(item, path) for key, item in value.items()}
 
 
@@ -409,7 +409,7 @@ def _check_duration(value: Any, path: str) -> Duration:
 def _text(value: Any, path: str) -> str:
     if isinstance(value, str):
         return value
-    raise mismatch(value, path, "string")
+    raise type_mismatch_error(value, path, "string")
 
 
 def _key(value: Any, path: str) -> bytes:
@@ -423,19 +423,19 @@ def _integer(value: Any, path: str) -> int:
         raise ValueError(f"json: cannot unmarshal number {value} into Go struct field .{path} of type int")
     if isinstance(value, float):
         raise ValueError(f"json: cannot unmarshal number {value} into Go struct field .{path} of type int")
-    raise mismatch(value, path, "int")
+    raise type_mismatch_error(value, path, "int")
 
 
 def _bool(value: Any, path: str) -> bool:
     if isinstance(value, bool):
         return value
-    raise mismatch(value, path, "bool")
+    raise type_mismatch_error(value, path, "bool")
 
 
 def _float(value: Any, path: str) -> float:
     if isinstance(value, int | float) and not isinstance(value, bool):
         return float(value)
-    raise mismatch(value, path, "float64")
+    raise type_mismatch_error(value, path, "float64")
 
 
 def _base64(value: Any, path: str) -> bytes:
@@ -444,7 +444,7 @@ def _base64(value: Any, path: str) -> bytes:
         return from_base64(_text(value, path))
     for item in value:
         if item is not None and (type(item) is not int or not 0 <= item <= 0xFF):
-            raise mismatch(item, path, "uint8")
+            raise type_mismatch_error(item, path, "uint8")
     return bytes([item or 0 for item in value])
 
 

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.config_effect import AFTER_1_16
 _OFFSET = 0xCBF29CE484222325
 _PRIME = 0x100000001B3
 _MASK = 0xFFFF_FFFF_FFFF_FFFF
-IGNORED = ("", "Hash", "CreateIndex", "ModifyIndex")
+IGNORED_FIELDS = ("", "Hash", "CreateIndex", "ModifyIndex")
 TENANTED = frozenset(
     {"UpstreamConfig", "IngressService", "LinkedService", "SourceIntention"}
     | {"ResourceReference", "HTTPService", "TCPService"}
@@ -43,7 +43,7 @@ def _name(name: str) -> int:
     return _fnv(name.encode())
 
 
-def of_struct(name: str, /, **fields: int) -> int:
+def hash_struct(name: str, /, **fields: int) -> int:
     """Return the hash of a struct, given its name and the hashes of its fields."""
     value = _name(name)
     for field, item in fields.items():
@@ -51,7 +51,7 @@ def of_struct(name: str, /, **fields: int) -> int:
     return value
 
 
-def of_value(value: Any, bits: int = 64) -> int:
+def hash_value(value: Any, bits: int = 64) -> int:
     """Return the hash of a struct, container or scalar whose numbers are `bits` wide. None is a nil pointer."""
     if isinstance(value, str):
         return _fnv(value.encode("utf-8", "surrogateescape"))
@@ -64,10 +64,10 @@ def of_value(value: Any, bits: int = 64) -> int:
     total = 0
     if isinstance(value, Mapping):
         for key, item in value.items():
-            total ^= _chained(of_value(key), of_value(item))
+            total ^= _chained(hash_value(key), hash_value(item))
     elif isinstance(value, tuple | list | bytes):
         for item in value:
-            total = _chained(total, of_value(item, 8 if isinstance(value, bytes) else bits))
+            total = _chained(total, hash_value(item, 8 if isinstance(value, bytes) else bits))
     else:
         total = _name("Time") if isinstance(value, GoTime) else _of_fields(value)
     return total
@@ -80,12 +80,12 @@ def _of_fields(value: Any) -> int:
     for attribute, field, bits, is_container in _fields(form):
         item = getattr(value, attribute)
         if item or (name, field) not in AFTER_1_16:  # other entries keep the hash that Consul 1.16 gives them
-            found[field] = 0 if item is None and is_container else of_value(item, bits)
+            found[field] = 0 if item is None and is_container else hash_value(item, bits)
     if name in TENANTED or name.endswith("ConfigEntry"):
-        found["EnterpriseMeta"] = of_struct("EnterpriseMeta")
+        found["EnterpriseMeta"] = hash_struct("EnterpriseMeta")
     if name == "ProxyConfigEntry":  # Consul fills this field in after it has hashed the entry
-        found["Protocol"] = of_value("")
-    return of_struct(name, **found)
+        found["Protocol"] = hash_value("")
+    return hash_struct(name, **found)
 
 
 @cache
@@ -98,5 +98,5 @@ def _fields(form: Any) -> list[tuple[str, str, int, bool]]:
             str(each.type).startswith(("tuple", "Mapping", "bytes")),
         )
         for each in fields(form)
-        if each.metadata["wire"] not in IGNORED
+        if each.metadata["wire"] not in IGNORED_FIELDS
     ]

@@ -1,7 +1,7 @@
 r"""HCL version 1: the language of configuration files and of ACL rules (docs/internals/hcl.md).
 
-`parse` returns the items in order. `plain` converts them to the maps and lists that Go's decoder would produce. Every
-object is wrapped in a list, because a block may be repeated.
+`parse` returns the items in order. `to_plain_values` converts them to the maps and lists that Go's decoder would
+produce. Every object is wrapped in a list, because a block may be repeated.
 
 >>> plain(parse('ports { http = 8500, dns = -1 }'))
 {'ports': [{'http': 8500, 'dns': -1}]}
@@ -57,7 +57,7 @@ def parse(text: str) -> Block:
     return Block(items)
 
 
-def plain(block: Block) -> dict[str, Any]:
+def to_plain_values(block: Block) -> dict[str, Any]:
     """Convert a block to maps and lists like Go's decoder. Objects with the same key are collected in a list."""
     result: dict[str, Any] = {}
     for item in block.items:
@@ -75,13 +75,13 @@ def plain(block: Block) -> dict[str, Any]:
 
 def _plain_value(value: Value) -> Any:
     if isinstance(value, Block):
-        return plain(value)
+        return to_plain_values(value)
     if isinstance(value, list):
         return [_plain_value(element) for element in value]
     return value
 
 
-def named(character: str) -> str:
+def describe_character(character: str) -> str:
     """Quote a character. Add the Unicode name of a non-ASCII one, which may be invisible or a look-alike."""
     import unicodedata
 
@@ -162,7 +162,7 @@ class _Parser:
             return self.string()
         match = _IDENTIFIER.match(self.text, self.at)
         if match is None:
-            raise self.fail(f"illegal character {named(self.text[self.at])}, expected a key")
+            raise self.fail(f"illegal character {describe_character(self.text[self.at])}, expected a key")
         self.at = match.end()
         return match.group()
 

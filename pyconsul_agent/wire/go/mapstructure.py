@@ -33,7 +33,7 @@ class _Problems(Exception):
     """An error in converting one value."""
 
 
-class Decoded:
+class DecodeResult:
     """The outcome of decoding: unknown keys and conversion errors."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[
 
     Without `newer_fields`, fields that Consul 1.10 lacks count as unused. Raises ValueError with Consul's message.
     """
-    outcome = Decoded()
+    outcome = DecodeResult()
     try:
         result = _Decoder(outcome, _WEAK if newer_fields else _WEAK_REFERENCE).struct(form, value, "", 0)
     except _Problems as error:
@@ -57,7 +57,7 @@ def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[
     return cast(T, result), outcome.unused
 
 
-def decode_file(form: type[T], value: object, path: str, outcome: Decoded) -> T:
+def decode_file(form: type[T], value: object, path: str, outcome: DecodeResult) -> T:
     """Build a struct from the block at `path` in a configuration file, recording problems in `outcome`."""
     try:
         return cast(T, _Decoder(outcome, _STRICT).struct(form, value, path, 0))
@@ -66,7 +66,7 @@ def decode_file(form: type[T], value: object, path: str, outcome: Decoded) -> T:
         return form()
 
 
-def kind_of(value: object) -> str:
+def go_kind(value: object) -> str:
     """Return the Go kind of a JSON value."""
     if isinstance(value, bool):
         return "bool"
@@ -144,7 +144,7 @@ class _Rules(NamedTuple):
 class _Decoder:
     """A single decoding run. Methods take the value, its path and its nesting depth."""
 
-    def __init__(self, outcome: Decoded, rules: _Rules) -> None:
+    def __init__(self, outcome: DecodeResult, rules: _Rules) -> None:
         self._outcome = outcome
         self._rules = rules
 
@@ -153,7 +153,7 @@ class _Decoder:
             raise _Problems("exceeded max depth")
         value = unwrap_single(value) if path else value
         if not isinstance(value, dict):
-            raise _Problems(f"'{path}' expected a map, got '{kind_of(value)}'")
+            raise _Problems(f"'{path}' expected a map, got '{go_kind(value)}'")
         fields, fold, known = self._rules.fields(form), self._rules.fold, dict[str, Any]()
         for key in sorted(value, key=lambda key: key not in fields or fields[key].shown != key):
             item = value[key]
@@ -198,7 +198,7 @@ class _Decoder:
     def _mapping(self, hint: Any, value: Any, path: str, depth: int) -> Mapping[str, Any]:
         value = self._rules.mapped(value)
         if not isinstance(value, dict):
-            raise _Problems(f"'{path}' expected a map, got '{kind_of(value)}'")
+            raise _Problems(f"'{path}' expected a map, got '{go_kind(value)}'")
         return {key: self.convert(hint, item, f"{path}[{key}]", depth + 1) for key, item in value.items()}
 
 
@@ -220,14 +220,14 @@ def _merged(value: Any) -> Any:
     return value
 
 
-def anything(value: Any, depth: int = 0) -> Any:
+def convert_untyped(value: Any, depth: int = 0) -> Any:
     """Convert an untyped value. Numbers become floats, as in JSON. Raises `_Problems` if it is nested too deeply."""
     if depth > DEPTH_MAX:
         raise _Problems("exceeded max depth")
     if isinstance(value, dict):
-        return {key: anything(item, depth + 1) for key, item in value.items()}
+        return {key: convert_untyped(item, depth + 1) for key, item in value.items()}
     if isinstance(value, list):
-        return [anything(item, depth + 1) for item in value]
+        return [convert_untyped(item, depth + 1) for item in value]
     if isinstance(value, int) and not isinstance(value, bool):
         try:
             return float(value)
@@ -238,7 +238,7 @@ def anything(value: Any, depth: int = 0) -> Any:
 
 def _unconvertible(value: Any, path: str, wanted: str) -> _Problems:
     names = {"map": "map[string]interface {}", "slice": "[]interface {}"}
-    kind = kind_of(value)
+    kind = go_kind(value)
     return _Problems(f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'")
 
 
@@ -352,7 +352,7 @@ _WEAK = _Rules(
     },
     listed=_weak_list,
     mapped=_merged,
-    opaque=anything,
+    opaque=convert_untyped,
     unset=lambda form: {},
 )
 _WEAK_REFERENCE = _WEAK._replace(fields=lambda form: _go_fields(form, newer_fields=False))
@@ -361,9 +361,9 @@ _WEAK_REFERENCE = _WEAK._replace(fields=lambda form: _go_fields(form, newer_fiel
 # --- the types of files -------------------------------------------------------------------------------------------
 
 
-def unconvertible(path: str, value: Any, wanted: str) -> str:
+def unconvertible_message(path: str, value: Any, wanted: str) -> str:
     """Return Consul's error message for a value of the wrong type."""
-    kind = "int" if type(value) is int else kind_of(value)
+    kind = "int" if type(value) is int else go_kind(value)
     names = {"map": "map[string]interface {}", "slice": "[]interface {}"}
     text = f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'"
     if not isinstance(value, str | int | float):
@@ -374,21 +374,21 @@ def unconvertible(path: str, value: Any, wanted: str) -> str:
 def _file_text(value: Any, path: str) -> str:
     if isinstance(value := unwrap_single(value), str):
         return value
-    raise _Problems(unconvertible(path, value, "string"))
+    raise _Problems(unconvertible_message(path, value, "string"))
 
 
 def _file_integer(value: Any, path: str) -> int:
     value = unwrap_single(value)
     whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
     if isinstance(value, bool) or not whole:
-        raise _Problems(unconvertible(path, value, "int"))
+        raise _Problems(unconvertible_message(path, value, "int"))
     return int(value) if abs(value) <= INTEGER_MAX else cast(int, _out_of_range(path))
 
 
 def _file_bool(value: Any, path: str) -> bool:
     if isinstance(value := unwrap_single(value), bool):
         return value
-    raise _Problems(unconvertible(path, value, "bool"))
+    raise _Problems(unconvertible_message(path, value, "bool"))
 
 
 def _file_duration(value: Any, path: str) -> Duration:
@@ -402,7 +402,7 @@ def _file_duration(value: Any, path: str) -> Duration:
 def _file_list(value: Any, path: str) -> list[Any]:
     if isinstance(value, list):
         return value
-    raise _Problems(f"'{path}': source data must be an array or slice, got {kind_of(value)}")
+    raise _Problems(f"'{path}': source data must be an array or slice, got {go_kind(value)}")
 
 
 def _blocks_as_objects(value: Any, depth: int) -> Any:

@@ -48,7 +48,7 @@ class Budget:
     def __init__(self, steps: int = STEPS_MAX) -> None:
         self.left = steps
 
-    def take(self, steps: int) -> None:
+    def spend(self, steps: int) -> None:
         """Deduct steps from the budget. Raises BadRegexp if it is exhausted."""
         self.left -= steps
         if self.left < 0:
@@ -66,13 +66,13 @@ class Regexp(Record):
     def matches(self, text: str, budget: Budget | None = None) -> bool:
         """Return whether the text contains a match."""
         data = _utf8(text)
-        (budget or Budget()).take(STEPS_PER_SEARCH + self.width * len(data))
+        (budget or Budget()).spend(STEPS_PER_SEARCH + self.width * len(data))
         return self.program.search(data) is not None
 
     def groups(self, text: str) -> tuple[str, ...]:
         """Return the first match and its groups, or an empty tuple. Groups that did not participate are empty."""
         data, count = _utf8(text), self.program.groups + 1
-        Budget().take(self.width * len(data) * (1 + count // 8))  # each step copies the groups' positions
+        Budget().spend(self.width * len(data) * (1 + count // 8))  # each step copies the groups' positions
         found = self.program.search(data)
         if found is None:
             return ()

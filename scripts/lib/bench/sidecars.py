@@ -19,7 +19,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded
 
 from pyconsul_agent.wire import grpc, xds
-from pyconsul_agent.wire.protobuf import Message, Subs, Text, bytes_field, number_field
+from pyconsul_agent.wire.protobuf import Message, RepeatedNested, Text, bytes_field, number_field
 from scripts.lib.bench.frame import Make, Server, count, fleet, makes, parser
 
 GRPC_PORT = 8502
@@ -27,7 +27,7 @@ PATIENCE_S = 120.0
 PAUSE_S = 0.5
 ENVOY = bytes_field(6, b"envoy") + bytes_field(8, bytes_field(1, number_field(1, 1) + number_field(2, 26)))
 RESOURCE = Message(lambda name, body: (name, body), Text(3, "name"), Text(2, "body"))
-RESPONSE = Message(dict, Subs(2, "resources", RESOURCE), Text(4, "kind"), Text(5, "nonce"))
+RESPONSE = Message(dict, RepeatedNested(2, "resources", RESOURCE), Text(4, "kind"), Text(5, "nonce"))
 
 
 class Sidecar(asyncio.Protocol):
@@ -36,7 +36,7 @@ class Sidecar(asyncio.Protocol):
     def __init__(self, proxy_id: str) -> None:
         self._node = bytes_field(1, bytes_field(1, proxy_id.encode()) + ENVOY)
         self._h2 = H2Connection(H2Configuration(header_encoding="ascii"))
-        self._cutter = grpc.MessageCutter()
+        self._cutter = grpc.MessageSplitter()
         self._is_subscribed = False
         self.endpoints, self.changed_at, self.has_listeners, self.has_ended = "", 0.0, False, False
 

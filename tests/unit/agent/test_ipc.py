@@ -33,7 +33,7 @@ class Client:
 
     def __init__(self, reader, writer):
         self.reader, self.writer = reader, writer
-        self.messages = ipc.Messages()
+        self.messages = ipc.MessageSplitter()
         self.seq = 0
         self.token = ""
 

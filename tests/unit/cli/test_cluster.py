@@ -11,7 +11,7 @@ from pyconsul_agent.cli.commands import cluster, cluster_machines, cluster_takeo
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.structs.enrollment import UNDECIDED
-from pyconsul_agent.wire.join_token import JoinToken, digest_of
+from pyconsul_agent.wire.join_token import JoinToken, secret_digest
 
 TOKEN = JoinToken("client", "ab" * 32, bytes(24))
 
@@ -160,7 +160,7 @@ def test_rotate_admin_waits_until_the_running_servers_have_the_new_token(run):
 
 def test_a_whole_token_is_revoked_by_its_id(run):
     *_, asked = run("token", [f"-revoke={TOKEN.text()}"], {"ID": "x", "Uses": 0})
-    assert asked == [("secret", "DELETE", {"Subject": digest_of(TOKEN.secret)[:12]})]
+    assert asked == [("secret", "DELETE", {"Subject": secret_digest(TOKEN.secret)[:12]})]
 
 
 def test_the_list_shows_ends_and_uses(run):

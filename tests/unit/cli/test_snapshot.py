@@ -10,7 +10,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot import write_archive
-from pyconsul_agent.wire.snapshot_records import NAMES, census
+from pyconsul_agent.wire.snapshot_records import NAMES, count_records
 from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs
 from tests.unit.cli.snapshot_support import SNAP_B, VECTORS, server
 
@@ -189,4 +189,4 @@ def test_keys_are_grouped_by_their_first_parts_and_filtered(here):
 def test_a_stream_that_ends_inside_a_record_is_an_error():
     for stream in (b"", b"\x81", pack({"LastIndex": 1}) + b"\x02", pack({"LastIndex": 1}) + b"\x02\x81\xa3Key"):
         with pytest.raises(DecodeError):
-            census([stream])
+            count_records([stream])

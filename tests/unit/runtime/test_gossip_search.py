@@ -36,7 +36,7 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
         await search.start()
         other = make_env(world, world.host("10.0.0.2"))
         voice = await other.net.datagrams(lambda data, from_: answers.append(data), "10.0.0.2", 0)
-        voice.send(server_search.question([b"id-a"], NONCE), MULTICAST_GROUP)
+        voice.send(server_search.encode_query([b"id-a"], NONCE), MULTICAST_GROUP)
         await asyncio.sleep(1)
         voice.close()
         await search.stop()
@@ -44,7 +44,7 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
 
     with World(seed=4) as world:
         world.run(scenario(world))
-    assert [server_search.answered(data, [b"id-a"], NONCE) for data in answers] == [(advertised, 8301)]
+    assert [server_search.verify_response(data, [b"id-a"], NONCE) for data in answers] == [(advertised, 8301)]
 
 
 def test_an_agent_that_stops_before_it_has_started_leaves_its_list_of_servers_alone():

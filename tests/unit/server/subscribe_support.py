@@ -22,7 +22,7 @@ from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
-from pyconsul_agent.wire.grpc import MessageCutter, encode_message
+from pyconsul_agent.wire.grpc import MessageSplitter, encode_message
 from pyconsul_agent.wire.subscribe import EVENT, PATH, REQUEST
 from tests.support.memory_net import Clock, MemoryNet, Recorder
 
@@ -140,7 +140,7 @@ class RawClient:
             return False
 
     def messages(self, number):
-        cutter = MessageCutter()
+        cutter = MessageSplitter()
         body = [e.data for e in self.events if isinstance(e, DataReceived) and e.stream_id == number]
         return [EVENT.decode(message) for data in body for message in cutter.feed(data)]
 

@@ -10,12 +10,14 @@ from pyconsul_agent.runtime.enrollment import vouchers
 from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
 from pyconsul_agent.server.enrollment.admission import Admission
 from pyconsul_agent.structs.enrollment import AdmitRequest, Machine, StoredJoinToken, Takeover
-from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of
+from pyconsul_agent.wire.join_token import ID_CHARACTERS, secret_digest
 from tests.unit.server.blocking_support import run
 from tests.unit.server.enrollment_guards_support import TRUST, Leader
 
 NOW, KEY, OTHER_KEY, SECRET = 1_000_000, "a" * 64, "b" * 64, b"secret"
-TOKEN = StoredJoinToken(id=digest_of(SECRET)[:ID_CHARACTERS], role="client", digest=digest_of(SECRET), ends=NOW + 1)
+TOKEN = StoredJoinToken(
+    id=secret_digest(SECRET)[:ID_CHARACTERS], role="client", digest=secret_digest(SECRET), ends=NOW + 1
+)
 SERVER_TOKEN, EPHEMERAL_TOKEN = replace(TOKEN, role="server"), replace(TOKEN, retire_after_s=60)
 CLIENT = Machine(name="m", role="client", fingerprint=KEY, signs_nonce=True)
 EPHEMERAL = replace(CLIENT, join_token=TOKEN.id, retire_after_s=60)

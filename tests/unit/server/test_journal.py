@@ -35,7 +35,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire.msgpack import encode
-from pyconsul_agent.wire.raft import one_piece
+from pyconsul_agent.wire.raft import single_chunk_extensions
 
 NOW_NS = 1_800_000_000 * 10**9
 
@@ -80,7 +80,7 @@ class Server:
             request = KVSRequest(op="set", dir_ent=DirEntry(key=b"k%d" % index, value=value, flags=index % 2))
             data = bytes([CommandType.KVS]) + encode(request)
             entry = LogEntry(index=index, term=1, type=EntryType.COMMAND, data=data, appended_at=at)
-            self.machine.apply(replace(entry, extensions=one_piece(actor)) if actor else entry)
+            self.machine.apply(replace(entry, extensions=single_chunk_extensions(actor)) if actor else entry)
             self.index = index
 
     async def read(self, after=0, rights=MANAGE, **more):

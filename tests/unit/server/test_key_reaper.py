@@ -15,7 +15,7 @@ from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
 from pyconsul_agent.wire.msgpack import decode, encode
-from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, one_piece
+from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, single_chunk_extensions
 from tests.unit.server.blocking_support import run
 
 
@@ -69,7 +69,7 @@ class Leader:
     ("pending", "is_deleted"),
     [
         pytest.param([], True, id="nothing"),
-        pytest.param([put(b"other", one_piece("actor"))], True, id="another key"),
+        pytest.param([put(b"other", single_chunk_extensions("actor"))], True, id="another key"),
         pytest.param([transaction("get", b"lease")], True, id="a read of the key"),
         pytest.param([LogEntry(type=EntryType.COMMAND)], True, id="an empty command"),
         pytest.param([LogEntry(type=EntryType.CONFIGURATION, data=b"\x02\xc1")], True, id="a configuration"),

@@ -188,7 +188,7 @@ def test_msgpack_in_slices_is_the_same(reply, monkeypatch):
     ids=["rows", "nested", "map", "object"],
 )
 def test_json_in_pieces_is_the_same(shown, pretty):
-    pieces = list(gojson.pieces(shown, pretty=pretty))
+    pieces = list(gojson.encode_chunks(shown, pretty=pretty))
     assert len(pieces) > 3
     assert b"".join(pieces) == gojson.encode(shown, pretty=pretty)
     assert json.loads(b"".join(pieces))
@@ -232,7 +232,7 @@ def test_large_messages_that_come_in_pieces_are_cut_where_they_end():
 @pytest.mark.parametrize("pretty", [False, True])
 def test_few_keys_with_long_values_go_in_slices(pretty):
     rows = tuple(DirEntry(key=b'"%d\\' % number, value=b"v" * 300_000) for number in range(8))
-    pieces = list(gojson.pieces(rows, pretty=pretty))
+    pieces = list(gojson.encode_chunks(rows, pretty=pretty))
     assert b"".join(pieces) == gojson.encode(rows, pretty=pretty)
     assert max(map(len, pieces)) < 500_000
     reply = IndexedDirEntries(entries=rows)
@@ -244,7 +244,7 @@ def test_few_keys_with_long_values_go_in_slices(pretty):
 def test_the_rows_in_an_answer_of_several_members_go_in_slices(pretty):
     results = [gojson.Ordered(KV=DirEntry(key=key)) for key in KEYS]
     shown = gojson.Ordered(Results=results, Errors=None, Index=1, LastContact=0, KnownLeader=True, Level="", Backend=0)
-    pieces = list(gojson.pieces(shown, pretty=pretty))
+    pieces = list(gojson.encode_chunks(shown, pretty=pretty))
     assert b"".join(pieces) == gojson.encode(shown, pretty=pretty)
     assert max(piece.count(b'"KV"') for piece in pieces) == SLICE_ROWS
 
@@ -256,11 +256,11 @@ def test_the_results_of_a_transaction_with_long_values_go_in_slices(form):
     assert sum(1 for _ in sliced.encode_in_steps(reply)) >= len(rows)
     assert run_steps(sliced.decode_in_steps(form, run_steps(sliced.encode_in_steps(reply)))) == reply
     shown = gojson.Ordered(Results=list(reply.results), Errors=None)
-    pieces = list(gojson.pieces(shown))
+    pieces = list(gojson.encode_chunks(shown))
     assert max(map(len, pieces)) < 500_000
     assert [list(result) for result in json.loads(b"".join(pieces))["Results"]] == [["Node"]] + [["KV"]] * len(rows)
 
 
 def test_a_large_object_that_is_rendered_already_keeps_the_order_of_its_members():
     shown = gojson.Rendered(Node="n", Checks=[{"Node": "n", "CheckID": "c"}] * MANY)
-    assert b"".join(gojson.pieces(shown)) == gojson.encode(shown)
+    assert b"".join(gojson.encode_chunks(shown)) == gojson.encode(shown)

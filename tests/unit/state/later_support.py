@@ -7,7 +7,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.msgpack import pack
-from pyconsul_agent.wire.snapshot_records import records_of
+from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.unit.state.fsm_snapshot_support import machine, written
 
 FEATURES = (system.VIRTUAL_IPS, system.GATEWAY_VIRTUAL_IPS)
@@ -60,4 +60,4 @@ class Follower:
         return {tag: (each.address, each.port) for tag, each in (tagged or {}).items()}
 
     def records(self, *kinds):
-        return [value for kind, value, _ in records_of([written(self.fsm)]) if kind in kinds]
+        return [value for kind, value, _ in iter_records([written(self.fsm)]) if kind in kinds]

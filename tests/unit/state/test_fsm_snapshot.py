@@ -10,7 +10,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info
-from pyconsul_agent.wire.snapshot_records import records_of
+from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, machine, stream_of, written
 
 
@@ -21,7 +21,7 @@ def unordered(value):
 
 
 def records(stream):
-    return sorted(repr((kind, unordered(value))) for kind, value, _ in records_of([stream], header=True))
+    return sorted(repr((kind, unordered(value))) for kind, value, _ in iter_records([stream], header=True))
 
 
 @pytest.mark.parametrize("name", SNAPSHOTS[:2])
@@ -31,7 +31,7 @@ def test_a_real_snapshot_is_written_again_record_for_record(name):
 
 
 def test_records_come_in_the_order_of_a_real_server():
-    kinds = lambda stream: list(dict.fromkeys(kind for kind, _, _ in records_of([stream])))  # noqa: E731
+    kinds = lambda stream: list(dict.fromkeys(kind for kind, _, _ in iter_records([stream])))  # noqa: E731
     assert kinds(written(machine(stream_of("snapA")))) == kinds(stream_of("snapA"))
 
 
@@ -58,7 +58,7 @@ def test_a_snapshot_with_two_spellings_of_a_node_loads_with_one():
 def test_restored_index_rows_are_those_of_the_snapshot():
     rows = {
         value[b"Key"]: value[b"Value"]
-        for kind, value, _ in records_of([stream_of("snapA")])
+        for kind, value, _ in iter_records([stream_of("snapA")])
         if kind == CommandType.INDEX
     }
     assert machine(stream_of("snapA")).store.tables.index.rows == rows

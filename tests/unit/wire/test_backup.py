@@ -7,7 +7,14 @@ import os
 import pytest
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.backup import BLOCK_BYTES, decode_keys, decrypted, encode_keys, encrypted, public_key_of
+from pyconsul_agent.wire.backup import (
+    BLOCK_BYTES,
+    decode_keys,
+    decrypt_backup,
+    encode_keys,
+    encrypt_archive,
+    public_key_of,
+)
 
 KEY, OTHER = bytes(range(32)), bytes(32)
 FORMAT_1 = base64.b64decode(
@@ -16,29 +23,29 @@ FORMAT_1 = base64.b64decode(
 
 
 def backup_of(*archive):
-    return list(encrypted(archive, public_key_of(KEY), os.urandom(32), os.urandom))
+    return list(encrypt_archive(archive, public_key_of(KEY), os.urandom(32), os.urandom))
 
 
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES + 1])
 def test_any_key_of_the_file_opens_its_backup(size):
     data = os.urandom(size)
     backup = b"".join(backup_of(data[:7], data[7:]))
-    assert b"".join(decrypted([backup[:5], backup[5:]], decode_keys(encode_keys([OTHER, KEY])))) == data
+    assert b"".join(decrypt_backup([backup[:5], backup[5:]], decode_keys(encode_keys([OTHER, KEY])))) == data
     assert size < 16 or data[:16] not in backup
 
 
 def test_the_same_key_opens_a_backup_of_format_1():
-    assert b"".join(decrypted([FORMAT_1], [OTHER, KEY])) == b"saved by 0.3.0"
+    assert b"".join(decrypt_backup([FORMAT_1], [OTHER, KEY])) == b"saved by 0.3.0"
 
 
 def test_the_public_key_opens_nothing():
     with pytest.raises(DecodeError, match="another key"):
-        list(decrypted(backup_of(b"secret"), [public_key_of(KEY)]))
+        list(decrypt_backup(backup_of(b"secret"), [public_key_of(KEY)]))
 
 
 def test_a_later_format_is_named():
     with pytest.raises(DecodeError, match="a later release"):
-        list(decrypted([b"pyconsul backup 3\n", bytes(200)], [KEY]))
+        list(decrypt_backup([b"pyconsul backup 3\n", bytes(200)], [KEY]))
 
 
 def test_no_block_can_be_dropped_moved_changed_or_taken_from_another_backup_even_with_a_matching_checksum():
@@ -56,14 +63,14 @@ def test_no_block_can_be_dropped_moved_changed_or_taken_from_another_backup_even
         [head, first, second, last, b"x"],
     ):
         with pytest.raises(DecodeError, match="truncated or damaged"):
-            list(decrypted([*pieces, hashlib.sha256(b"".join(pieces)).digest()], [KEY]))
+            list(decrypt_backup([*pieces, hashlib.sha256(b"".join(pieces)).digest()], [KEY]))
 
 
 def test_a_backup_that_is_cut_anywhere_is_refused():
     backup = b"".join(backup_of(b"archive"))
     for size in range(len(backup)):
         with pytest.raises(DecodeError, match="truncated or damaged"):
-            list(decrypted([backup[:size]], [KEY]))
+            list(decrypt_backup([backup[:size]], [KEY]))
 
 
 @pytest.mark.parametrize("data", [b"", b"not base64", b"YWJj\n", b"\xff", encode_keys([KEY])[:-5]])

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import read, text_of
+from pyconsul_agent.wire.go.documents import decode_text, read
 
 TEXT = '{"city": "Köln \u20ac", "n": [1, 2]}'
 VALUE = json.loads(TEXT)
@@ -17,7 +17,7 @@ VALUE = json.loads(TEXT)
 
 def value_of(data, language="json"):
     doubts = []
-    return read(text_of(data, doubts), language, doubts), doubts
+    return read(decode_text(data, doubts), language, doubts), doubts
 
 
 def refusal(data, language="json"):
@@ -53,7 +53,7 @@ def test_text_in_a_code_page_is_read_and_told():
 
 def test_text_in_a_code_page_is_refused_where_nothing_may_be_guessed():
     with pytest.raises(DecodeError, match='line 1: byte 0xf6 is not UTF-8, perhaps "Köln" in Windows-1252'):
-        text_of('{"city": "Köln"}'.encode("windows-1252"))
+        decode_text('{"city": "Köln"}'.encode("windows-1252"))
 
 
 def test_damaged_and_other_data_is_refused_with_its_line():

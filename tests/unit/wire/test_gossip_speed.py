@@ -15,7 +15,7 @@ from pyconsul_agent.wire.gossip import (
     Ping,
     PushNodeState,
     Suspect,
-    checked,
+    convert_checked,
     decode_message,
     encode_message,
     encode_state,
@@ -61,7 +61,7 @@ def test_states_are_written_as_the_general_coder_writes_them(state):
 
 def outcome(form, value):
     try:
-        return checked(form, value)
+        return convert_checked(form, value)
     except DecodeError as error:
         return error.reason
 

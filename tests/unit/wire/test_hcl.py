@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.hcl import parse, plain
+from pyconsul_agent.wire.go.hcl import parse, to_plain_values
 
 # Checked against `consul validate` 1.10.11: accepted forms and what they mean.
 ACCEPTED = [
@@ -41,7 +41,7 @@ REFUSED = [
 
 @pytest.mark.parametrize(("text", "value"), ACCEPTED)
 def test_text_means_what_consul_reads(text, value):
-    assert plain(parse(text)) == value
+    assert to_plain_values(parse(text)) == value
 
 
 @pytest.mark.parametrize("text", REFUSED)
@@ -66,4 +66,4 @@ def test_nesting_is_bounded():
 @given(st.text(alphabet=st.sampled_from('ab={}[]",\n 0.-<E#/*\\$é'), max_size=40))
 def test_any_text_is_read_or_refused(text):
     with contextlib.suppress(DecodeError):
-        plain(parse(text))
+        to_plain_values(parse(text))

@@ -18,7 +18,7 @@ CONTENT = st.recursive(
 
 def values(data, *, cut=None):
     """Every value of a stream that arrives in pieces of `cut` bytes."""
-    stream, found = ipc.Messages(), []
+    stream, found = ipc.MessageSplitter(), []
     for at in range(0, len(data), cut or len(data) or 1):
         stream.feed(data[at : at + (cut or len(data))])
         while (value := stream.next_value()) is not None:
@@ -44,7 +44,7 @@ def test_a_stream_is_cut_at_the_ends_of_messages_however_it_arrives(contents, cu
 @given(st.binary(max_size=400))
 @settings(max_examples=150, deadline=None)
 def test_any_bytes_give_values_or_a_decode_error(data):
-    stream = ipc.Messages(bytes_max=200, values_max=50)
+    stream = ipc.MessageSplitter(bytes_max=200, values_max=50)
     stream.feed(data)
     try:
         while (value := stream.next_value()) is not None:

@@ -6,7 +6,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import IndexedDirEntries, KeyRequest
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.read_shortcuts import KeptReply, KeyReplies, decode_key_reply, key_call, split_key_call
+from pyconsul_agent.wire.read_shortcuts import CachedReply, KeyReplies, decode_key_reply, key_call, split_key_call
 
 NUMBERS = (0, 1, 10, 127, 128, 255, 256, 2**16 - 1, 2**16, 2**32 - 1, 2**32, 2**63 - 1)
 ROW = DirEntry(lock_index=1, key=b"\xff", flags=2**64 - 1, value=b"v" * 40, session="s", create_index=3, modify_index=9)
@@ -27,13 +27,13 @@ def test_a_call_is_put_together_around_any_key(size):
 def test_text_that_looks_like_a_field_is_not_taken_for_it():
     assert split_key_call(msgpack.encode(KeyRequest(key=b"a", filter="Key"))) is None
     one, other = (reply(DirEntry(value=b"\xabLastContact%c" % number), last_contact=1) for number in (1, 2))
-    assert KeptReply(one, 1).last_contact_of(other) is None
+    assert CachedReply(one, 1).last_contact_of(other) is None
 
 
 @pytest.mark.parametrize("age", NUMBERS)
 def test_replies_of_any_age(age):
     for row in (ROW, DirEntry(key=b"k", modify_index=9), DirEntry(value=b"", modify_index=9), None):
-        data, kept = reply(row, last_contact=age), KeptReply(reply(row, last_contact=5), 5)
+        data, kept = reply(row, last_contact=age), CachedReply(reply(row, last_contact=5), 5)
         assert KeyReplies().encode(row or 9, age) == data
         assert decode_key_reply(data) == (row or 9, age)
         assert kept.last_contact_of(data) == age

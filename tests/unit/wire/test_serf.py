@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire import serf
-from pyconsul_agent.wire.msgpack import plain
+from pyconsul_agent.wire.msgpack import to_plain
 from pyconsul_agent.wire.serf_snapshot import SnapshotState, render, replay
 
 
@@ -26,7 +26,7 @@ def test_meta_of_old_agents_is_the_role():
 
 def test_consul_event_in_the_old_spec_is_taken_too():
     event = serf.ConsulEvent(id="i" * 40, name="deploy", payload=b"p")
-    old = serf.pack(plain(event))
+    old = serf.pack(to_plain(event))
     assert old != serf.encode_consul_event(event)
     assert serf.decode_consul_event(old) == event
 

@@ -5,53 +5,53 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.server_search import NONCE_BYTES, PROOFS_MAX, answer, answered, question
+from pyconsul_agent.wire.server_search import NONCE_BYTES, PROOFS_MAX, build_response, encode_query, verify_response
 
 KEY, OTHER = bytes(range(16)), b"b0d6c1c2-0000-4000-8000-3c9909b2ae31"
 NONCE = bytes(NONCE_BYTES)
 
 
 def test_who_has_the_secret_is_told_where_the_other_is():
-    reply = answer(question([KEY], NONCE), [OTHER, KEY], "10.0.0.3", 8301)
-    assert answered(reply, [OTHER, KEY], NONCE) == ("10.0.0.3", 8301)
-    reply = answer(question([KEY], NONCE), [KEY], "fd00::3", 8301)
-    assert answered(reply, [KEY], NONCE) == ("fd00::3", 8301)
+    reply = build_response(encode_query([KEY], NONCE), [OTHER, KEY], "10.0.0.3", 8301)
+    assert verify_response(reply, [OTHER, KEY], NONCE) == ("10.0.0.3", 8301)
+    reply = build_response(encode_query([KEY], NONCE), [KEY], "fd00::3", 8301)
+    assert verify_response(reply, [KEY], NONCE) == ("fd00::3", 8301)
 
 
 def test_a_question_by_another_secret_is_not_answered():
-    assert answer(question([OTHER], NONCE), [KEY], "10.0.0.3", 8301) is None
+    assert build_response(encode_query([OTHER], NONCE), [KEY], "10.0.0.3", 8301) is None
 
 
 def test_no_secret_is_sent_and_no_proof_is_of_use_for_the_next_question():
-    asked = question([KEY, OTHER], NONCE)
-    reply = answer(asked, [KEY], "10.0.0.3", 8301)
+    asked = encode_query([KEY, OTHER], NONCE)
+    reply = build_response(asked, [KEY], "10.0.0.3", 8301)
     assert KEY not in asked + reply
     assert OTHER not in asked + reply
     again = bytes([1]) * NONCE_BYTES
-    assert question([KEY], again)[-16:] not in asked
+    assert encode_query([KEY], again)[-16:] not in asked
     with pytest.raises(DecodeError, match="not a response to this agent's discovery query"):
-        answered(reply, [KEY], again)
+        verify_response(reply, [KEY], again)
 
 
 @pytest.mark.parametrize("place", range(20, 46))
 def test_an_answer_that_was_changed_anywhere_proves_nothing(place):
-    reply = bytearray(answer(question([KEY], NONCE), [KEY], "10.0.0.3", 8301))
+    reply = bytearray(build_response(encode_query([KEY], NONCE), [KEY], "10.0.0.3", 8301))
     assert len(reply) == 46
     reply[place] ^= 1
     with pytest.raises(DecodeError):
-        answered(bytes(reply), [KEY], NONCE)
+        verify_response(bytes(reply), [KEY], NONCE)
 
 
 def test_no_more_is_asked_at_once_than_is_answered():
     many = [str(number).encode() for number in range(PROOFS_MAX + 9)]
-    assert answer(question(many, NONCE), [many[0]], "10.0.0.3", 8301)
-    assert answer(question(many, NONCE), [many[-1]], "10.0.0.3", 8301) is None
+    assert build_response(encode_query(many, NONCE), [many[0]], "10.0.0.3", 8301)
+    assert build_response(encode_query(many, NONCE), [many[-1]], "10.0.0.3", 8301) is None
 
 
 @given(st.binary(max_size=700), st.booleans())
 def test_any_bytes_are_answered_or_refused(data, begins):
-    for read in (lambda d: answer(d, [KEY], "10.0.0.3", 8301), lambda d: answered(d, [KEY], NONCE)):
+    for read in (lambda d: build_response(d, [KEY], "10.0.0.3", 8301), lambda d: verify_response(d, [KEY], NONCE)):
         try:
-            read((question([KEY], NONCE)[:20] if begins else b"") + data)
+            read((encode_query([KEY], NONCE)[:20] if begins else b"") + data)
         except DecodeError:
             continue

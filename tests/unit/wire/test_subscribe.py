@@ -25,7 +25,7 @@ from pyconsul_agent.structs.catalog import (
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, HealthCheckDefinition
 from pyconsul_agent.structs.subscribe import ServiceHealthUpdate, SubscribeEvent, SubscribeRequest
 from pyconsul_agent.wire import grpc
-from pyconsul_agent.wire.grpc import GRPCError, MessageCutter, Status
+from pyconsul_agent.wire.grpc import GRPCError, MessageSplitter, Status
 from pyconsul_agent.wire.protobuf import FreeForm, Message, bytes_field, number_field, varint
 from pyconsul_agent.wire.subscribe import (
     EVENT,
@@ -172,7 +172,7 @@ def test_new_snapshot_is_told_without_an_index():
 @given(st.lists(st.binary(max_size=40), max_size=8), st.integers(1, 30))
 def test_messages_are_cut_from_a_body_in_any_pieces(messages, step):
     body = b"".join(grpc.encode_message(message) for message in messages)
-    cutter, found = MessageCutter(), []
+    cutter, found = MessageSplitter(), []
     for at in range(0, len(body), step):
         found += cutter.feed(body[at : at + step])
     assert found == messages
@@ -185,7 +185,7 @@ def test_messages_are_cut_from_a_body_in_any_pieces(messages, step):
 )
 def test_compressed_and_giant_messages_are_refused(data, status):
     with pytest.raises(GRPCError) as refusal:
-        MessageCutter().feed(data)
+        MessageSplitter().feed(data)
     assert refusal.value.status == status
 
 

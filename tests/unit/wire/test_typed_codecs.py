@@ -15,7 +15,7 @@ from pyconsul_agent.structs.base import Duration, Float32, GoStruct, GoTime, wir
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, ServiceConnect, ServiceDefinition
 from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack, sliced
-from pyconsul_agent.wire.go.compiled import hints_of
+from pyconsul_agent.wire.go.compiled import field_types
 from pyconsul_agent.wire.typed_decoding import typed_decoder
 
 DISCOVERY = [
@@ -54,7 +54,7 @@ def sample(hint, draw):
         return draw.choice(SCALARS[hint])
     if is_record(hint):
         chosen = [each.name for each in fields(hint) if each.metadata["wire"] and draw.random() < 0.7]
-        return hint(**{name: sample(hints_of(hint)[name], draw) for name in chosen})
+        return hint(**{name: sample(field_types(hint)[name], draw) for name in chosen})
     if origin in (tuple, list):
         return origin(sample(arguments[0], draw) for _ in range(draw.randrange(3)))
     if origin in (Mapping, dict):
@@ -111,7 +111,7 @@ def test_encoders_agree_on_requests_and_replies(seed):
     draw = random.Random(seed)
     for form in FORMS:
         value = sample(form, draw)
-        assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.plain(value)), form
+        assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.to_plain(value)), form
 
 
 def test_encoders_agree_at_the_limits_of_each_format():
@@ -121,7 +121,7 @@ def test_encoders_agree_at_the_limits_of_each_format():
     values = [(Node(node=each, meta={"key": each}), {each: 1}, ("tag", each)) for each in strings]
     values += [(["a"] * size, {str(key): "" for key in range(size)}) for size in sizes]
     for value in (*values, numbers):
-        assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.plain(value))
+        assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.to_plain(value))
 
 
 def test_decoders_agree_on_free_form_values():

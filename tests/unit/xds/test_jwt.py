@@ -151,7 +151,7 @@ def test_the_key_server_must_have_the_name_in_the_uri(source):
     checks = tls["common_tls_context"]["validation_context"]
     assert (problems, cluster["type"], tls["sni"]) == ([], "STRICT_DNS", "keys.example")
     assert checks["match_typed_subject_alt_names"] == [{"san_type": "DNS", "matcher": {"exact": "keys.example"}}]
-    assert list(checks["trusted_ca"].values()) == ["ca"] and xds.packed(xds.CLUSTERS, cluster)
+    assert list(checks["trusted_ca"].values()) == ["ca"] and xds.encode_any(xds.CLUSTERS, cluster)
 
 
 def test_a_key_server_without_a_trusted_ca_is_used_and_reported():

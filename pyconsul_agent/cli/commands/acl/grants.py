@@ -10,7 +10,7 @@ from pyconsul_agent.cli.commands.acl.shared import POLICY, ROLE, ACLObjectKind, 
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import language_of, read
+from pyconsul_agent.wire.go.documents import detect_language, read
 from pyconsul_agent.wire.go.gotypes import quote
 
 Grants = dict[str, list[Row]]
@@ -98,7 +98,9 @@ def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
     if path := context.text(file_flag):
         text, doubts = file_text(path), list[str]()
         with fail_on_error(path, DecodeError):
-            blocks = [block for key, block in _items(read(text, language_of(text, "hcl"), doubts)) if _is_block(key)]
+            blocks = [
+                block for key, block in _items(read(text, detect_language(text, "hcl"), doubts)) if _is_block(key)
+            ]
             found = [_template(name, each) for name, uses in _items(blocks) for each in _objects(uses)]
         if not found:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')

@@ -15,7 +15,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
-from pyconsul_agent.wire.go.documents import text_of
+from pyconsul_agent.wire.go.documents import decode_text
 from pyconsul_agent.wire.go.gotypes import quote
 
 Row = dict[str, Any]
@@ -115,7 +115,7 @@ def _text(data: bytes, failed: str) -> str:
     if len(data) > INPUT_BYTES_MAX:
         raise Failure(f"{failed}the input is more than {INPUT_BYTES_MAX} bytes")
     try:
-        return text_of(data)
+        return decode_text(data)
     except DecodeError as error:
         raise Failure(f"{failed}{error}") from None
 

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.acl_requests import (
 )
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire.go.gojson import Ordered, render
-from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
+from pyconsul_agent.wire.go.gojson_reader import decode, parse, type_mismatch_error
 
 TRANSLATE = "/v1/acl/rules/translate"
 QUESTIONS_MAX = 64
@@ -64,7 +64,7 @@ class ReadOnlyRoutes(ServerHandlers):
         try:
             body = parse(request.body)
             if body is not None and not isinstance(body, list):
-                raise mismatch(body, "", "[]structs.ACLAuthorizationRequest")
+                raise type_mismatch_error(body, "", "[]structs.ACLAuthorizationRequest")
             asked = [decode(ACLAuthorizationRequest, each) for each in body or ()]
         except ValueError as error:
             raise bad_request(f"Failed to decode request body: {error}") from None

@@ -33,7 +33,7 @@ from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, count_rows
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.read_shortcuts import KeptReply, split_at_token
+from pyconsul_agent.wire.read_shortcuts import CachedReply, split_at_token
 
 DoneCallback = Callable[[bytes | Head], None]
 """Receives the response, or the request if it must take the general path after all."""
@@ -108,7 +108,7 @@ class _Query:
         self.around_token: tuple[bytes, bytes] | None = None
         """The encoded RPC before and after its token. None if the token of `read` applies, whatever the headers."""
         self.answer: CachedResponse | None = None
-        self.reply: KeptReply | None = None
+        self.reply: CachedReply | None = None
         """The reply that `answer` shows, if it came from another agent."""
         self.local_reply: object = None
         """The reply that `answer` shows, without `last_contact`, if it came from this server."""
@@ -248,7 +248,7 @@ class ForwardedReads:
                 return
             last_contact = getattr(reply, "last_contact", 0)
             if query.key is not None and isinstance(outcome, bytes):
-                self._keep(query, answer, KeptReply(outcome, last_contact), None)
+                self._keep(query, answer, CachedReply(outcome, last_contact), None)
         self._pipeline.measure(query.pattern, answer.status, began)
         done(answer.with_date(self._date(), last_contact))
 
@@ -275,7 +275,7 @@ class ForwardedReads:
         if query.key is not None:
             self._queries.put(query.key, query, REQUEST_BYTES)
 
-    def _keep(self, query: _Query, answer: CachedResponse, reply: KeptReply | None, local_reply: object) -> None:
+    def _keep(self, query: _Query, answer: CachedResponse, reply: CachedReply | None, local_reply: object) -> None:
         if query.key is not None and answer.status in CACHED_STATUSES:
             query.answer, query.reply, query.local_reply = answer, reply, local_reply
             reply_bytes = ROW_BYTES * count_rows(local_reply) if reply is None else len(reply)

@@ -257,7 +257,7 @@ def json_response(
         if made is not None:
             return Response(status, b"", JSON, headers, made, finite=True)
     if size > LARGE_ROW_COUNT:
-        pieces = pieces or gojson.pieces(shown, pretty=pretty, each=each)
+        pieces = pieces or gojson.encode_chunks(shown, pretty=pretty, each=each)
         return Response(status, b"", JSON, headers, _in_turns(pieces), finite=True)
     if pieces is not None:
         return Response(status, b"".join(pieces), JSON, headers)

@@ -33,7 +33,7 @@ class RenderedLists:
         key = key, convert
         encoded = self._cache.get(key)
         if encoded is None and not self._cache.admits(key):
-            return gojson.pieces(rows, each=convert)
+            return gojson.encode_chunks(rows, each=convert)
         return self._pieces(key, encoded or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows)
 
     def _pieces(self, key: Hashable, encoded: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:

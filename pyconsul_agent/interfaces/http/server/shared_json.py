@@ -94,7 +94,7 @@ class SharedJSON:
         made = next((made for shown, made in views if shown == rows), None)
         if made is None:
             if size > LARGE_ROW_COUNT:
-                made = _Pieces(pieces or gojson.pieces(rows, pretty=pretty, each=each))
+                made = _Pieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=each))
             elif pieces is not None:
                 made = b"".join(pieces)
             else:
@@ -119,7 +119,9 @@ class SharedJSON:
             weight = weight_of(rows)
             if weight + sum(other.size for other in self._trees.values()) > TREE_ROWS_MAX:
                 return None
-            tree = self._trees[key] = _Tree(pieces or gojson.pieces(rows, pretty=pretty, each=each), rows, weight)
+            tree = self._trees[key] = _Tree(
+                pieces or gojson.encode_chunks(rows, pretty=pretty, each=each), rows, weight
+            )
         return self._stream(tree) if tree.rows == rows else None
 
     def clear(self) -> None:
