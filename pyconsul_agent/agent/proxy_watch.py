@@ -183,7 +183,7 @@ class ProxyWatch:
         leaf, gateway = self._leaf(name).value, read_gateway(name, self._entry, self._report)
         if gateway is None:
             return None
-        upstreams = self._upstreams(base, api_gateway.upstreams_of(gateway))
+        upstreams = self._upstreams(base, api_gateway.route_upstreams(gateway))
         return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, api_gateway=gateway)
 
     def _terminating(self, base: ProxySnapshot) -> ProxySnapshot | None:

@@ -230,7 +230,7 @@ class _Stream:
             self._delta.retry()
         if has_changed or is_review:
             self._rebuild(service, is_review=is_review)
-        for response in self._delta.take():
+        for response in self._delta.take_responses():
             await send(encode_message(response.encode()))
 
     def _receive(self, request: DeltaRequest) -> None:
@@ -270,7 +270,7 @@ class _Stream:
             built = ProxyResources(snapshot, self._reviews)
             self._report(built)
             resources = built.resources
-        self._delta.offer(resources, is_complete=snapshot.is_complete)
+        self._delta.set_resources(resources, is_complete=snapshot.is_complete)
         self._offered = resources, snapshot
 
     def _report(self, built: ProxyResources) -> None:

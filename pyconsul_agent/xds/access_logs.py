@@ -32,12 +32,12 @@ DEFAULT_FORMAT = {
 }
 
 
-def of_traffic(config: AccessLogsConfig) -> list[Document]:
+def traffic_logs(config: AccessLogsConfig) -> list[Document]:
     """Return the access logs for a filter or the admin interface. Raises ValueError."""
     return [_logger("Consul Listener Filter Log", config)] if config.enabled else []
 
 
-def of_listener(config: AccessLogsConfig) -> list[Document]:
+def listener_logs(config: AccessLogsConfig) -> list[Document]:
     """Return the access logs for connections that match no filter chain. Raises ValueError."""
     if not config.enabled or config.disable_listener_logs:
         return []

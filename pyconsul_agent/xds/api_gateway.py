@@ -48,7 +48,7 @@ class Port(Record):
         return self.protocol == "tcp" and len(self.routes) > 1
 
 
-def ports_of(gateway: APIGateway) -> list[Port]:
+def group_by_port(gateway: APIGateway) -> list[Port]:
     """Group the listeners by port. Routes come oldest first."""
     by_number: dict[int, list[APIGatewayListener]] = {}
     for listener in gateway.entry.listeners or ():
@@ -60,13 +60,13 @@ def ports_of(gateway: APIGateway) -> list[Port]:
     return ports
 
 
-def upstreams_of(gateway: APIGateway) -> list[Upstream]:
+def route_upstreams(gateway: APIGateway) -> list[Upstream]:
     """Return each service that a route targets, except on ports that a conflict has closed.
 
     Each service has a single cluster, so the lowest limit among its routes applies.
     """
     given: dict[str, list[UpstreamLimits]] = {}
-    for port in ports_of(gateway):
+    for port in group_by_port(gateway):
         if port.has_conflict:
             continue
         for service in (each for route in port.routes for each in route_services(route)):
@@ -203,7 +203,7 @@ def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Doc
     context = {
         "tls_params": tls.parameters(config),
         "alpn_protocols": tls.application_protocols(port.protocol),
-        **tls.presenting(snapshot, *names),
+        **tls.certificate_fields(snapshot, *names),
     }
     return elements.server_tls(context, is_mutual=False)
 

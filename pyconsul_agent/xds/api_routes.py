@@ -27,7 +27,7 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.wire import envoy_routes
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements, outbound
-from pyconsul_agent.xds.chained_routes import UNAVAILABLE, chained, header_fields
+from pyconsul_agent.xds.chained_routes import UNAVAILABLE, build_chained_routes, header_fields
 
 ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
 WEIGHT_SUM = 10_000
@@ -114,7 +114,7 @@ def _rows(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report)
         rows = [{"match": condition, **UNAVAILABLE}]
         if service.name in chains:
             try:
-                rows = chained(condition, _filters(rule, service), _http_rows(chains[service.name]))
+                rows = build_chained_routes(condition, _filters(rule, service), _http_rows(chains[service.name]))
             except ValueError as error:
                 report(f"service {service.name}: {error}")
         shares.append((max(service.weight, 1), rows))

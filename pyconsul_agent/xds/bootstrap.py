@@ -63,7 +63,7 @@ def parse_address(text: str) -> Document:
     return elements.address(host.strip("[]"), int(port))
 
 
-def document(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
+def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
     """Build the bootstrap document. `settings` is the proxy's `config`. Raises ValueError."""
     settings.refuse(BOOTSTRAP_TEMPLATE)
     clusters, listeners = _admin_paths(given, settings)

@@ -33,12 +33,14 @@ class _Path(Record):
     """Additional conditions on the `:path` header, needed because a match has only one path field."""
 
 
-def chained(match: Document, filters: ServiceRouteDestination, inner_rows: Sequence[Document]) -> list[Document]:
+def build_chained_routes(
+    match: Document, filters: ServiceRouteDestination, inner_rows: Sequence[Document]
+) -> list[Document]:
     """Return the routes for requests that have this match. Raises ValueError if the router cannot be translated.
 
     The gateway's timeouts and retries replace those of the router. Its header changes come before the router's.
     """
-    handling = {name: value for name, value in outbound.handling(filters).items() if value is not None}
+    handling = {name: value for name, value in outbound.route_action_fields(filters).items() if value is not None}
     rows = []
     for inner in inner_rows:
         headers = _header_conditions(inner["match"].get("headers", ()), filters.request_headers)
@@ -159,7 +161,7 @@ def _below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite: str
 def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _Path | None:
     if seen == prefix:
         return _Path({"safe_regex": {"regex": regex}}, {}, [_path_header({"prefix": prefix})])
-    literal, rest = elements.literal_start(regex)
+    literal, rest = elements.split_literal_prefix(regex)
     if literal.startswith(seen):
         translated = re.escape(prefix + literal[len(seen) :]) + rest
         return _Path({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))

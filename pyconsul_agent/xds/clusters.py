@@ -11,7 +11,7 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, Disco
 from pyconsul_agent.structs.health import CheckServiceNode, best_address
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, Document
-from pyconsul_agent.xds import ejection, elements, peers, tls
+from pyconsul_agent.xds import elements, outlier_detection, peers, tls
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 
@@ -45,15 +45,15 @@ def is_default(chain: CompiledDiscoveryChain) -> bool:
     return target.service == chain.service_name or chain.service_name == f"{PREPARED_QUERY}_{target.id}"
 
 
-def renamed(chain: CompiledDiscoveryChain, name: str) -> CompiledDiscoveryChain:
+def with_cluster_name(chain: CompiledDiscoveryChain, name: str) -> CompiledDiscoveryChain:
     """Return a copy of a default chain whose cluster has this name."""
     targets = {key: replace(each, name=name) for key, each in (chain.targets or {}).items()}
     return replace(chain, targets=targets, customization_hash="")
 
 
-def by_eds(settings: Settings) -> Document:
+def eds_fields(settings: Settings) -> Document:
     """Return the fields of a cluster whose endpoints are sent as a separate resource (EDS)."""
-    return {"type": "EDS", "eds_cluster_config": {"eds_config": elements.by_ads(settings)}}
+    return {"type": "EDS", "eds_cluster_config": {"eds_config": elements.ads_config_source(settings)}}
 
 
 def _targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[DiscoveryTarget]:
@@ -74,7 +74,7 @@ def gateway_datacenter(target: DiscoveryTarget, here: str) -> str:
     return target.datacenter if mode == "remote" and not target.peer else ""
 
 
-def of_resolver(
+def resolver_resources(
     snapshot: ProxySnapshot,
     resolved: ResolvedUpstream,
     node: DiscoveryGraphNode,
@@ -130,12 +130,12 @@ def _socket(snapshot: ProxySnapshot, resolved: ResolvedUpstream, targets: Sequen
     first = targets[0]
     if not first.peer:
         uris = [Identity(snapshot.roots.trust_domain, each.datacenter, each.service).uri for each in targets]
-        return tls.outbound(snapshot, uris, first.sni)
+        return tls.outbound_socket(snapshot, uris, first.sni)
     trust = resolved.trusts.get(first.peer.lower())
     meta = peers.imported_meta(resolved.instances.get(first.id, ()), trust)
     if meta is None or not meta.sni or not meta.spiffe_id:
-        return tls.outbound(snapshot, [NOBODY], "")
-    return tls.outbound(snapshot, meta.spiffe_id, meta.sni[0], trust)
+        return tls.outbound_socket(snapshot, [NOBODY], "")
+    return tls.outbound_socket(snapshot, meta.spiffe_id, meta.sni[0], trust)
 
 
 def _outlier_detection(
@@ -144,10 +144,10 @@ def _outlier_detection(
     """Return the outlier detection of a target's cluster. `endpoints` has all targets' endpoints, in failover order."""
     passive = Settings(resolved.upstream.config).block("passive_health_check")
     if not _is_behind_gateways(target, here):
-        return ejection.of_instances(passive)
+        return outlier_detection.for_instances(passive)
     order = list(endpoints)
     can_fail_over = any(_is_any_healthy(endpoints[key]) for key in order[order.index(target.id) + 1 :])
-    return ejection.of_gateways(passive, endpoints[target.id], can_fail_over=can_fail_over)
+    return outlier_detection.for_gateways(passive, endpoints[target.id], can_fail_over=can_fail_over)
 
 
 def _is_behind_gateways(target: DiscoveryTarget, here: str) -> bool:
@@ -164,16 +164,16 @@ def _cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: Discover
         "max_requests": limits.number("max_concurrent_requests"),
     }
     return {
-        **by_eds(Settings(snapshot.service.proxy.config)),
+        **eds_fields(Settings(snapshot.service.proxy.config)),
         "connect_timeout": node.resolver.connect_timeout or elements.CONNECT_TIMEOUT_NS,
         "common_lb_config": NO_PANIC,
         "circuit_breakers": {"thresholds": [thresholds]},
         **elements.protocol_options(resolved.chain.protocol),
-        **balancing(node.load_balancer or LoadBalancer()),
+        **load_balancing_fields(node.load_balancer or LoadBalancer()),
     }
 
 
-def balancing(balancer: LoadBalancer) -> Document:
+def load_balancing_fields(balancer: LoadBalancer) -> Document:
     """Return the cluster fields that configure load balancing."""
     found: Document = {"lb_policy": POLICIES.get(balancer.policy)}
     if (ring := balancer.ring_hash_config) is not None:
@@ -194,7 +194,7 @@ def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
         return target.id in resolved.instances and has_gateways
 
     def is_served(own: DiscoveryTarget, *others: DiscoveryTarget) -> bool:
-        rows = _of(resolved, own, here, lambda _: None)  # `of_resolver` reports what is left out
+        rows = _of(resolved, own, here, lambda _: None)  # `resolver_resources` reports what is left out
         return _is_any_healthy(rows) or all(map(is_known, (own, *others)))
 
     chain = resolved.chain

@@ -52,7 +52,10 @@ class _Subscription(MutableRecord):
 
 
 class Delta:
-    """The delta xDS state of one stream. Call `receive` and `offer`, then send the responses that `take` returns."""
+    """The delta xDS state of one stream.
+
+    Call `receive` and `set_resources`, then send the responses that `take_responses` returns.
+    """
 
     def __init__(self) -> None:
         self._subscriptions: dict[str, _Subscription] = {}
@@ -60,7 +63,7 @@ class Delta:
         self._is_complete = False
         self._nonce = 0
 
-    def offer(self, resources: Resources, *, is_complete: bool) -> None:
+    def set_resources(self, resources: Resources, *, is_complete: bool) -> None:
         """Set the resources that Envoy should have. Nothing is removed while some are still being looked up."""
         self._wanted, self._is_complete = resources, is_complete
         for kind, subscription in self._subscriptions.items():
@@ -121,7 +124,7 @@ class Delta:
             if sum(map(len, subscription.names)) > NAME_CHARACTERS_MAX:
                 raise DecodeError("too many subscribed resources")
 
-    def take(self) -> list[DeltaResponse]:
+    def take_responses(self) -> list[DeltaResponse]:
         """Return the responses that are ready to send, in order."""
         due = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
         if self._is_idle(CLUSTERS, ENDPOINTS, SECRETS):

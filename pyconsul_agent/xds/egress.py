@@ -43,11 +43,11 @@ def cluster(snapshot: ProxySnapshot, egress: Egress, name: str) -> Document:
     identity = Identity(snapshot.roots.trust_domain, snapshot.datacenter, egress.name)
     return {
         "name": name,
-        **clusters.by_eds(Settings(snapshot.service.proxy.config)),
+        **clusters.eds_fields(Settings(snapshot.service.proxy.config)),
         "connect_timeout": elements.CONNECT_TIMEOUT_NS,
         "common_lb_config": clusters.NO_PANIC,
         "outlier_detection": {},
-        "transport_socket": tls.outbound(snapshot, [identity.uri], name),
+        "transport_socket": tls.outbound_socket(snapshot, [identity.uri], name),
         **elements.protocol_options(egress.protocol),
     }
 

@@ -21,7 +21,7 @@ _PERCENT = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::\d+)?%)?
 """Matches a `%` in a header value: doubled, starting a variable such as `%REQ(x-id):8%`, or on its own."""
 
 
-def by_ads(settings: Settings) -> Document:
+def ads_config_source(settings: Settings) -> Document:
     """Return the ADS config source for a proxy's endpoints and routes."""
     return {**BY_ADS, "initial_fetch_timeout": settings.ms_as_ns("xds_fetch_timeout_ms")}
 
@@ -64,7 +64,7 @@ def string_matcher(*, exact: str = "", prefix: str = "", suffix: str = "", regex
     return {"safe_regex": {"regex": regex}} if regex else None
 
 
-def literal_start(regex: str) -> tuple[str, str]:
+def split_literal_prefix(regex: str) -> tuple[str, str]:
     """Split a regular expression into its literal prefix and the remainder."""
     regex = regex.removeprefix("^")
     depth = 0

@@ -18,7 +18,7 @@ from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
 LOCAL_APP, PUBLIC = "local_app", "public_listener"
 PUBLIC_ROUTES = "inbound/public_listener"
 HTTP_RBAC, TCP_RBAC = "envoy.filters.http.rbac", "envoy.filters.network.rbac"
-GUARDS = (HTTP_RBAC, TCP_RBAC, jwt.FILTER)
+INTENTION_FILTER_NAMES = (HTTP_RBAC, TCP_RBAC, jwt.FILTER)
 CLIENT_CERTIFICATE = {
     "forward_client_cert_details": "APPEND_FORWARD",
     "set_current_client_cert_details": dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
@@ -34,18 +34,18 @@ def filter_chain(
     """
     service = snapshot.service
     if destination.protocol in HTTP:
-        config = {**listeners.routes_by_ads(service, routes), **normalization(snapshot)}
+        config = {**listeners.routes_by_ads(service, routes), **normalization_fields(snapshot)}
         if destination.peers is not None or _shows_client(snapshot, destination):
             config |= CLIENT_CERTIFICATE
-        tokens = jwt.discovered_filter(destination.name, elements.by_ads(Settings(service.proxy.config)))
+        tokens = jwt.discovered_filter(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
         nobody = _http_guard(rbac.rules((), default_allow=False, is_http=True))
         filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, nobody])]
     else:
         filters = [_tcp_guard(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
-    return {"filters": filters, "transport_socket": tls.inbound(snapshot, destination)}
+    return {"filters": filters, "transport_socket": tls.inbound_socket(snapshot, destination)}
 
 
-def normalization(snapshot: ProxySnapshot) -> Document:
+def normalization_fields(snapshot: ProxySnapshot) -> Document:
     """Return the fields of an HTTP filter that normalize requests, as the `mesh` entry sets them."""
     given = (snapshot.mesh.http or MeshHTTPConfig()).normalization
     if problem := given.problem():
@@ -79,14 +79,14 @@ def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str,
     return elements.route_table(name, [route])
 
 
-def guards(listener: Document) -> list[Document]:
+def intention_filters(listener: Document) -> list[Document]:
     """Return a listener's filters that enforce intentions, each with its chain's match criteria."""
     found = []
     for chain in (*listener.get("filter_chains", ()), listener.get("default_filter_chain") or {}):
         outer = chain.get("filters", ())
         inner = (each for one in outer for each in one.get("typed_config", {}).get("http_filters", ()))
         match = chain.get("filter_chain_match")
-        found += [{**each, "match": match} for each in (*outer, *inner) if each.get("name") in GUARDS]
+        found += [{**each, "match": match} for each in (*outer, *inner) if each.get("name") in INTENTION_FILTER_NAMES]
     return found
 
 
@@ -159,14 +159,14 @@ def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) 
 
     Intentions are enforced per request if the chain ends in an HTTP filter.
     """
-    chain["transport_socket"] = tls.inbound(snapshot, destination)
+    chain["transport_socket"] = tls.inbound_socket(snapshot, destination)
     filters = chain.setdefault("filters", [])
     last = filters[-1].get("typed_config", {}) if filters else {}
     if destination.protocol not in HTTP or last.get("@type") != TYPE_PREFIX + elements.HTTP_PROXY:
         filters.insert(0, _tcp_guard(destination))
         return
     checks = [*_jwt_filters(destination), _http_guard(_rules(destination, is_http=True))]
-    settings = normalization(snapshot)
+    settings = normalization_fields(snapshot)
     if options := settings.pop("common_http_protocol_options", None):
         last["common_http_protocol_options"] = last.get("common_http_protocol_options", {}) | options
     last |= {**settings, "http_filters": [*checks, *last.get("http_filters", ())]}
@@ -188,7 +188,7 @@ def public_routes(snapshot: ProxySnapshot, destination: Destination, cluster: st
     return guarded_routes(snapshot, destination, PUBLIC_ROUTES, action)
 
 
-def exposed(snapshot: ProxySnapshot, path: ExposePath) -> tuple[Document, Document]:
+def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[Document, Document]:
     """Build the cluster and listener that expose a path without TLS. A check's path admits only the agent's host."""
     if not (path.listener_port and path.local_path_port):
         raise ValueError("listener_port and local_path_port must be set")
@@ -213,7 +213,7 @@ def exposed(snapshot: ProxySnapshot, path: ExposePath) -> tuple[Document, Docume
 def _bound(service: NodeService, port: int) -> Document:
     if not port:
         raise ValueError("the proxy has no port")
-    host = Settings(service.proxy.config).text("bind_address") or service.address or listeners.EVERYWHERE
+    host = Settings(service.proxy.config).text("bind_address") or service.address or listeners.ANY_ADDRESS
     return elements.address(host, port)
 
 

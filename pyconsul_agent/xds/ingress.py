@@ -22,7 +22,13 @@ from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 
 SDS_TIMEOUT_NS = 5_000_000_000
 LIMITS = ("max_connections", "max_pending_requests", "max_concurrent_requests")
-PASSIVE = ("interval", "max_failures", "enforcing_consecutive_5xx", "max_ejection_percent", "base_ejection_time")
+PASSIVE_CHECK_FIELDS = (
+    "interval",
+    "max_failures",
+    "enforcing_consecutive_5xx",
+    "max_ejection_percent",
+    "base_ejection_time",
+)
 
 
 def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstream | None:
@@ -34,7 +40,9 @@ def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstr
     checks = [each.passive_health_check for each in sources if each.passive_health_check]
     config: dict[str, Any] = {
         "limits": {key: getattr(each, key) for each in sources for key in LIMITS if getattr(each, key)},
-        "passive_health_check": {key: getattr(each, key) for each in checks for key in PASSIVE if getattr(each, key)},
+        "passive_health_check": {
+            key: getattr(each, key) for each in checks for key in PASSIVE_CHECK_FIELDS if getattr(each, key)
+        },
     }
     name = link.service.name
     return Upstream(destination_name=name, local_bind_port=link.port, ingress_hosts=service.hosts, config=config)
@@ -154,7 +162,7 @@ def _listener_tls(
     elif cluster or resource:
         raise ValueError("SDS needs both ClusterName and CertResource")
     elif any(config.enabled for config in configs):
-        context = tls.presenting(snapshot, tls.OWN_LEAF)
+        context = tls.certificate_fields(snapshot, tls.OWN_LEAF)
     else:
         return None
     context |= {"tls_params": tls.parameters(*configs), "alpn_protocols": tls.application_protocols(given.protocol)}

@@ -13,10 +13,10 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, Disco
 from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission, needs_jwt
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import re2_syntax_error
-from pyconsul_agent.xds.elements import literal_start
+from pyconsul_agent.xds.elements import split_literal_prefix
 
 
-def confined(permissions: Iterable[IntentionPermission]) -> Iterator[IntentionPermission]:
+def sanitize_permissions(permissions: Iterable[IntentionPermission]) -> Iterator[IntentionPermission]:
     """Yield the permissions in a form that Envoy accepts, and that never allows more than the author intended.
 
     An invalid permission allows nothing. If it restricts access, it denies every request that it might have matched.
@@ -29,7 +29,7 @@ def confined(permissions: Iterable[IntentionPermission]) -> Iterator[IntentionPe
 
 
 def intention_problems(intentions: Iterable[Intention]) -> Iterator[str]:
-    """Yield a message for each permission that `confined` changes."""
+    """Yield a message for each permission that `sanitize_permissions` changes."""
     for intention in intentions:
         for place, permission in enumerate(intention.permissions or ()):
             if permission.http is not None and (problem := _problem(permission.http)):
@@ -64,6 +64,6 @@ def _widened(http: IntentionHTTPPermission) -> IntentionHTTPPermission:
     headers = tuple(header for header in http.header or () if not (header.regex and re2_syntax_error(header.regex)))
     if http.path_regex and re2_syntax_error(http.path_regex):
         # With unbalanced parentheses, any `|` may begin an alternative that has another prefix.
-        prefix = "" if "|" in http.path_regex else literal_start(http.path_regex)[0]
+        prefix = "" if "|" in http.path_regex else split_literal_prefix(http.path_regex)[0]
         http = replace(http, path_regex="", path_prefix=prefix)
     return replace(http, header=headers)

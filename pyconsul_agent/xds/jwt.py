@@ -102,7 +102,7 @@ def http_filter(name: str, usable: Verifiers) -> Document:
 # --- RBAC -----------------------------------------------------------------------------------------------------
 
 
-def satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
+def has_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
     """Return the RBAC permission that matches a token of any required provider. None if no token can match."""
     options = [_token(each, usable, in_lists=False) for each in required.providers or () if _can_check(each, usable)]
     if required.unknown or not options:
@@ -110,7 +110,7 @@ def satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document 
     return {"or_rules": {"rules": options}}
 
 
-def not_satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
+def lacks_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
     """Return the RBAC permission that matches requests without a required token, or None if that is undecidable."""
     providers = required.providers or ()
     if required.unknown or not all(_can_check(each, usable) for each in providers):

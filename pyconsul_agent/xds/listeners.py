@@ -12,7 +12,7 @@ from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import access_logs, elements
 from pyconsul_agent.xds.settings import HTTP2, Settings
 
-EVERYWHERE = "0.0.0.0"  # noqa: S104
+ANY_ADDRESS = "0.0.0.0"  # noqa: S104
 TRACING = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager.Tracing"
 TLS_INSPECTOR = elements.extension(
     "envoy.filters.listener.tls_inspector", "envoy.extensions.filters.listener.tls_inspector.v3.TlsInspector", {}
@@ -41,14 +41,14 @@ def listener(
         "traffic_direction": direction,
         "filter_chains": chains,
         "listener_filters": [TLS_INSPECTOR] if by_name else [],
-        "access_log": access_logs.of_listener(service.proxy.access_logs),
+        "access_log": access_logs.listener_logs(service.proxy.access_logs),
         "connection_balance_config": {"exact_balance": {}} if balance == "exact_balance" else None,
     }
 
 
 def tcp_filter(service: NodeService, stat_prefix: str, cluster: str) -> Document:
     """Build the network filter that forwards TCP connections."""
-    logs = access_logs.of_traffic(service.proxy.access_logs)
+    logs = access_logs.traffic_logs(service.proxy.access_logs)
     return elements.extension(
         "envoy.filters.network.tcp_proxy",
         "envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy",
@@ -63,7 +63,7 @@ def http_filter(
     config = {
         "upgrade_configs": [{"upgrade_type": "websocket"}],
         "http2_protocol_options": {} if protocol in HTTP2 else None,
-        "access_log": access_logs.of_traffic(service.proxy.access_logs),
+        "access_log": access_logs.traffic_logs(service.proxy.access_logs),
         **more,
     }
     if (tracing := Settings(service.proxy.config).message("envoy_listener_tracing_json", TRACING)) is not None:
@@ -73,7 +73,9 @@ def http_filter(
 
 def routes_by_ads(service: NodeService, name: str) -> Document:
     """Return the HTTP filter field that requests a route table over ADS."""
-    return {"rds": {"route_config_name": name, "config_source": elements.by_ads(Settings(service.proxy.config))}}
+    return {
+        "rds": {"route_config_name": name, "config_source": elements.ads_config_source(Settings(service.proxy.config))}
+    }
 
 
 def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
@@ -82,7 +84,7 @@ def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
     earlier = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): item for key, item in config.items()}
     settings, named = Settings({**earlier, **config}), []
     if not settings.flag("envoy_gateway_no_default_bind"):
-        named.append(("default", service.address or EVERYWHERE, service.port))
+        named.append(("default", service.address or ANY_ADDRESS, service.port))
     if settings.flag("envoy_gateway_bind_tagged_addresses"):
         named += [(name, each.address, each.port) for name, each in (service.tagged_addresses or {}).items()]
     for name, each in settings.blocks("envoy_gateway_bind_addresses").items():

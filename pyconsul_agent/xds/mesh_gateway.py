@@ -116,7 +116,7 @@ class MeshGateway:
                 only_passing = rule is not None and rule.only_passing
                 rows = clusters.lb_endpoints(service.instances[chosen], self._report, only_passing=only_passing)
                 more: Document = {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
-                more |= clusters.balancing(_for_connections(resolver.load_balancer))
+                more |= clusters.load_balancing_fields(_for_connections(resolver.load_balancer))
                 yield from self._cluster(name, list(rows), is_remote=False, more=more)
 
     def _cluster(self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None) -> list[Part]:
@@ -126,7 +126,7 @@ class MeshGateway:
             "outlier_detection": {},
             "common_lb_config": clusters.NO_PANIC,
             "upstream_connection_options": terminating.keepalive(self._settings) if is_remote else None,
-            **clusters.by_eds(self._settings),
+            **clusters.eds_fields(self._settings),
             **(more or {}),
         }
         return clusters.with_endpoints(cluster, {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]})
@@ -148,8 +148,10 @@ class MeshGateway:
         is_http, parts = chain.protocol in HTTP, []
         for node in (chain.nodes or {}).values():
             if node.resolver is not None:
-                parts += clusters.of_resolver(snapshot, exported.resolved, node, self._report, has_tls=is_http)
-        stat_prefix = stat_names.of_service(snapshot, chain.service_name, chain.datacenter, "mesh_gateway_local_peered")
+                parts += clusters.resolver_resources(snapshot, exported.resolved, node, self._report, has_tls=is_http)
+        stat_prefix = stat_names.service_prefix(
+            snapshot, chain.service_name, chain.datacenter, "mesh_gateway_local_peered"
+        )
         if is_http:
             parts.append((ROUTES, outbound.routes(Upstream(destination_name=chain.service_name), chain)))
             config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}

@@ -80,7 +80,7 @@ def network_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledD
         return tcp_filter(snapshot, upstream, chain)
     source = listeners.routes_by_ads(snapshot.service, upstream_id(upstream))
     return listeners.http_filter(
-        snapshot.service, stat_names.of_upstream(snapshot, upstream, chain), chain.protocol, source
+        snapshot.service, stat_names.upstream_prefix(snapshot, upstream, chain), chain.protocol, source
     )
 
 
@@ -89,7 +89,7 @@ def tcp_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDisco
     start = (chain.nodes or {})[chain.start_node]
     if start.resolver is None:
         raise ValueError(f"service {chain.service_name} has a router or splitter, which requires HTTP")
-    stat_prefix = stat_names.of_upstream(snapshot, upstream, chain)
+    stat_prefix = stat_names.upstream_prefix(snapshot, upstream, chain)
     return listeners.tcp_filter(snapshot.service, stat_prefix, cluster_name(chain, start))
 
 
@@ -109,7 +109,7 @@ def route_rows(chain: CompiledDiscoveryChain) -> list[Document]:
         to = rule.destination or ServiceRouteDestination()
         if node.resolver is not None and not to.request_timeout:
             to = replace(to, request_timeout=node.resolver.request_timeout)
-        action = _forwarding(chain, node) | handling(to)
+        action = _forwarding(chain, node) | route_action_fields(to)
         rows.append({"match": _match(match), "route": action, **elements.header_changes(to)})
     return rows
 
@@ -160,7 +160,7 @@ def _hash_source(policy: HashPolicy) -> Document | None:
     return {policy.field: sources[policy.field]} if policy.field in sources else None
 
 
-def handling(destination: ServiceRouteDestination) -> Document:
+def route_action_fields(destination: ServiceRouteDestination) -> Document:
     """Return the fields of a route's action for its rewrite, timeouts and retries."""
     codes = list(destination.retry_on_status_codes or ())
     causes = [*(destination.retry_on or ()), *(["connect-failure"] if destination.retry_on_connect_failure else [])]

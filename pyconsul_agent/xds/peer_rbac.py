@@ -36,7 +36,9 @@ IS_SERVICE: Document = {"authenticated": {"principal_name": {"contains": "/ns/de
 def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) -> Document:
     """Return the rules for all callers. An intention without `Peer` applies only to local ones."""
 
-    def policies(intentions: Sequence[Intention], principal_of: rbac.PrincipalOf = rbac.certified) -> Document:
+    def policies(
+        intentions: Sequence[Intention], principal_of: rbac.PrincipalOf = rbac.certificate_principal
+    ) -> Document:
         built = rbac.rules(
             intentions,
             default_allow=destination.default_allow,

@@ -14,7 +14,7 @@ from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import jwt
 from pyconsul_agent.xds.elements import header_matchers, string_matcher
-from pyconsul_agent.xds.invalid_rules import confined
+from pyconsul_agent.xds.invalid_rules import sanitize_permissions
 
 ANY: Document = {"any": True}
 AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for text in ("//", "%2f", "%5c")]
@@ -29,7 +29,7 @@ def uri_suffix(service: str) -> str:
     return Identity("", "", service).uri.partition("/dc/")[2]
 
 
-def certified(service: str) -> Document:
+def certificate_principal(service: str) -> Document:
     """Match a service by its certificate.
 
     This avoids a regular expression, which Envoy would reject as too large for a long service name.
@@ -43,7 +43,7 @@ def rules(
     default_allow: bool,
     is_http: bool,
     verifiers: jwt.Verifiers | None = None,
-    principal_of: PrincipalOf = certified,
+    principal_of: PrincipalOf = certificate_principal,
 ) -> Document:
     """Build the rules for the services of one cluster. `peer_rbac` limits them to callers from that cluster.
 
@@ -94,12 +94,12 @@ def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifier
     The intention's JWT requirement applies to all of them.
     """
     if intention.permissions:
-        permitted = _permitted(list(confined(intention.permissions)), default_allow, verifiers)
+        permitted = _permitted(list(sanitize_permissions(intention.permissions)), default_allow, verifiers)
     else:
         permitted = [ANY] if intention.action == "allow" else []
     if intention.jwt is None or not needs_jwt(intention):
         return permitted
-    token = jwt.satisfied(intention.jwt, verifiers)
+    token = jwt.has_token_permission(intention.jwt, verifiers)
     if token is None or not permitted:
         return []
     return [{"and_rules": {"rules": [token, {"or_rules": {"rules": permitted}}]}}]
@@ -131,8 +131,8 @@ def _allowing_token(permission: IntentionPermission, default_allow: bool, verifi
     if permission.jwt is None or not needs_jwt(permission):
         return None
     if permission.action == "allow":
-        return jwt.satisfied(permission.jwt, verifiers)
-    return jwt.not_satisfied(permission.jwt, verifiers) if default_allow else None
+        return jwt.has_token_permission(permission.jwt, verifiers)
+    return jwt.lacks_token_permission(permission.jwt, verifiers) if default_allow else None
 
 
 def _conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:

@@ -106,7 +106,7 @@ class ProxyResources:
                 self._admit_plain(destination, local["name"])
         for path in (*(proxy.expose.paths or ()), *snapshot.exposed_checks):
             with self._part(f"exposed path {path.path}"):
-                cluster, listener = inbound.exposed(snapshot, path)
+                cluster, listener = inbound.exposed_path_resources(snapshot, path)
                 self._add(CLUSTERS, cluster)
                 self._add(LISTENERS, listener)
         # Do this first, so that an explicit upstream's settings win for a shared cluster.
@@ -157,7 +157,7 @@ class ProxyResources:
             self.problems.append(f"upstream {outbound.upstream_id(upstream)}: {text}")
             cluster = listener = None
         if cluster is not None:
-            resolved = replace(resolved, chain=clusters.renamed(resolved.chain, cluster["name"]))
+            resolved = replace(resolved, chain=clusters.with_cluster_name(resolved.chain, cluster["name"]))
         if listener is None and not upstream.centrally_configured:
             listener = outbound.listener(self._snapshot, upstream, resolved.chain)
         self._add_clusters(resolved, cluster)
@@ -173,7 +173,7 @@ class ProxyResources:
         self.problems += invalid_rules.router_problems(resolved.chain)
         for node in (resolved.chain.nodes or {}).values():
             if node.resolver is not None:
-                for kind, document in clusters.of_resolver(self._snapshot, resolved, node, self.problems.append):
+                for kind, document in clusters.resolver_resources(self._snapshot, resolved, node, self.problems.append):
                     is_replaced = custom is not None and kind == CLUSTERS
                     self._add(
                         kind,
@@ -221,7 +221,7 @@ class ProxyResources:
                 self._add_clusters(resolved)
             if not any(resolved.instances.values()):
                 self.absent.add(resolved.upstream.destination_name)
-        for port in api_gateway.ports_of(snapshot.api_gateway):
+        for port in api_gateway.group_by_port(snapshot.api_gateway):
             with self._part(f"listener on port {port.number}"):
                 if port.protocol in HTTP:
                     self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
@@ -237,7 +237,7 @@ class ProxyResources:
             assert destination.external is not None
             if not destination.external.instances[""] and not destination.external.configured.addresses:
                 self.absent.add(destination.name)
-            for way in terminating.exits(snapshot, destination, self.problems.append):
+            for way in terminating.gateway_targets(snapshot, destination, self.problems.append):
                 with self._part(f"service {destination.name}"):
                     self._add_external(destination, way)
                     chains.append(terminating.filter_chain(snapshot, destination, way))
@@ -247,7 +247,7 @@ class ProxyResources:
                 fallback = _resource(LISTENERS, terminating.listener(snapshot, place, closed))
                 self._add(LISTENERS, terminating.listener(snapshot, place, chains), fallback)
 
-    def _add_external(self, destination: Destination, way: terminating.Exit) -> None:
+    def _add_external(self, destination: Destination, way: terminating.GatewayTarget) -> None:
         cluster, endpoints = terminating.cluster_and_endpoints(self._snapshot, destination, way, self.problems.append)
         self._add(CLUSTERS, cluster)
         if endpoints is not None:
@@ -283,7 +283,7 @@ def _closed(destination: Destination) -> Destination:
 
 def _resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
     body = encode_any(kind, document)
-    guards = inbound.guards(document) + transparent.plain_chains(document) if kind == LISTENERS else []
+    guards = inbound.intention_filters(document) + transparent.plain_chains(document) if kind == LISTENERS else []
     rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""
     reads_files = kind == SECRETS and "filename" in document.get("tls_certificate", {}).get("certificate_chain", {})
     return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules, is_sent_alone=reads_files)

@@ -8,17 +8,17 @@ from pyconsul_agent.xds.clusters import PREPARED_QUERY
 from pyconsul_agent.xds.snapshot import ProxySnapshot
 
 
-def of_service(snapshot: ProxySnapshot, service: str, datacenter: str, kind: str = "upstream") -> str:
+def service_prefix(snapshot: ProxySnapshot, service: str, datacenter: str, kind: str = "upstream") -> str:
     """Return the prefix of the filter that forwards to a service."""
     partition = "default." if snapshot.metrics_of_1_16 else ""
     return f"{kind}.{service}.default.{partition}{datacenter}"
 
 
-def of_upstream(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> str:
+def upstream_prefix(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> str:
     """Return the prefix of an upstream's filter."""
     if snapshot.metrics_of_1_16 and upstream.destination_peer:
         return f"upstream_peered.{upstream.destination_name}.default.{upstream.destination_peer}"
     if snapshot.metrics_of_1_16 and upstream.destination_type == PREPARED_QUERY:
         datacenter = f"?dc={upstream.datacenter}" if upstream.datacenter else ""
         return f"upstream.{chain.service_name}{datacenter}"
-    return of_service(snapshot, chain.service_name, chain.datacenter)
+    return service_prefix(snapshot, chain.service_name, chain.datacenter)

@@ -16,7 +16,7 @@ from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import Destination, ExternalService, ProxySnapshot
 
 
-class Exit(Record):
+class GatewayTarget(Record):
     """A terminating gateway's target: a `subset` of a service's instances, or one `address` of its `Destination`."""
 
     name: str
@@ -24,14 +24,16 @@ class Exit(Record):
     address: str = ""
 
 
-def exits(snapshot: ProxySnapshot, destination: Destination, report: Callable[[str], None]) -> list[Exit]:
+def gateway_targets(
+    snapshot: ProxySnapshot, destination: Destination, report: Callable[[str], None]
+) -> list[GatewayTarget]:
     """Return the targets of a linked service, each named by the SNI that selects it."""
     external = destination.external
     assert external is not None
     addresses = egress.addresses(snapshot, destination.name, external.configured, report)
-    found = [Exit(name, address=address) for name, address in addresses.items()]
+    found = [GatewayTarget(name, address=address) for name, address in addresses.items()]
     if external.instances[""] or not addresses:
-        found += [Exit(server_name(snapshot, destination, subset), subset) for subset in external.instances]
+        found += [GatewayTarget(server_name(snapshot, destination, subset), subset) for subset in external.instances]
     return found
 
 
@@ -41,10 +43,10 @@ def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) 
     return f"{subset}.{name}" if subset else name
 
 
-def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
+def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget) -> Document:
     """Build the filter chain that presents the service's own leaf certificate and enforces its intentions."""
     name = way.name
-    stat_prefix = stat_names.of_service(snapshot, destination.name, snapshot.datacenter)
+    stat_prefix = stat_names.service_prefix(snapshot, destination.name, snapshot.datacenter)
     chain = inbound.filter_chain(snapshot, destination, stat_prefix, cluster=name, routes=name)
     return {**chain, "filter_chain_match": {"server_names": [name]}}
 
@@ -57,7 +59,7 @@ def listener(snapshot: ProxySnapshot, place: tuple[str, str, int], chains: list[
     return listeners.listener(snapshot.service, name, elements.address(host, port), "INBOUND", [*chains, {}])
 
 
-def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
+def routes(snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget) -> Document:
     """Build the routes of an HTTP service. For an instance with a host name, `Host` is rewritten to that name."""
     assert destination.external is not None
     name, resolver = way.name, destination.external.resolver
@@ -71,7 +73,7 @@ def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Docu
 
 
 def cluster_and_endpoints(
-    snapshot: ProxySnapshot, destination: Destination, way: Exit, report: Callable[[str], None]
+    snapshot: ProxySnapshot, destination: Destination, way: GatewayTarget, report: Callable[[str], None]
 ) -> tuple[Document, Document | None]:
     """Build a cluster and its endpoints. Host names go inline, since Envoy resolves them only there."""
     external, settings = destination.external, Settings(snapshot.service.proxy.config)
@@ -89,7 +91,7 @@ def cluster_and_endpoints(
         "transport_socket": _tls(external.link),
         "upstream_connection_options": keepalive(settings),
         **elements.protocol_options(destination.protocol),
-        **clusters.balancing(resolver.load_balancer or LoadBalancer()),
+        **clusters.load_balancing_fields(resolver.load_balancer or LoadBalancer()),
     }
     if way.address:
         at = elements.address(way.address, external.configured.port, by_name=True)
@@ -100,7 +102,7 @@ def cluster_and_endpoints(
     rows = _endpoints(external, way.subset, report)
     if all(elements.is_ip(_host(row)) for row in rows):
         assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
-        return {**cluster, **clusters.by_eds(settings)}, assignment
+        return {**cluster, **clusters.eds_fields(settings)}, assignment
     return {**cluster, **_by_dns(name, rows, settings, report)}, None
 
 

@@ -65,12 +65,12 @@ def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
         yield _trust_domains_secret([trust])
 
 
-def presenting(snapshot: ProxySnapshot, *names: str) -> Document:
+def certificate_fields(snapshot: ProxySnapshot, *names: str) -> Document:
     """Return the field of a TLS context that presents the certificates in these secrets."""
     return {"tls_certificate_sds_secret_configs": [_reference(snapshot, name) for name in names]}
 
 
-def inbound(snapshot: ProxySnapshot, destination: Destination) -> Document:
+def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Document:
     """Return the transport socket that accepts services from the local trust domain and from cluster peers.
 
     Over TCP, a peer's services present their own certificates. Over HTTP, they connect through the local mesh gateway,
@@ -92,7 +92,7 @@ def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Docum
     return _server(snapshot, OWN_LEAF, _by_trust_domain(snapshot, [trust]), protocol)
 
 
-def outbound(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
+def outbound_socket(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
     """Return a transport socket that connects only to the given identities, which are local or belong to `trust`."""
     roots = OWN_ROOTS if trust is None else _peer_roots_name(trust)
     validation = _validation(snapshot, roots, [{"exact": uri} for uri in uris])
@@ -113,7 +113,11 @@ def _server(snapshot: ProxySnapshot, leaf: str, validation: Document, protocol: 
 def _mutual(
     snapshot: ProxySnapshot, leaf: str, validation: Document, config: MeshDirectionalTLSConfig | None
 ) -> Document:
-    return {"tls_params": parameters(config), **presenting(snapshot, leaf), "combined_validation_context": validation}
+    return {
+        "tls_params": parameters(config),
+        **certificate_fields(snapshot, leaf),
+        "combined_validation_context": validation,
+    }
 
 
 def _validation(snapshot: ProxySnapshot, roots: str, matchers: Sequence[Document]) -> Document:
@@ -135,7 +139,7 @@ def _by_trust_domain(snapshot: ProxySnapshot, trusts: Sequence[PeerTrust]) -> Do
 
 
 def _reference(snapshot: ProxySnapshot, name: str) -> Document:
-    return {"name": name, "sds_config": elements.by_ads(Settings(snapshot.service.proxy.config))}
+    return {"name": name, "sds_config": elements.ads_config_source(Settings(snapshot.service.proxy.config))}
 
 
 def _leaf_name(destination: Destination) -> str:

@@ -88,7 +88,7 @@ class OutboundListener:
             if addresses := self._claim(service, own):
                 cluster = self._direct_cluster(newest[own[0]][1])
                 self._add(CLUSTERS, cluster)
-                prefix = stat_names.of_service(self._snapshot, service, self._snapshot.datacenter)
+                prefix = stat_names.service_prefix(self._snapshot, service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
                 self._by_address.append(_chain_for(addresses, [forward]))
 
@@ -148,7 +148,7 @@ class OutboundListener:
         sni = f"{target.service}.default.{datacenter}.internal.{domain}"
         cluster = _to_dialed_address(f"passthrough~{sni}", target.connect_timeout or elements.CONNECT_TIMEOUT_NS)
         identity = Identity(domain, datacenter, target.service)
-        return {**cluster, "transport_socket": tls.outbound(self._snapshot, [identity.uri], sni)}
+        return {**cluster, "transport_socket": tls.outbound_socket(self._snapshot, [identity.uri], sni)}
 
     def _http_chain(self, port: int) -> Document:
         name = egress.server_name(self._snapshot, "~http", str(port))

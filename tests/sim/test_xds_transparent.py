@@ -339,7 +339,7 @@ def test_health_change_costs_work_only_for_its_own_upstream(has_client):
             with counted_calls() as calls:
                 await set_health(server, number, "critical")
                 await asyncio.sleep(1)
-            counted = ProxyWatch.snapshot, ProxyWatch._upstream, clusters.of_resolver
+            counted = ProxyWatch.snapshot, ProxyWatch._upstream, clusters.resolver_resources
             return [sum(count for (_, code), count in calls.items() if code is each.__code__) for each in counted]
 
         server = await site.server(**ON, default_intention_policy="allow")

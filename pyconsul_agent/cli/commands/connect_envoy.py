@@ -22,7 +22,7 @@ from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.xds import access_logs
-from pyconsul_agent.xds.bootstrap import Bootstrap, document
+from pyconsul_agent.xds.bootstrap import Bootstrap, build_bootstrap
 from pyconsul_agent.xds.settings import Settings
 
 HOT_RESTART = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
@@ -94,12 +94,14 @@ def _bootstrap(context: Context, api: API, service: dict[str, Any]) -> dict[str,
         deprecated_tags=not context.on("omit-deprecated-tags"),
         scrape_path=context.text("prometheus-scrape-path"),
         backend_port=context.text("prometheus-backend-port"),
-        admin_logs=access_logs.of_traffic(_access_logs(proxy.get("AccessLogs") or {})),
+        admin_logs=access_logs.traffic_logs(_access_logs(proxy.get("AccessLogs") or {})),
         ready=_ready_address(context),
         metrics_tls=_metrics_tls(context),
         metrics_of_1_16=_has_metrics_of_1_16(api),
     )
-    return document(given, Settings(None if context.on("no-central-config") else proxy.get("Config")), context.environ)
+    return build_bootstrap(
+        given, Settings(None if context.on("no-central-config") else proxy.get("Config")), context.environ
+    )
 
 
 def _has_metrics_of_1_16(api: API) -> bool:

@@ -13,15 +13,15 @@ def offer(delta, text, *, is_complete=True):
     for word in text.split():
         version, _, fallback = word.partition("/")
         resources[KINDS[word[0]]][word[1]] = Resource(version, b"", Resource(fallback, b"") if fallback else None)
-    delta.offer(resources, is_complete=is_complete)
+    delta.set_resources(resources, is_complete=is_complete)
 
 
 def exchange(delta, rejected=None):
     """What is sent in each round, until nothing is."""
     rounds = []
-    while due := delta.take():
+    while due := delta.take_responses():
         rounds.append([])
-        assert delta.take() == []
+        assert delta.take_responses() == []
         assert len(rounds) < 10
         for response in due:
             versions = [each.version for each in response.resources.values()]
@@ -36,7 +36,7 @@ def connected(text):
     delta = Delta()
     for kind in KINDS.values():
         delta.receive(DeltaRequest(kind, subscribe=("a", "b")))
-    assert delta.take() == []
+    assert delta.take_responses() == []
     offer(delta, text)
     exchange(delta)
     return delta

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission
-from pyconsul_agent.xds.invalid_rules import confined
+from pyconsul_agent.xds.invalid_rules import sanitize_permissions
 from pyconsul_agent.xds.rbac import rules
 
 PRECEDENCES = (("web", "db", 9), ("*", "db", 8), ("web", "*", 6), ("job", "*", 6), ("*", "*", 5))
@@ -122,4 +122,4 @@ def test_an_invalid_expression_denies_only_what_it_might_have_restricted(action,
 @pytest.mark.parametrize("regex", [r"\C*admin", r"/\pL{1,200}"])
 def test_an_expression_that_only_envoy_accepts_is_kept(regex):
     permission = IntentionPermission(action="deny", http=IntentionHTTPPermission(path_regex=regex))
-    assert list(confined([permission])) == [permission]
+    assert list(sanitize_permissions([permission])) == [permission]

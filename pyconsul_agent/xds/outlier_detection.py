@@ -16,7 +16,7 @@ GATEWAY_EJECTION_MAX_NS = 30_000_000_000
 """The longest ejection of a gateway, unless the upstream sets `BaseEjectionTime`. Envoy's default is five minutes."""
 
 
-def of_instances(passive: Settings) -> Document:
+def for_instances(passive: Settings) -> Document:
     """Return the outlier detection that an upstream's `passive_health_check` configures. Raises ValueError."""
     return {
         "interval": passive.duration_ns("interval") or None,
@@ -27,9 +27,9 @@ def of_instances(passive: Settings) -> Document:
     }
 
 
-def of_gateways(passive: Settings, gateways: Sequence[Document], *, can_fail_over: bool) -> Document:
+def for_gateways(passive: Settings, gateways: Sequence[Document], *, can_fail_over: bool) -> Document:
     """Return the outlier detection for endpoints that are mesh gateways. Explicit settings win. Raises ValueError."""
-    detection = of_instances(passive)
+    detection = for_instances(passive)
     if detection["max_ejection_percent"] is None:
         detection["max_ejection_percent"] = 100 if can_fail_over else _all_but_one_percent(gateways)
     if detection["consecutive_5xx"] is None and detection["enforcing_consecutive_5xx"] is None:
