@@ -38,7 +38,7 @@ class NameRules(Generic[NameT]):
         self._exact: Mapping[NameT, int] = exact
         self._prefixes: list[NameT] = sorted(prefixes)
         self._prefix_levels = [prefixes[prefix] for prefix in self._prefixes]
-        self._shorter = _next_shorter(self._prefixes)
+        self._shorter = _longest_prefix_indexes(self._prefixes)
         self.default = default
         levels = {*exact.values(), *prefixes.values()}
         if not self._prefixes or self._prefixes[0]:  # no rule for the empty prefix: some names have the default
@@ -79,8 +79,10 @@ class NameRules(Generic[NameT]):
 
     def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
         """Return a case-sensitive copy of these rules that matches UTF-8 encoded names."""
-        exact = {_key(name): level for name, level in self._exact.items()}
-        return NameRules(exact, dict(zip(map(_key, self._prefixes), self._prefix_levels, strict=True)), self.default)
+        exact = {_encode_name(name): level for name, level in self._exact.items()}
+        return NameRules(
+            exact, dict(zip(map(_encode_name, self._prefixes), self._prefix_levels, strict=True)), self.default
+        )
 
     def _levels_below(self, start: NameT) -> list[int]:
         inside: list[int] = [level for name, level in self._exact.items() if name.startswith(start)]
@@ -124,7 +126,7 @@ def _casefolded(levels: Mapping[str, int]) -> dict[str, int]:
     return found
 
 
-def _next_shorter(names: Sequence[NameT]) -> list[int]:
+def _longest_prefix_indexes(names: Sequence[NameT]) -> list[int]:
     """Return, for each of the sorted names, the index of its longest proper prefix in the list, or -1."""
     result: list[int] = []
     for name in names:
@@ -174,14 +176,14 @@ class Authorizer:
         self.services = _names(rules, "service", default, CaselessRules)
         self.sessions = _names(rules, "session", default, CaselessRules)
         self.intentions = _name_rules(
-            {rule.name: _intentions(rule) for rule in rules.named.get("service", ())},
-            {rule.name: _intentions(rule) for rule in rules.named.get("service_prefix", ())},
+            {rule.name: _intentions_level(rule) for rule in rules.named.get("service", ())},
+            {rule.name: _intentions_level(rule) for rule in rules.named.get("service_prefix", ())},
             default,
             CaselessRules,
         )
         self.keys = _name_rules(
-            {_key(rule.name): _level(rule.policy) for rule in rules.named.get("key", ())},
-            {_key(rule.name): _level(rule.policy) for rule in rules.named.get("key_prefix", ())},
+            {_encode_name(rule.name): _level(rule.policy) for rule in rules.named.get("key", ())},
+            {_encode_name(rule.name): _level(rule.policy) for rule in rules.named.get("key_prefix", ())},
             default,
         )
         unnamed = rules.unnamed
@@ -337,19 +339,19 @@ def merge_policies(policies: Iterable[Rules]) -> Rules:
             known = named.setdefault(kind, {})
             for rule in rules:
                 before = known.get(rule.name)
-                known[rule.name] = rule if before is None else _stronger(before, rule)
+                known[rule.name] = rule if before is None else _merge_rules(before, rule)
         for kind, level in policy.unnamed.items():
             if _PRECEDENCE.get(level, 0) > _PRECEDENCE.get(unnamed.get(kind, ""), 0):
                 unnamed[kind] = level
     return Rules({kind: tuple(rules.values()) for kind, rules in named.items()}, unnamed)
 
 
-def _stronger(one: Rule, other: Rule) -> Rule:
+def _merge_rules(one: Rule, other: Rule) -> Rule:
     """Merge two rules for the same name. The access and intention levels are merged separately."""
-    return Rule(one.name, _first(one.policy, other.policy), _first(one.intentions, other.intentions))
+    return Rule(one.name, _stronger_level(one.policy, other.policy), _stronger_level(one.intentions, other.intentions))
 
 
-def _first(one: str, other: str) -> str:
+def _stronger_level(one: str, other: str) -> str:
     return other if _PRECEDENCE.get(other, 0) > _PRECEDENCE.get(one, 0) else one
 
 
@@ -378,14 +380,14 @@ def _level(text: str) -> int:
     return LEVELS[text.lower()]
 
 
-def _intentions(rule: Rule) -> int:
+def _intentions_level(rule: Rule) -> int:
     """Return a service rule's intentions level, which defaults to read if the service is readable."""
     if rule.intentions:
         return _level(rule.intentions)
     return READ if rule.policy in ("read", "write") else DENY
 
 
-def _key(name: str) -> bytes:
+def _encode_name(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape")
 
 

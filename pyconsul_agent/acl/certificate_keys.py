@@ -18,18 +18,23 @@ def may_read_private_key(authorizer: Authorizer, certificate: str, gateways: Ite
     """Return whether a token that may read a certificate may also read its key."""
     if authorizer.mesh_write() or authorizer.acl_write():
         return True
-    return any(_uses(each, certificate) and authorizer.service_write(entry_name(each)) for each in gateways)
+    return any(
+        _uses_certificate(gateway, certificate) and authorizer.service_write(entry_name(gateway))
+        for gateway in gateways
+    )
 
 
-def _uses(gateway: ConfigEntry, certificate: str) -> bool:
+def _uses_certificate(gateway: ConfigEntry, certificate: str) -> bool:
     """Return whether a gateway entry refers to the certificate.
 
     Bound gateways are included, because an agent serves a certificate until the leader removes it from the binding.
     """
     if isinstance(gateway, APIGatewayConfigEntry):
-        used = [each for listener in gateway.listeners or () for each in listener.tls.certificates or ()]
+        used = [reference for listener in gateway.listeners or () for reference in listener.tls.certificates or ()]
     elif isinstance(gateway, BoundAPIGatewayConfigEntry):
-        used = [each for listener in gateway.listeners or () for each in listener.certificates or ()]
+        used = [reference for listener in gateway.listeners or () for reference in listener.certificates or ()]
     else:
         return False
-    return any(each.kind == INLINE_CERTIFICATE and each.name.lower() == certificate.lower() for each in used)
+    return any(
+        reference.kind == INLINE_CERTIFICATE and reference.name.lower() == certificate.lower() for reference in used
+    )

@@ -21,13 +21,13 @@ def require_mesh_write(authorizer: Authorizer, service: NodeService, approved: I
     """Require `mesh:write` for Envoy JSON that none of the `approved` services has. Raises PermissionDenied."""
     if authorizer.mesh_write() or not (brought := json_of_proxy(service.proxy)):
         return
-    if brought := brought.difference(*(json_of_proxy(each.proxy) for each in approved)):
+    if brought := brought.difference(*(json_of_proxy(other_service.proxy) for other_service in approved)):
         raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(brought)[0][:KEY_SHOWN_MAX]))
 
 
 def require_mesh_write_for_entry(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
     """Require `mesh:write` to add or change an upstream's Envoy JSON in service-defaults. Raises PermissionDenied."""
-    if not authorizer.mesh_write() and (brought := _of_upstreams(entry) - _of_upstreams(stored)):
+    if not authorizer.mesh_write() and (brought := _upstream_settings(entry) - _upstream_settings(stored)):
         raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(brought)[0]))
 
 
@@ -35,23 +35,26 @@ def require_mesh_write_for_extensions(authorizer: Authorizer, entry: ConfigEntry
     """Require `mesh:write` to add or change an Envoy extension in service-defaults. Raises PermissionDenied."""
     known = stored.envoy_extensions if isinstance(stored, ServiceConfigEntry) else None
     brought = entry.envoy_extensions if isinstance(entry, ServiceConfigEntry) else None
-    if not authorizer.mesh_write() and any(each not in (known or ()) for each in brought or ()):
+    if not authorizer.mesh_write() and any(extension not in (known or ()) for extension in brought or ()):
         raise PermissionDenied(Unsupported.ENVOY_JSON.refusal("EnvoyExtensions"))
 
 
-def _of_upstreams(entry: ConfigEntry | None) -> set[tuple[str, str, str]]:
+def _upstream_settings(entry: ConfigEntry | None) -> set[tuple[str, str, str]]:
     """Return (field, upstream, JSON) for each raw Envoy setting. Upstream defaults are listed under the name `*`."""
     upstreams = entry.upstream_config if isinstance(entry, ServiceConfigEntry) else None
     if upstreams is None:
         return set()
-    configs = [("*", upstreams.defaults), *((each.name, each) for each in upstreams.overrides or () if each)]
+    configs = [
+        ("*", upstreams.defaults),
+        *((override.name, override) for override in upstreams.overrides or () if override),
+    ]
     return {
         (field, name, text)
-        for name, each in configs
-        if each is not None
+        for name, config in configs
+        if config is not None
         for field, text in (
-            ("EnvoyListenerJSON", each.envoy_listener_json),
-            ("EnvoyClusterJSON", each.envoy_cluster_json),
+            ("EnvoyListenerJSON", config.envoy_listener_json),
+            ("EnvoyClusterJSON", config.envoy_cluster_json),
         )
         if text
     }

@@ -81,7 +81,7 @@ def filter_reply(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
 # --- replies that are lists -------------------------------------------------------------------------------------
 
 
-def _rows(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: str) -> Filter:
+def _list_filter(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: str) -> Filter:
     """Build the filter for a reply with one list. It skips the scan if all names of `kinds` are readable."""
 
     def filter_rows(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
@@ -102,23 +102,23 @@ def _reads_all(authorizer: Authorizer, kinds: Sequence[str]) -> bool:
     return True
 
 
-def _several(*filters: Filter) -> Filter:
+def _chain_filters(*filters: Filter) -> Filter:
     """Combine filters so that they run in order."""
 
     def filter_all(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
         vanished = False
-        for each in filters:
-            reply, more = each(reply, authorizer)
+        for apply_filter in filters:
+            reply, more = apply_filter(reply, authorizer)
             vanished |= more
         return reply, vanished
 
     return filter_all
 
 
-_EACH_KEY = _rows("entries", can_see_key, "keys")
+_EACH_KEY = _list_filter("entries", can_see_key, "keys")
 
 
-def _entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
+def _filter_entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
     """Filter a list of keys. It skips the scan if everything under their common prefix is readable."""
     keys = [entry.key for entry in reply.entries or ()]
     if keys and authorizer.keys.lowest_below(_common_prefix(min(keys), max(keys))) >= READ:
@@ -127,8 +127,8 @@ def _entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedD
 
 
 def _common_prefix(first: bytes, last: bytes) -> bytes:
-    for length, (one, other) in enumerate(zip(first, last, strict=False)):
-        if one != other:
+    for length, (byte, other) in enumerate(zip(first, last, strict=False)):
+        if byte != other:
             return first[:length]
     return first
 
@@ -136,7 +136,7 @@ def _common_prefix(first: bytes, last: bytes) -> bytes:
 # --- replies of other forms -------------------------------------------------------------------------------------
 
 
-def _services(reply: IndexedServices, authorizer: Authorizer) -> tuple[IndexedServices, bool]:
+def _filter_services(reply: IndexedServices, authorizer: Authorizer) -> tuple[IndexedServices, bool]:
     if authorizer.service_read_all():
         return reply, False
     services = reply.services or {}
@@ -144,7 +144,7 @@ def _services(reply: IndexedServices, authorizer: Authorizer) -> tuple[IndexedSe
     return (reply, False) if len(found) == len(services) else (replace(reply, services=found), True)
 
 
-def _node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[IndexedNodeServices, bool]:
+def _filter_node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[IndexedNodeServices, bool]:
     """Filter a node's services by name.
 
     compat: Consul 1.10.11 authorizes these services by ID, which reveals a denied service if its ID is allowed.
@@ -171,7 +171,7 @@ def _node_service_list(reply: IndexedNodeServiceList, authorizer: Authorizer) ->
     return replace(reply, node_services=replace(found, services=services)), True
 
 
-def _node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedNodeDump, bool]:
+def _filter_node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedNodeDump, bool]:
     """Filter the nodes, and the services and checks on each."""
     if _reads_all(authorizer, ("nodes", "services")):
         return reply, False
@@ -190,13 +190,15 @@ def _node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedN
     return (replace(reply, dump=tuple(found)), True) if vanished else (reply, False)
 
 
-def _topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> tuple[IndexedServiceTopology, bool]:
+def _filter_topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> tuple[IndexedServiceTopology, bool]:
     found = reply.service_topology
     if found is None:
         return reply, False
 
     def readable(by_service: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-        return by_service and {name: each for name, each in by_service.items() if authorizer.service_read(name)}
+        return by_service and {
+            name: instances for name, instances in by_service.items() if authorizer.service_read(name)
+        }
 
     seen = replace(
         found,
@@ -212,7 +214,7 @@ def _topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> tuple[In
     return replace(reply, service_topology=seen, filtered_by_acls=True), True
 
 
-def _mesh_gateways(
+def _filter_mesh_gateways(
     reply: DatacenterIndexedCheckServiceNodes, authorizer: Authorizer
 ) -> tuple[DatacenterIndexedCheckServiceNodes, bool]:
     """Filter each datacenter's gateways, and drop datacenters that have none left."""
@@ -238,7 +240,7 @@ def redacted_queries(reply: IndexedPreparedQueries, authorizer: Authorizer) -> t
     return replace(reply, queries=tuple([redacted_query(query, authorizer) for query in reply.queries or ()])), False
 
 
-def _explained(
+def _filter_explained_query(
     reply: PreparedQueryExplainResponse, authorizer: Authorizer
 ) -> tuple[PreparedQueryExplainResponse, bool]:
     query = redacted_query(reply.query, authorizer)
@@ -253,13 +255,13 @@ def redacted_token(token: TokenT, authorizer: Authorizer) -> TokenT:
     return token if authorizer.acl_write() else replace(token, secret_id=HIDDEN)
 
 
-def _token(reply: ACLTokenResponse, authorizer: Authorizer) -> tuple[ACLTokenResponse, bool]:
+def _filter_token(reply: ACLTokenResponse, authorizer: Authorizer) -> tuple[ACLTokenResponse, bool]:
     if reply.token is None or authorizer.acl_write():
         return reply, False
     return replace(reply, token=redacted_token(reply.token, authorizer), redacted=True), False
 
 
-def _tokens(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
+def _filter_tokens(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
     if not reply.tokens or authorizer.acl_write():
         return reply, False
     tokens = tuple([redacted_token(token, authorizer) for token in reply.tokens])
@@ -267,38 +269,38 @@ def _tokens(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
     return replace(reply, tokens=tokens, **more), False
 
 
-_INSTANCES = _rows("nodes", can_see_instance, "nodes", "services")
-_GATEWAY_SERVICES = _rows("services", can_see_gateway_service, "services")
+_INSTANCES = _list_filter("nodes", can_see_instance, "nodes", "services")
+_GATEWAY_SERVICES = _list_filter("services", can_see_gateway_service, "services")
 
 FILTERS: dict[type, Filter] = {
-    ACLTokenBatchResponse: _tokens,
-    ACLTokenListResponse: _tokens,
-    ACLTokenResponse: _token,
-    DatacenterIndexedCheckServiceNodes: _mesh_gateways,
+    ACLTokenBatchResponse: _filter_tokens,
+    ACLTokenListResponse: _filter_tokens,
+    ACLTokenResponse: _filter_token,
+    DatacenterIndexedCheckServiceNodes: _filter_mesh_gateways,
     IndexedCheckServiceNodes: _INSTANCES,
-    IndexedConfigEntries: _rows("entries", can_see_config_entry),
-    IndexedCoordinates: _rows("coordinates", can_see_node, "nodes"),
-    IndexedDirEntries: _entries,
-    IndexedExternalChecks: _rows("checks", can_see_check, "nodes", "services"),
+    IndexedConfigEntries: _list_filter("entries", can_see_config_entry),
+    IndexedCoordinates: _list_filter("coordinates", can_see_node, "nodes"),
+    IndexedDirEntries: _filter_entries,
+    IndexedExternalChecks: _list_filter("checks", can_see_check, "nodes", "services"),
     IndexedGatewayServices: _GATEWAY_SERVICES,
-    IndexedGenericConfigEntries: _rows("entries", can_see_config_entry),
-    IndexedHealthChecks: _rows("health_checks", can_see_check, "nodes", "services"),
-    IndexedIntentions: _rows("intentions", can_see_intention, "intentions"),
-    IndexedNodeDump: _node_dump,
+    IndexedGenericConfigEntries: _list_filter("entries", can_see_config_entry),
+    IndexedHealthChecks: _list_filter("health_checks", can_see_check, "nodes", "services"),
+    IndexedIntentions: _list_filter("intentions", can_see_intention, "intentions"),
+    IndexedNodeDump: _filter_node_dump,
     IndexedNodeServiceList: _node_service_list,
-    IndexedNodeServices: _node_services,
-    IndexedNodes: _rows("nodes", can_see_node, "nodes"),
-    IndexedNodesWithGateways: _several(_INSTANCES, _rows("gateways", can_see_gateway_service, "services")),
-    IndexedPreparedQueries: _several(_rows("queries", can_see_query), redacted_queries),
-    IndexedServiceDump: _rows("dump", can_see_gateway_instance, "nodes", "services"),
-    IndexedServiceList: _rows("services", lambda by, row: by.service_read(row.name), "services"),
-    IndexedServiceNodes: _rows("service_nodes", can_see_service_node, "nodes", "services"),
-    IndexedServiceTopology: _topology,
-    IndexedServices: _services,
-    IndexedSessions: _rows("sessions", can_see_session, "sessions"),
+    IndexedNodeServices: _filter_node_services,
+    IndexedNodes: _list_filter("nodes", can_see_node, "nodes"),
+    IndexedNodesWithGateways: _chain_filters(_INSTANCES, _list_filter("gateways", can_see_gateway_service, "services")),
+    IndexedPreparedQueries: _chain_filters(_list_filter("queries", can_see_query), redacted_queries),
+    IndexedServiceDump: _list_filter("dump", can_see_gateway_instance, "nodes", "services"),
+    IndexedServiceList: _list_filter("services", lambda by, row: by.service_read(row.name), "services"),
+    IndexedServiceNodes: _list_filter("service_nodes", can_see_service_node, "nodes", "services"),
+    IndexedServiceTopology: _filter_topology,
+    IndexedServices: _filter_services,
+    IndexedSessions: _list_filter("sessions", can_see_session, "sessions"),
     PreparedQueryExecuteResponse: _INSTANCES,
-    PreparedQueryExplainResponse: _explained,
-    TxnReadResponse: _rows("results", can_see_txn_result),
-    TxnResponse: _rows("results", can_see_txn_result),
+    PreparedQueryExplainResponse: _filter_explained_query,
+    TxnReadResponse: _list_filter("results", can_see_txn_result),
+    TxnResponse: _list_filter("results", can_see_txn_result),
 }
 """The ACL filter for each reply type."""

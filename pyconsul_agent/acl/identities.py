@@ -42,8 +42,8 @@ def service_identities(
     a local token.
     """
     found: dict[str, set[str] | None] = {}
-    for each in given or ():
-        name, datacenters = each.service_name, each.datacenters or ()
+    for identity in given or ():
+        name, datacenters = identity.service_name, identity.datacenters or ()
         if not name:
             raise RPCError(f"Service identity is missing the service name field on this {owner}")
         if local and datacenters:
@@ -69,16 +69,16 @@ def node_identities(
     given: Iterable[ACLNodeIdentity] | None, owner: str, *, reworded: bool = False
 ) -> tuple[ACLNodeIdentity, ...] | None:
     """Validate, deduplicate and sort node identities. Raises RPCError."""
-    for each in given or ():
-        if not each.node_name:
+    for identity in given or ():
+        if not identity.node_name:
             raise RPCError(f"Node identity is missing the node name field on this {owner}")
-        if not each.datacenter:
+        if not identity.datacenter:
             raise RPCError(f"Node identity is missing the datacenter field on this {owner}")
-        if not is_identity_name(each.node_name):
+        if not is_identity_name(identity.node_name):
             raise RPCError(
                 f"Node identity has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
             )
-    pairs = sorted({(each.node_name, each.datacenter) for each in given or ()})
+    pairs = sorted({(identity.node_name, identity.datacenter) for identity in given or ()})
     return tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name, datacenter in pairs) or None
 
 
@@ -98,6 +98,6 @@ def validate_template(name: str, variable: str) -> Template:
 def templated_policies(given: Iterable[ACLTemplatedPolicy] | None) -> tuple[ACLTemplatedPolicy, ...] | None:
     """Validate and deduplicate templated policies, keeping their order. Raises RPCError."""
     found = tuple(dict.fromkeys(given or ()))
-    for each in found:
-        validate_template(each.template_name, each.variable)
+    for identity in found:
+        validate_template(identity.template_name, identity.variable)
     return found or None

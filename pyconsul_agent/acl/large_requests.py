@@ -57,11 +57,11 @@ def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
 
 
 def _permissions(access: Access) -> Sequence[str]:
-    return access.large_for or _named(f"{access.says} {access.endpoint_check}")
+    return access.large_for or _declared_permissions(f"{access.says} {access.endpoint_check}")
 
 
 @cache
-def _named(declared: str) -> Sequence[str]:
+def _declared_permissions(declared: str) -> Sequence[str]:
     """Extract the write permissions from a declaration, or its read permissions if it has none.
 
     If it has neither, return all read permissions.

@@ -51,7 +51,7 @@ def _writes_key(authorizer: Authorizer, request: KVSRequest) -> bool:
     return authorizer.key_write_prefix(key) if request.op == "delete-tree" else may_set_key(authorizer, key)
 
 
-def _reads_asked_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
+def _reads_requested_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
     """Require read access to a service when the request asks for its proxies or gateways."""
     if request.peer_name:
         return True  # imported rows have a rule of their own, which the query applies
@@ -88,7 +88,7 @@ def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) ->
     return can_write_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related))
 
 
-def _reads_asked_gateway(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
+def _reads_requested_gateway(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
     entries = request.match.entries if request.match is not None else None
     return not entries or authorizer.service_read(entries[0].name)
 
@@ -100,7 +100,7 @@ _READS_ANY_INTENTION = needs_what("intention:read on any service", lambda by, re
 _WRITES_ANY_INTENTION = needs_what("intention:write on any service", lambda by, request: by.intentions.highest >= WRITE)
 _WRITES_ANY_SERVICE = needs_what("service:write on any service", lambda by, request: by.services.highest >= WRITE)
 _SERVICE_READ = needs("service:read", on="service_name")
-_INSTANCES = needs_what("service:read on service_name, for connect and ingress", _reads_asked_service)
+_INSTANCES = needs_what("service:read on service_name, for connect and ingress", _reads_requested_service)
 _WHOLE_KEYS = "key:read on each key, before it is cut at the separator"
 _FLAT_BYTES, _NESTED_BYTES = 256 * 1024, 16 * 1024
 """Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
@@ -226,7 +226,7 @@ METHODS: Mapping[str, Access] = {
     "Internal.EventFire": needs("event:write", on="name"),
     "Internal.ExportedPeeredServices": VALID.with_endpoint_check("service:read on each service"),
     "Internal.ExportedServicesForPeer": VALID.with_endpoint_check("mesh:write, or service:read on each service"),
-    "Internal.GatewayIntentions": needs_what("service:read on the gateway", _reads_asked_gateway).with_view(
+    "Internal.GatewayIntentions": needs_what("service:read on the gateway", _reads_requested_gateway).with_view(
         filter_reply
     ),
     "Internal.GatewayServiceDump": _SERVICE_READ.with_view(filter_reply),

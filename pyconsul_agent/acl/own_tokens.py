@@ -78,7 +78,9 @@ class OwnTokens:
         self._recoveries = self._encoded_recoveries()
 
     def _encoded_recoveries(self) -> list[bytes]:
-        return [each.encode("utf-8", "surrogateescape") for each in (self.recovery, self._generated_recovery) if each]
+        return [
+            secret.encode("utf-8", "surrogateescape") for secret in (self.recovery, self._generated_recovery) if secret
+        ]
 
     def for_servers(self) -> dict[str, str]:
         """Return the non-empty secrets that the servers must recognize, keyed by their names under `acl.tokens`."""

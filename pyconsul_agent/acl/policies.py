@@ -38,7 +38,7 @@ class AuthorizerCache:
     def __init__(self, *, default_allow: bool) -> None:
         self.default_allow = default_allow
         self._parse = lru_cache(POLICIES_MAX)(parse_rules)
-        self._made = BoundedCache[tuple[PolicyText, ...], Authorizer](AUTHORIZERS_MAX)
+        self._authorizers = BoundedCache[tuple[PolicyText, ...], Authorizer](AUTHORIZERS_MAX)
 
     def authorizer_for(self, policies: Iterable[PolicyText]) -> Authorizer:
         """Return the authorizer for these policies. Raises RPCError if one cannot be parsed."""
@@ -47,18 +47,18 @@ class AuthorizerCache:
     def build_in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
         """Build the authorizer for these policies, yielding periodically so that other work can run."""
         texts = tuple(dict.fromkeys(policies))
-        if (known := self._made.get_and_touch(texts)) is not None:
+        if (known := self._authorizers.get_and_touch(texts)) is not None:
             return known
         parsed = []
         for count, policy in enumerate(texts, start=1):
             parsed.append(self._parse(policy.rules, legacy=policy.legacy))
             if not count % SLICE_ROWS:
                 yield
-        return self._made.put(texts, authorizer(parsed, default_allow=self.default_allow))
+        return self._authorizers.put(texts, authorizer(parsed, default_allow=self.default_allow))
 
     def is_slow(self, policies: Sequence[PolicyText]) -> bool:
         """Return whether building the authorizer would take more than one step of `build_in_steps`."""
-        return len(policies) > SLICE_ROWS and tuple(dict.fromkeys(policies)) not in self._made
+        return len(policies) > SLICE_ROWS and tuple(dict.fromkeys(policies)) not in self._authorizers
 
 
 def effective_policies(
@@ -96,9 +96,10 @@ def effective_policies(
             if node.datacenter == datacenter
         ]
         found += [
-            PolicyText(render(TEMPLATES[each.template_name], each.variable))
-            for each in owner.templated_policies or ()
-            if each.template_name in TEMPLATES and (not each.datacenters or datacenter in each.datacenters)
+            PolicyText(render(TEMPLATES[templated.template_name], templated.variable))
+            for templated in owner.templated_policies or ()
+            if templated.template_name in TEMPLATES
+            and (not templated.datacenters or datacenter in templated.datacenters)
         ]
     return found
 

@@ -26,16 +26,16 @@ def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> lis
     odd = ParseWarnings()
     rules = parse_rules(text, legacy=legacy, odd=odd)
     twice = (
-        f"{_named(kind, name)} sets {field or 'its level'} twice, to {_shown(first)} and to {_shown(last)}"
+        f"{_label(kind, name)} sets {field or 'its level'} twice, to {_quote(first)} and to {_quote(last)}"
         for kind, name, field, first, last in odd.set_twice
     )
     if odd.set_twice and not stored:
         # compat: Consul 1.16 uses the last level, which silently overrides an earlier `deny`.
         raise RPCError(f"Invalid ACL rules: {next(twice)}")
     found = (
-        (f"{each}; the last value is used" for each in twice),
-        _ignored(odd),
-        _repeated(rules),
+        (f"{repeat}; the last value is used" for repeat in twice),
+        _ignored_warnings(odd),
+        _repeated_warnings(rules),
         _not_lower_case(rules),
     )
     warnings = list(islice((line for lines in found for line in lines), WARNINGS_MAX + 1))
@@ -50,16 +50,16 @@ def has_effect(text: str) -> bool:
     return bool(named.difference(odd.nameless)) or any(level in LEVELS for level in rules.unnamed.values())
 
 
-def _ignored(odd: ParseWarnings) -> Iterator[str]:
+def _ignored_warnings(odd: ParseWarnings) -> Iterator[str]:
     for kind in odd.unknown_kinds:
-        yield f"unknown kind of rule {_shown(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
+        yield f"unknown kind of rule {_quote(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
     for kind, name, field, known in odd.unknown_fields:
-        yield f"unknown attribute {_shown(field)} of {_named(kind, name)} has no effect{_suggestion(field, known)}"
+        yield f"unknown attribute {_quote(field)} of {_label(kind, name)} has no effect{_suggestion(field, known)}"
     for kind, name in odd.nameless:
-        yield f'a {kind} block without a name is a rule for the name {_shown(name)}; write {kind} "NAME" {{ ... }}'
+        yield f'a {kind} block without a name is a rule for the name {_quote(name)}; write {kind} "NAME" {{ ... }}'
 
 
-def _repeated(rules: Rules) -> Iterator[str]:
+def _repeated_warnings(rules: Rules) -> Iterator[str]:
     """Yield warnings for conflicting blocks with the same name, which are merged like rules from separate policies."""
     for kind, winners in merge_policies([rules]).named.items():
         by_name = {rule.name: rule for rule in winners}
@@ -67,19 +67,19 @@ def _repeated(rules: Rules) -> Iterator[str]:
             winner = by_name[rule.name]
             for level, counts in ((rule.policy, winner.policy), (rule.intentions, winner.intentions)):
                 if level and level.lower() != counts.lower():
-                    yield f"{_named(kind, rule.name)} is given twice: {_shown(counts)} overrides {_shown(level)}"
+                    yield f"{_label(kind, rule.name)} is given twice: {_quote(counts)} overrides {_quote(level)}"
 
 
 def _not_lower_case(rules: Rules) -> Iterator[str]:
     for kind, level in rules.unnamed.items():
         if level != level.lower():
-            yield f"{kind} = {_shown(level)} has no effect; write {_shown(level.lower())}"
+            yield f"{kind} = {_quote(level)} has no effect; write {_quote(level.lower())}"
     for kind, named in rules.named.items():
         for rule in named:
             for level in (rule.policy, rule.intentions):
                 if level != level.lower():
-                    where = _named(kind, rule.name)
-                    yield f"{_shown(level)} in {where} is overridden by any other rule; write {_shown(level.lower())}"
+                    where = _label(kind, rule.name)
+                    yield f"{_quote(level)} in {where} is overridden by any other rule; write {_quote(level.lower())}"
 
 
 def _suggestion(word: str, known: Iterable[str]) -> str:
@@ -87,9 +87,9 @@ def _suggestion(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {quote(close[0])}?" if close else ""
 
 
-def _named(kind: str, name: str | None) -> str:
-    return kind if name is None else f"{kind} {_shown(name)}"
+def _label(kind: str, name: str | None) -> str:
+    return kind if name is None else f"{kind} {_quote(name)}"
 
 
-def _shown(text: str) -> str:
+def _quote(text: str) -> str:
     return quote(text[:SHOWN_CHARACTERS_MAX]) + ("..." if len(text) > SHOWN_CHARACTERS_MAX else "")

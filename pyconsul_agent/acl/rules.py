@@ -71,7 +71,7 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
     Raises RPCError with Consul's text.
     """
     try:
-        found = _decoded(text, legacy, odd or ParseWarnings())
+        found = _decode_rules(text, legacy, odd or ParseWarnings())
     except DecodeError as error:
         raise RPCError(f"Failed to parse ACL rules: {error}") from None
     _check(found, legacy)
@@ -87,9 +87,9 @@ def _check(found: Rules, legacy: bool) -> None:
         for kind in (base, f"{base}_prefix"):
             for rule in found.named.get(kind, ()):
                 if not _is_level(rule.policy, with_list=base == "key"):
-                    raise RPCError(f"Invalid {kind} policy: {_shown(base, rule)}")
+                    raise RPCError(f"Invalid {kind} policy: {_format_rule(base, rule)}")
                 if rule.intentions and not _is_level(rule.intentions):
-                    raise RPCError(f"Invalid {kind} intentions policy: {_shown(base, rule)}")
+                    raise RPCError(f"Invalid {kind} intentions policy: {_format_rule(base, rule)}")
     for kind in UNNAMED_RESOURCES[1:]:
         _check_level(kind, found)
 
@@ -117,7 +117,7 @@ _GO_STRUCTS = {
 """How error messages print each kind of rule: its Go struct, its name field, and whether it has an `EnterpriseRule`."""
 
 
-def _shown(base: str, rule: Rule) -> str:
+def _format_rule(base: str, rule: Rule) -> str:
     struct, name, enterprise = _GO_STRUCTS[base]
     parts = [f"{name}:{quote(rule.name)}", f"Policy:{quote(rule.policy)}"]
     if base == "service":
@@ -130,7 +130,7 @@ def _shown(base: str, rule: Rule) -> str:
 # --- from text to items, from items to rules --------------------------------------------------------------------
 
 
-def _decoded(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
+def _decode_rules(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     if len(text) > CHARACTERS_MAX:
         raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
@@ -190,13 +190,19 @@ class _Reader:
             fields = [item]  # compat: `key { policy = "read" }` is a rule for the key named `policy`
             self.odd.nameless.append((kind, name))
         wanted = ("policy", "intentions") if path.startswith("root.service") else ("policy",)
-        given: dict[str, list[Item]] = {each: [] for each in wanted}
-        for each in fields:
-            if each.keys[0].lower() in given:
-                given[each.keys[0].lower()].append(each)
+        given: dict[str, list[Item]] = {field_name: [] for field_name in wanted}
+        for field_name in fields:
+            if field_name.keys[0].lower() in given:
+                given[field_name.keys[0].lower()].append(field_name)
             else:
-                self.odd.unknown_fields.append((kind, name, each.keys[0], wanted))
-        return Rule(name, *(self.text(f"{path}.{each.title()}", given[each], (kind, name, each)) for each in wanted))
+                self.odd.unknown_fields.append((kind, name, field_name.keys[0], wanted))
+        return Rule(
+            name,
+            *(
+                self.text(f"{path}.{field_name.title()}", given[field_name], (kind, name, field_name))
+                for field_name in wanted
+            ),
+        )
 
     def text(self, path: str, items: Iterable[Item], of: tuple[str, str | None, str]) -> str:
         """Return the value of the last assignment, or an empty string if there is none."""
@@ -234,35 +240,35 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
         raise DecodeError(f"At {error.lineno}:{error.colno}: {error.msg}") from None
     except (RecursionError, ValueError):
         raise DecodeError("the rules are nested too deeply, or contain a number that is too long") from None
-    return _flat(parsed, 0).items
+    return _flatten(parsed, 0).items
 
 
 def _pairs(members: list[tuple[str, Any]]) -> Block:
     return Block(tuple(Item((name,), found, 0) for name, found in members))
 
 
-def _flat(block: Block, depth: int) -> Block:
+def _flatten(block: Block, depth: int) -> Block:
     """Flatten the members that contain only objects, as Consul's parser does."""
     if depth > DEPTH_MAX:
         raise DecodeError("the rules are nested too deeply")
     return Block(
         tuple(
-            Item(item.keys, _flat(item.value, depth + 1) if isinstance(item.value, Block) else item.value, 0)
+            Item(item.keys, _flatten(item.value, depth + 1) if isinstance(item.value, Block) else item.value, 0)
             for member in block.items
-            for item in _taken_apart(member, depth)
+            for item in _split_item(member, depth)
         )
     )
 
 
-def _taken_apart(item: Item, depth: int) -> Iterator[Item]:
+def _split_item(item: Item, depth: int) -> Iterator[Item]:
     if depth > DEPTH_MAX:
         raise DecodeError("the rules are nested too deeply")
     found = item.value
-    if isinstance(found, Block) and found.items and all(isinstance(each.value, Block) for each in found.items):
+    if isinstance(found, Block) and found.items and all(isinstance(child.value, Block) for child in found.items):
         for member in found.items:
-            yield from _taken_apart(Item(item.keys + member.keys, member.value, 0), depth + 1)
-    elif isinstance(found, list) and found and all(isinstance(each, Block) for each in found):
-        for each in found:
-            yield from _taken_apart(Item(item.keys, each, 0), depth + 1)
+            yield from _split_item(Item(item.keys + member.keys, member.value, 0), depth + 1)
+    elif isinstance(found, list) and found and all(isinstance(child, Block) for child in found):
+        for child in found:
+            yield from _split_item(Item(item.keys, child, 0), depth + 1)
     else:
         yield item

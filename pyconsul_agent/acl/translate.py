@@ -43,13 +43,13 @@ def translate(text: str) -> str:
         raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     if text.lstrip().startswith("{"):
-        text = "\n".join(map(_hcl, json_to_hcl_items(text)))
+        text = "\n".join(map(_format_hcl, json_to_hcl_items(text)))
     parse(text)
-    lines = _lines(_tokens(text))
-    return _laid_out([_renamed(line) for line in lines], "")
+    lines = _parse_block(_tokens(text))
+    return _format_lines([_rename_rule(line) for line in lines], "")
 
 
-def _renamed(line: _Line) -> _Line:
+def _rename_rule(line: _Line) -> _Line:
     kind, space, names = line.head.partition(" ")
     if kind.strip('"').lower() not in NAMED_RESOURCES or (line.body is None and not line.assigned):
         return line
@@ -57,11 +57,11 @@ def _renamed(line: _Line) -> _Line:
     return _Line(line.first, line.last, kind + space + names, line.assigned, line.body, line.after)
 
 
-def _hcl(item: Item) -> str:
+def _format_hcl(item: Item) -> str:
     """Format an item from a JSON policy as HCL."""
     head = " ".join([item.keys[0], *map(quote, item.keys[1:])])
     if isinstance(item.value, Block):
-        return f"{head} {{\n" + "\n".join(map(_hcl, item.value.items)) + "\n}"
+        return f"{head} {{\n" + "\n".join(map(_format_hcl, item.value.items)) + "\n}"
     return f"{head} = {quote(str(item.value))}"
 
 
@@ -78,7 +78,7 @@ def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
         line, at = last, found.end()
 
 
-def _lines(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
+def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
     """Parse the contents of a block, consuming its closing brace."""
     found: list[_Line] = []
     head: list[str] = []
@@ -92,11 +92,11 @@ def _lines(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
         elif text == "}":
             break
         elif text == "{":
-            body = _lines(tokens)
+            body = _parse_block(tokens)
             found.append(_Line(first, max([ends, *(line.last for line in body)]), " ".join(head), body=body))
             head = []
         elif head[-1:] == ["="]:
-            assigned, last = _assigned(text, ends, tokens)
+            assigned, last = _parse_value(text, ends, tokens)
             found.append(_Line(first, last, " ".join(head[:-1]), assigned))
             head = []
         elif text != ",":
@@ -105,7 +105,7 @@ def _lines(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
     return found
 
 
-def _assigned(begin: str, last: int, tokens: Iterator[tuple[str, str, int, int]]) -> tuple[str, int]:
+def _parse_value(begin: str, last: int, tokens: Iterator[tuple[str, str, int, int]]) -> tuple[str, int]:
     """Parse an assigned value, which is a single token or a list, and return it with its last line number."""
     parts = begin
     depth = int(begin == "[")
@@ -120,7 +120,7 @@ def _assigned(begin: str, last: int, tokens: Iterator[tuple[str, str, int, int]]
 # --- writing ----------------------------------------------------------------------------------------------------
 
 
-def _laid_out(lines: Sequence[_Line], indent: str) -> str:
+def _format_lines(lines: Sequence[_Line], indent: str) -> str:
     out = ""
     width = 0
     for index, line in enumerate(lines):
@@ -130,7 +130,7 @@ def _laid_out(lines: Sequence[_Line], indent: str) -> str:
             width = _width(lines[index:], bool(indent))
         out += indent
         if line.body is not None:
-            inside = _laid_out(line.body, f"{indent}  ")
+            inside = _format_lines(line.body, f"{indent}  ")
             out += f"{line.head} {{\n{inside}\n{indent}}}" if inside else f"{line.head} {{}}"
         elif line.assigned:
             out += f"{line.head.ljust(width)} = {line.assigned}"
@@ -154,8 +154,8 @@ def _belong_together(one: _Line, other: _Line, inside: bool) -> bool:
 def _width(lines: Sequence[_Line], inside: bool) -> int:
     """Return the width of the longest name in a run of adjacent assignments."""
     width = len(lines[0].head) if lines[0].assigned else 0
-    for one, other in pairwise(lines):
-        if not _belong_together(one, other, inside):
+    for line, other in pairwise(lines):
+        if not _belong_together(line, other, inside):
             break
         width = max(width, len(other.head) if other.assigned else 0)
     return width

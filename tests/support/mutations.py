@@ -359,7 +359,7 @@ MUTANTS = (
     Mutant("older_proxies_get_no_virtual_ip", "server/leader/transparent_mode.py", "        await self._address_instances()\n", "", "transparent"),
     # --- API gateways -------------------------------------------------------------------------------------------
     Mutant("private_key_shown_to_mesh_read", "acl/certificate_keys.py", "if authorizer.mesh_write() or", "if authorizer.mesh_read() or", "api gateway"),
-    Mutant("any_gateway_reads_every_key", "acl/certificate_keys.py", "any(_uses(each, certificate) and ", "any(", "api gateway"),
+    Mutant("any_gateway_reads_every_key", "acl/certificate_keys.py", "    return any(\n        _uses_certificate(gateway, certificate) and authorizer.service_write(entry_name(gateway))\n        for gateway in gateways\n    )\n", "    return any(authorizer.service_write(entry_name(gateway)) for gateway in gateways)\n", "api gateway"),
     Mutant("listener_ignores_min_version", "xds/api_gateway.py", "tls.parameters(config)", "tls.parameters()", "api gateway"),
     Mutant("plain_listener_shares_a_tls_port", "xds/api_gateway.py", "if any(each != config for each in others):", "if False:", "api gateway"),
     Mutant("weight_0_gets_requests", "xds/api_routes.py", " if each.weight > 0]", "]", "api gateway"),

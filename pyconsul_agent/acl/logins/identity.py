@@ -75,14 +75,14 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
         raise RPCError("Invalid Binding Rule: invalid BindName")
     if rule.bind_type == TEMPLATED:
         try:
-            _templated(rule, name, dict.fromkeys(blank.variables, "fake"))
+            _templated_policy(rule, name, dict.fromkeys(blank.variables, "fake"))
         except (ValueError, RPCError) as error:
             raise RPCError(f"Invalid Binding Rule: invalid BindVars: {error}") from None
     elif rule.bind_vars is not None:
         raise RPCError("Invalid Binding Rule: BindVars cannot be set when bind type is not templated-policy")
 
 
-def _templated(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
+def _templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
     """Build the templated policy for a binding rule, interpolating its variables. Raises ValueError or RPCError."""
     variable = "" if rule.bind_vars is None else expand_variables(rule.bind_vars.name, variables)
     filled = ACLTemplatedPolicyVariables(name=variable) if validate_template(name, variable).schema else None
@@ -99,7 +99,7 @@ def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacent
         try:
             name = expand_variables(rule.bind_name, who.variables)
             if rule.bind_type == TEMPLATED:
-                templated.append(_templated(rule, name, who.variables))
+                templated.append(_templated_policy(rule, name, who.variables))
         except ValueError as error:
             raise RPCError(f"cannot compute {quote(rule.bind_type)} bind name for bind target: {error}") from None
         if not is_name(rule.bind_type, name):
@@ -141,12 +141,12 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
         out.append(text[at:start])
         word = _WORD.match(text, start + 2)
         if word is None:
-            raise ValueError(_unexpected(text, start + 2, "expression"))
+            raise ValueError(_parse_error(text, start + 2, "expression"))
         end, name = word.end(), word[1]
         if text.startswith("(", end):
             raise ValueError(f"1:{word.start(1) + 1}: unknown function called: {name}")
         if not text.startswith("}", end):
-            raise ValueError(_unexpected(text, end, '"}"'))
+            raise ValueError(_parse_error(text, end, '"}"'))
         if name not in variables:
             raise ValueError(f"1:{word.start(1) + 1}: unknown variable accessed: {name}")
         out.append(variables[name].lower())
@@ -155,6 +155,6 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
     return "".join(out)
 
 
-def _unexpected(text: str, at: int, wanted: str) -> str:
+def _parse_error(text: str, at: int, wanted: str) -> str:
     found = "end of string" if at >= len(text) else quote(text[at])
     return f"parse error at 1:{at + 1}: expected {wanted} but found {found}"

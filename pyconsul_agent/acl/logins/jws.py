@@ -103,7 +103,7 @@ def parse(text: str) -> SignedToken:
     parts, unprotected = _parts_of_json(text) if text.startswith("{") else (text.split("."), {})
     if len(parts) != 3:
         raise ValueError("square/go-jose: compact JWS format must have three parts")
-    head, payload, signature = map(_decoded, parts)
+    head, payload, signature = map(_decode_base64url, parts)
     protected = json_object(head, unique=True) if head else {}
     if protected is None:
         raise ValueError("square/go-jose: the header is not a JSON object")
@@ -111,7 +111,9 @@ def parse(text: str) -> SignedToken:
     algorithm, key_id = header.get("alg", ""), header.get("kid", "")
     if header.get("crit", []) not in ([], ["b64"]) or not (isinstance(algorithm, str) and isinstance(key_id, str)):
         raise ValueError("square/go-jose: unsupported header")
-    signed = _encoded(head) + b"." + (payload if protected.get("b64") is False else _encoded(payload))  # RFC 7797
+    signed = (
+        _encode_base64url(head) + b"." + (payload if protected.get("b64") is False else _encode_base64url(payload))
+    )  # RFC 7797
     return SignedToken(algorithm, key_id, payload, signed, signature)
 
 
@@ -134,36 +136,36 @@ def json_object(data: bytes, *, unique: bool = False) -> dict[str, Any] | None:
     try:
         found = json.loads(
             data.decode("utf-8", "replace"),
-            parse_constant=_finite,
-            parse_float=_finite,
-            object_pairs_hook=_unique if unique else None,
+            parse_constant=_parse_finite_float,
+            parse_float=_parse_finite_float,
+            object_pairs_hook=_reject_duplicate_keys if unique else None,
         )
     except (ValueError, RecursionError):
         return None
     return found if isinstance(found, dict) else None
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     if not math.isfinite(number := float(text)):
         raise ValueError(text)
     return number
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found := dict(pairs)) < len(pairs):
         raise ValueError("duplicate key")
     return found
 
 
-def _encoded(data: bytes) -> bytes:
+def _encode_base64url(data: bytes) -> bytes:
     return base64.urlsafe_b64encode(data).rstrip(b"=")
 
 
 _ALPHABET = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_")
 
 
-def _decoded(text: str) -> bytes:
-    wrong = next((at for at, character in enumerate(text) if character not in _ALPHABET), None)
+def _decode_base64url(text: str) -> bytes:
+    wrong = next((position for position, character in enumerate(text) if character not in _ALPHABET), None)
     if wrong is None and len(text) % 4 == 1:
         wrong = len(text) - 1
     if wrong is not None:
@@ -221,7 +223,7 @@ def _key_of_row(row: Any) -> PublicKey | None:
         return None
 
     def number(name: str) -> int:
-        return int.from_bytes(_decoded("".join(row[name].splitlines())), "big")
+        return int.from_bytes(_decode_base64url("".join(row[name].splitlines())), "big")
 
     match row["kty"]:
         case "RSA":
@@ -229,5 +231,5 @@ def _key_of_row(row: Any) -> PublicKey | None:
         case "EC":
             return ec.EllipticCurvePublicNumbers(number("x"), number("y"), _CURVES_OF_KEYS[row["crv"]]).public_key()
         case "OKP" if row["crv"] == "Ed25519":
-            return ed25519.Ed25519PublicKey.from_public_bytes(_decoded(row["x"]))
+            return ed25519.Ed25519PublicKey.from_public_bytes(_decode_base64url(row["x"]))
     return None

@@ -98,7 +98,7 @@ def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) ->
 
     One time claim is enough, because the others are derived from the leeway settings.
     """
-    issued, begins, ends = (_instant(claims.get(name), name) for name in ("iat", "nbf", "exp"))
+    issued, begins, ends = (_time_claim(claims.get(name), name) for name in ("iat", "nbf", "exp"))
     if not (issued or begins or ends):
         raise ValueError("no issue time, notbefore, or expiration time encoded in token")
     ends = ends or max(issued, begins) + _leeway(config.expiration_leeway, CLAIM_LEEWAY_S)
@@ -123,7 +123,7 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
         value = claims.get(name, 0)
         if value is None and name != "nbf":
             raise ValueError(f"failed to unmarshal claims: {name} is not a valid timestamp")
-        times[name] = _instant(float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value, name)
+        times[name] = _time_claim(float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value, name)
     if times["exp"] < now_s:
         return "oidc: token is expired" if times["exp"] else "oidc: token is expired: it has no exp"
     if now_s + CLOCK_LEEWAY_S < times["nbf"]:
@@ -134,9 +134,9 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
 def _audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
     given = claims.get("aud", [])
     audiences = given if isinstance(given, list) else [given]
-    if not all(isinstance(each, str) or (each is None and may_be_null) for each in audiences):
+    if not all(isinstance(audience, str) or (audience is None and may_be_null) for audience in audiences):
         raise ValueError("failed to unmarshal claims: aud must be a string or a list of strings")
-    return [each or "" for each in audiences]
+    return [audience or "" for audience in audiences]
 
 
 def _audience_problem(config: JWTConfig, audiences: list[str]) -> str | None:
@@ -148,7 +148,7 @@ def _audience_problem(config: JWTConfig, audiences: list[str]) -> str | None:
     return "aud claim does not match any bound audience"
 
 
-def _instant(value: Any, name: str) -> float:
+def _time_claim(value: Any, name: str) -> float:
     """Convert a time claim to Unix seconds, or 0 if it is absent."""
     if value is None:
         return 0.0

@@ -46,19 +46,19 @@ def selector_matches(selector: str, who: Subject) -> bool:
         return True
     try:
         compile_filter(selector, type(who.fields))
-        return _holds(parse_filter(selector), who, excludes=False)
+        return _evaluate(parse_filter(selector), who, excludes=False)
     except FilterError:
         return False
 
 
-def _holds(tree: Expression, who: Subject, *, excludes: bool) -> bool:
+def _evaluate(tree: Expression, who: Subject, *, excludes: bool) -> bool:
     """Evaluate an expression. `excludes` is True if it is nested in an odd number of negations."""
     if isinstance(tree, Not):
-        return not _holds(tree.part, who, excludes=not excludes)
+        return not _evaluate(tree.part, who, excludes=not excludes)
     if not isinstance(tree, Match):
-        return (all if isinstance(tree, And) else any)(_holds(part, who, excludes=excludes) for part in tree.parts)
+        return (all if isinstance(tree, And) else any)(_evaluate(part, who, excludes=excludes) for part in tree.parts)
     if tree.operator in _OPPOSITES:
-        return not _holds(Match(tree.selector, _OPPOSITES[tree.operator], tree.value), who, excludes=not excludes)
+        return not _evaluate(Match(tree.selector, _OPPOSITES[tree.operator], tree.value), who, excludes=not excludes)
     name = ".".join(tree.selector)
     if tree.operator == "Matches" and who.lacks(tree.selector):
         return False
