@@ -105,7 +105,7 @@ class AntiEntropy:
         self._cluster_size = cluster_size
         self._agent_token = agent_token
         self._is_full_due = self._is_partial_due = False
-        self._asked = asyncio.Event()
+        self._sync_requested = asyncio.Event()
         self._paused = 0
         self._next_ended = asyncio.Event()
         """An event that is set when the next sync to start has finished."""
@@ -124,18 +124,18 @@ class AntiEntropy:
 
     def refusals(self) -> dict[str, str]:
         """Return the servers' error for each item (`service "web"`, `its node`) whose last write was refused."""
-        self._keep_refusals(lambda entry: True)
+        self._prune_refusals(lambda entry: True)
         found = sorted(self._refusals.items(), reverse=True)
         return {f'{kind} "{name}"' if name else OWN_NODE: error for (kind, name), error in found}
 
-    def _keep_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
+    def _prune_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
         """Drop the refusals of entries that no longer exist or for which `stays` returns False."""
         for kind, name in list(self._refusals):
             entry = self._state.services.get(name) if kind == "service" else self._state.checks.get(name)
             if name and (entry is None or not stays(entry)):
                 del self._refusals[kind, name]
 
-    def _note(self, write: SyncRequest, error: RPCError | None) -> None:
+    def _record_outcome(self, write: SyncRequest, error: RPCError | None) -> None:
         """Record the outcome of a write. The checks of a refused service are not listed separately."""
         services, checks = [("service", id_) for id_ in write.services], [("check", id_) for id_ in write.checks]
         if error is None:
@@ -159,7 +159,7 @@ class AntiEntropy:
     def changed(self) -> None:
         """Schedule a partial sync after a local change."""
         self._latest_ended = self._next_ended
-        self._ask_for_partial()
+        self._request_partial_sync()
 
     async def wait_synced(self) -> None:
         """Wait until all pending changes have been written to the catalog or have failed.
@@ -177,11 +177,11 @@ class AntiEntropy:
 
     def on_server_joined(self) -> None:
         """Schedule a full sync, because a server that has just joined may not know this node."""
-        self._ask_for_full()
+        self._request_full_sync()
 
     def tokens_changed(self) -> None:
         """Schedule a full sync, because the new tokens may allow writes that were refused."""
-        self._ask_for_full()
+        self._request_full_sync()
 
     def note_leaving(self) -> None:
         """Record that the agent is leaving, so it registers nothing more, and rejected writes are expected.
@@ -199,22 +199,22 @@ class AntiEntropy:
         assert self._paused > 0
         self._paused -= 1
         if not self._paused:
-            self._ask_for_partial()
+            self._request_partial_sync()
 
-    def _ask_for_partial(self) -> None:
+    def _request_partial_sync(self) -> None:
         self._is_partial_due = True
-        self._asked.set()
+        self._sync_requested.set()
 
-    def _ask_for_full(self) -> None:
+    def _request_full_sync(self) -> None:
         self._is_full_due = True
-        self._asked.set()
+        self._sync_requested.set()
 
     async def run(self) -> None:
         """Sync until cancelled."""
         delay, failures = 0.0, 0
         while True:
             if delay:
-                await self._partial_until(delay)
+                await self._run_partial_syncs(delay)
             if self._paused:
                 delay = RETRY_S + self._stagger(RETRY_S)
                 continue
@@ -242,17 +242,17 @@ class AntiEntropy:
     def _stagger(self, seconds: float) -> float:
         return self._random.uniform(0, seconds * scale_factor(self._cluster_size()))
 
-    async def _partial_until(self, delay: float) -> None:
+    async def _run_partial_syncs(self, delay: float) -> None:
         """Run partial syncs on demand until `delay` has elapsed or a full sync is due."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + delay
         while loop.time() < deadline:
             try:
                 async with timeout_at(deadline):
-                    await self._asked.wait()
+                    await self._sync_requested.wait()
             except TimeoutError:
                 return
-            self._asked.clear()
+            self._sync_requested.clear()
             if self._is_full_due:  # stagger the sync, because all agents learn of a new server at the same time
                 self._is_full_due = False
                 deadline = min(deadline, loop.time() + self._stagger(SERVER_UP_STAGGER_S))
@@ -270,7 +270,7 @@ class AntiEntropy:
             if not self._is_joining(error):
                 self._log.error("failed to sync changes", error=str(error))
             if isinstance(error, NotRegistered):  # the check's service was removed from the catalog
-                self._ask_for_full()
+                self._request_full_sync()
             return False
         return True
 
@@ -280,18 +280,18 @@ class AntiEntropy:
 
     async def _sync_full(self) -> None:
         self._is_partial_due = False
-        asked = NodeSpecificRequest(
+        request = NodeSpecificRequest(
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
             token=self._agent_token(),
             allow_stale=self.has_compared,
             max_stale_duration=duration(STALE_S),
         )
-        node, services = await self._remote_services(asked)
-        checks = (await self._caller.call(HEALTH_NODE_CHECKS, asked)).health_checks or ()
+        node, services = await self._remote_services(request)
+        checks = (await self._caller.call(HEALTH_NODE_CHECKS, request)).health_checks or ()
         self._state.compare(node, services, checks)
         self.has_compared = True
-        self._keep_refusals(lambda entry: not entry.in_sync)
+        self._prune_refusals(lambda entry: not entry.in_sync)
         if self._state.node_in_sync:
             self._node_is_there()
         await self._write(is_full=True)
@@ -318,11 +318,11 @@ class AntiEntropy:
             try:
                 await self._write_one(write, is_full)
             except QuotaExceeded as error:  # health updates of the registered services must still be sent
-                self._note(write, error)
+                self._record_outcome(write, error)
                 over_quota.append((write, error))
             except RPCError as error:
                 if type(error) is RPCError:
-                    self._note(write, error)
+                    self._record_outcome(write, error)
                 may_be_its_own = type(error) is RPCError or isinstance(error, NotRegistered | Unsent | Disconnected)
                 if write.node or not may_be_its_own:  # the remaining writes would fail too
                     raise
@@ -345,15 +345,15 @@ class AntiEntropy:
         if self._is_leaving and not write.is_deregistration:
             return
         try:
-            await self._perform(write)
+            await self._send_write(write)
         except Refused as error:
             self._state.accept_denial(write)
             if self._is_leaving:
                 self._log.debug("Registration refused while leaving", write=_name(write), error=str(error))
                 return
             if not is_full and self._may_lack_node(write, error):
-                self._ask_for_full()
-            self._note(write, error)
+                self._request_full_sync()
+            self._record_outcome(write, error)
             # A scheduler logs out a token just before it removes the service. If the service remains, the next full
             # sync logs a warning.
             say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
@@ -363,8 +363,8 @@ class AntiEntropy:
             if not write.is_deregistration:
                 raise
         self._state.mark_synced(write)
-        self._note(write, None)
-        self._tell(write)
+        self._record_outcome(write, None)
+        self._log_synced(write)
 
     def _may_lack_node(self, write: SyncRequest, error: Refused) -> bool:
         """Return whether a new refusal may mean that the servers have removed the node, which a full sync would fix.
@@ -378,7 +378,7 @@ class AntiEntropy:
         entries = [*(("service", id_) for id_ in services), *(("check", id_) for id_ in write.checks)]
         return not any(entry in self._refusals for entry in entries)
 
-    async def _perform(self, write: SyncRequest) -> None:
+    async def _send_write(self, write: SyncRequest) -> None:
         if self._owns_node is not None:
             await self._owns_node()
         if isinstance(write.request, DeregisterRequest):
@@ -398,7 +398,7 @@ class AntiEntropy:
                 raise
             await self._caller.call(CATALOG_DEREGISTER, replace(request, token=self._agent_token()))
 
-    def _tell(self, write: SyncRequest) -> None:
+    def _log_synced(self, write: SyncRequest) -> None:
         if write.node:
             self._log.event("synced_node")
         kind = "deregistered" if write.is_deregistration else "synced"

@@ -41,13 +41,15 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
         report(f"the gateway has no listeners, because the config entry {API_GATEWAY}/{name} does not exist")
     entry = own.entry if isinstance(own.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
     binding = bound.entry if isinstance(bound.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
-    references = {each.name: each.routes or () for each in binding.listeners or ()}
+    references = {listener.name: listener.routes or () for listener in binding.listeners or ()}
     routes: dict[str, list[Route]] = {}
     certificates: dict[ResourceReference, Certificate] = {}
     served = []
     for listener in entry.listeners or ():
         found = map(referenced, references.get(listener.name, ()))
-        routes[listener.name] = [each for each in found if isinstance(each, Route) and _fits(each, entry, listener)]
+        routes[listener.name] = [
+            route for route in found if isinstance(route, Route) and _matches_listener(route, entry, listener)
+        ]
         missing = []
         for reference in listener.tls.certificates or ():
             if isinstance(certificate := referenced(reference), Certificate):
@@ -61,7 +63,7 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
     return APIGateway(replace(entry, listeners=tuple(served)), routes, certificates)
 
 
-def _fits(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayListener) -> bool:
+def _matches_listener(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayListener) -> bool:
     """Return whether the route matches the listener.
 
     This is rechecked here because the binding lags behind changes to routes and listeners.

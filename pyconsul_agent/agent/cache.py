@@ -114,7 +114,7 @@ class CacheResult(Record, Generic[ReplyT]):
         return {"X-Cache": "HIT", "Age": f"{self.age_s:.0f}"} if self.hit else {"X-Cache": "MISS"}
 
 
-def _of_entry(entry: CacheEntry, *, hit: bool, age_s: float = 0.0) -> CacheResult[Any]:
+def _to_cached(entry: CacheEntry, *, hit: bool, age_s: float = 0.0) -> CacheResult[Any]:
     return CacheResult(entry.value, hit, age_s, entry.rendering)
 
 
@@ -198,7 +198,7 @@ class Cache:
         tasks = [slot.task for slot in slots if slot.task is not None]
         for slot in slots:
             self._table.drop(slot.entry)
-        self._forget([slot.entry for slot in slots])
+        self._remove_slots([slot.entry for slot in slots])
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def get(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> CacheResult[ReplyT]:
@@ -212,15 +212,15 @@ class Cache:
         if self._closed or (tokens is not None and rights is None):
             return CacheResult(await self._caller.call(kind.method, request), hit=False)
         now = self._clock.monotonic()
-        self._forget(self._table.expire(now))
+        self._remove_slots(self._table.expire(now))
         entry = self._table.find(key, now)
         if entry is not None and entry.satisfies(request, now, first=True):
-            found = _of_entry(entry, hit=True, age_s=entry.age_s(now))
+            found = _to_cached(entry, hit=True, age_s=entry.age_s(now))
             if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
                 return found
             return replace(found, is_current=partial(self._is_current, entry, entry.rendering))
-        slot = self._fetching(kind, request, key, now, rights)
-        fetched = self._next(slot, slot.fetches.version, slot.entry.index, kind, request)
+        slot = self._ensure_fetch(kind, request, key, now, rights)
+        fetched = self._wait_for_fetch(slot, slot.fetches.version, slot.entry.index, kind, request)
         if tokens is None or not request.min_query_index:
             return await fetched
         try:
@@ -234,7 +234,7 @@ class Cache:
             return False
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
-    async def _next(
+    async def _wait_for_fetch(
         self, slot: _Slot, seen: int, index: int, kind: CacheType[RequestT, ReplyT], request: RequestT
     ) -> CacheResult[ReplyT]:
         """Wait for a fetch that satisfies `request`.
@@ -251,15 +251,15 @@ class Cache:
                 async with timeout_at(deadline if slot.entry.valid else None):
                     await slot.fetches.after(seen)
             except TimeoutError:
-                return _of_entry(slot.entry, hit=False)
+                return _to_cached(slot.entry, hit=False)
             entry, seen, now = slot.entry, slot.fetches.version, self._clock.monotonic()
             # A restore can lower the index. That ends blocking queries on the servers, so it must end them here too.
             if entry.satisfies(request, now, first=False) or entry.index < index:
-                return _of_entry(entry, hit=False)
+                return _to_cached(entry, hit=False)
             index = entry.index
             if entry.error is not None:
                 if entry.allows_stale_on_error(request, now):
-                    return _of_entry(entry, hit=True, age_s=entry.age_s(now))
+                    return _to_cached(entry, hit=True, age_s=entry.age_s(now))
                 raise entry.error.with_traceback(None)
             if entry.gone:
                 return CacheResult(await self._caller.call(kind.method, request), hit=False)
@@ -281,10 +281,10 @@ class Cache:
             if caller is not None and _may_keep(caller, slot.rights):
                 return slot.rights
             self._table.drop(slot.entry)
-            self._forget([slot.entry])
+            self._remove_slots([slot.entry])
         return None if caller is None else caller.authorizer
 
-    def _fetching(
+    def _ensure_fetch(
         self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
     ) -> _Slot:
         """Return the slot for `key`, creating it and starting a fetch if necessary."""
@@ -292,21 +292,21 @@ class Cache:
         if slot is None:
             entry, out = self._table.add(key, now, refreshed=kind.refreshed)
             slot = self._slots[key] = _Slot(entry, rights)
-            self._forget(out)
+            self._remove_slots(out)
         if slot.task is None:
-            slot.task = asyncio.get_running_loop().create_task(self._keep(slot, kind, request))
-            slot.task.add_done_callback(lambda task: self._ended(slot, task))
+            slot.task = asyncio.get_running_loop().create_task(self._fetch_loop(slot, kind, request))
+            slot.task.add_done_callback(lambda task: self._on_fetch_done(slot, task))
         slot.hurry.set()
         return slot
 
-    def _ended(self, slot: _Slot, task: asyncio.Task[None]) -> None:
+    def _on_fetch_done(self, slot: _Slot, task: asyncio.Task[None]) -> None:
         slot.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("Cache fetch failed", error=f"{type(error).__name__}: {error}")
             self._table.record_failure(slot.entry, RPCError("internal error"), self._clock.monotonic())
         slot.fetches.notify()
 
-    def _forget(self, entries: list[CacheEntry]) -> None:
+    def _remove_slots(self, entries: list[CacheEntry]) -> None:
         """Remove the slots of evicted entries and stop refreshing them."""
         for entry in entries:
             slot = self._slots.get(entry.key)
@@ -319,31 +319,31 @@ class Cache:
 
     # --- fetching ---------------------------------------------------------------------------------------------
 
-    async def _keep(self, slot: _Slot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
+    async def _fetch_loop(self, slot: _Slot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Fetch the entry once or, if its kind is refreshed, repeatedly until it is evicted."""
         entry = slot.entry
         while not entry.gone and not self._closed:
             if isinstance(request, ServiceSpecificRequest) and kind.method is HEALTH_SERVICE_NODES:
-                await self._follow(slot, request)
+                await self._stream_updates(slot, request)
                 if entry.gone:
                     return
             while (pause := self._table.fetch_delay_s(entry, self._clock.monotonic())) > 0:
                 await sleep(pause)
-            began, index = self._clock.monotonic(), entry.index
+            started_at, index = self._clock.monotonic(), entry.index
             await self._fetch(slot, kind, request)
             slot.hurry.clear()
             if entry.error is not None and (not entry.valid or isinstance(entry.error, UnknownToken)):
                 self._table.drop(entry)
-                self._forget([entry])
+                self._remove_slots([entry])
             if not kind.refreshed or entry.gone:
                 return
             slot.fetches.notify()
             pause = entry.backoff_s(self._draw)
-            if entry.index == index and entry.error is None and self._clock.monotonic() - began < REFRESH_PAUSE_S:
+            if entry.index == index and entry.error is None and self._clock.monotonic() - started_at < REFRESH_PAUSE_S:
                 pause = max(pause, REFRESH_PAUSE_S)
             await _pause(pause, slot.hurry)
 
-    async def _follow(self, slot: _Slot, request: ServiceSpecificRequest) -> None:
+    async def _stream_updates(self, slot: _Slot, request: ServiceSpecificRequest) -> None:
         """Keep an entry fresh through a subscription. Return when the caller must fall back to RPCs."""
         entry, failures = slot.entry, 0
         try:
@@ -351,15 +351,15 @@ class Cache:
         except ValueError:
             return  # fall back to an RPC, so that a server reports the invalid filter
         while self._subscriber is not None and self._may_stream(entry, request) and failures < STREAM_FAILURES_MAX:
-            connected = asyncio.get_running_loop().call_later(CONNECTED_S, _connected, entry)
+            connected = asyncio.get_running_loop().call_later(CONNECTED_S, _mark_connected, entry)
             try:
-                failures = 0 if await self._subscribed(self._subscriber, slot, view) else failures + 1
+                failures = 0 if await self._consume_subscription(self._subscriber, slot, view) else failures + 1
             except TimeoutError:
                 if not view.complete:
                     return
                 if self._clock.monotonic() - entry.used_at >= STREAM_IDLE_S:
                     self._table.drop(entry)
-                    self._forget([entry])
+                    self._remove_slots([entry])
             except NoServers:
                 return
             except NotOffered:
@@ -380,7 +380,7 @@ class Cache:
             finally:
                 connected.cancel()
 
-    async def _subscribed(self, subscriber: Subscriber, slot: _Slot, view: HealthView) -> bool:
+    async def _consume_subscription(self, subscriber: Subscriber, slot: _Slot, view: HealthView) -> bool:
         """Consume one subscription, and return whether it updated the entry.
 
         Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
@@ -394,7 +394,7 @@ class Cache:
                     continue
                 news = True
                 limit.reschedule(loop.time() + STREAM_IDLE_S)
-                self._forget(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
+                self._remove_slots(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
                 slot.hurry.clear()
                 slot.fetches.notify()
                 if entry.gone:
@@ -423,17 +423,19 @@ class Cache:
         entry, loop = slot.entry, asyncio.get_running_loop()
         # After an error we may reach different servers with lower indexes, so read without blocking first.
         blocking = kind.refreshed and entry.valid and entry.error is None
-        connected = loop.call_later(CONNECTED_S, _connected, entry) if blocking else None
+        connected = loop.call_later(CONNECTED_S, _mark_connected, entry) if blocking else None
         try:
             wait_s = self._call_wait_s(kind, request)
-            reply = await self._caller.call(kind.method, _question(request, entry.index if blocking else 0, wait_s))
+            reply = await self._caller.call(
+                kind.method, _build_request(request, entry.index if blocking else 0, wait_s)
+            )
         except ConsulError as error:
             if entry.valid and entry.lost_contact_at is None and not isinstance(error, UnknownToken):
                 self._log.warn("Cannot refresh a cached response", kind=kind.name, error=str(error))
             self._table.record_failure(entry, error, self._clock.monotonic())
         else:
             index = reply.index if isinstance(reply, QueryMeta) else 1
-            self._forget(self._table.store_value(entry, reply, index, self._clock.monotonic()))
+            self._remove_slots(self._table.store_value(entry, reply, index, self._clock.monotonic()))
         finally:
             if connected is not None:
                 connected.cancel()
@@ -444,7 +446,7 @@ def _may_keep(caller: ResolvedToken, rights: Authorizer | None) -> bool:
     return caller.authorizer is rights or caller.down_policy == "allow"
 
 
-def _connected(entry: CacheEntry) -> None:
+def _mark_connected(entry: CacheEntry) -> None:
     entry.lost_contact_at = None
 
 
@@ -467,7 +469,7 @@ def can_be_followed(request: ServiceSpecificRequest) -> bool:
     return not (request.ingress or request.source.node or request.merge_central_config or request.peer_name)
 
 
-def _question(request: RequestT, index: int, wait_s: float) -> RequestT:
+def _build_request(request: RequestT, index: int, wait_s: float) -> RequestT:
     """Build the request to send. It allows stale reads, because a cached reply is stale anyway."""
     return replace(
         request,

@@ -213,7 +213,7 @@ class CacheTable:
 def encoded_bytes(value: object) -> int:
     """Estimate the size of `value` on the wire."""
     if is_record(value):
-        return sum(encoded_bytes(getattr(value, each.name)) for each in fields(value))
+        return sum(encoded_bytes(getattr(value, spec.name)) for spec in fields(value))
     if isinstance(value, Mapping):
         value = tuple(value.items())
     if not isinstance(value, (tuple, list)) or len(value) <= ROWS_WEIGHED:

@@ -54,7 +54,7 @@ class CentralConfig:
         self._caller = caller
         self._log = log
         self._registrations: dict[str, _Registration] = {}
-        self._unanswered: dict[str, asyncio.Future[None]] = {}
+        self._pending_defaults: dict[str, asyncio.Future[None]] = {}
         self._changed = asyncio.Event()
         state.watch(self._service_changed)
 
@@ -68,7 +68,7 @@ class CentralConfig:
         is_same = before is not None and request_for(before.service).name == request_for(service).name
         defaults = before.defaults if before is not None and is_same else None
         self._registrations[service.id] = _Registration(service, defaults)
-        self._unanswered[service.id] = asyncio.get_running_loop().create_future()
+        self._pending_defaults[service.id] = asyncio.get_running_loop().create_future()
         self._changed.set()
         return service if defaults is None else replace(service, proxy=self._merged(service.proxy, defaults))
 
@@ -84,10 +84,10 @@ class CentralConfig:
 
     async def wait_for_defaults(self) -> None:
         """Wait for the first attempt to read the defaults of each registration. Each one is waited for only once."""
-        if waiting := dict(self._unanswered):
+        if waiting := dict(self._pending_defaults):
             await asyncio.wait(waiting.values(), timeout=FIRST_ANSWER_WAIT_S)
             for identity, future in waiting.items():
-                if self._unanswered.get(identity) is future:
+                if self._pending_defaults.get(identity) is future:
                     self._release(identity)
 
     async def run(self) -> None:
@@ -97,11 +97,13 @@ class CentralConfig:
             while True:
                 await self._changed.wait()
                 self._changed.clear()
-                for identity, each in list(self._registrations.items()):
+                for identity, registration in list(self._registrations.items()):
                     if self._state.service(identity) is None:
                         self._forget(identity)
-                    elif each.task is None:
-                        each.task = tasks.start_task(self._follow(each), f"central config {identity}")
+                    elif registration.task is None:
+                        registration.task = tasks.start_task(
+                            self._watch_defaults(registration), f"central config {identity}"
+                        )
         finally:
             await tasks.close()
 
@@ -118,7 +120,7 @@ class CentralConfig:
         return found
 
     def _release(self, identity: str) -> None:
-        if (future := self._unanswered.pop(identity, None)) is not None:
+        if (future := self._pending_defaults.pop(identity, None)) is not None:
             future.set_result(None)
 
     def _apply(self, registration: _Registration) -> None:
@@ -126,7 +128,7 @@ class CentralConfig:
         service, defaults = registration.service, registration.defaults or ServiceConfigResponse()
         self._state.set_proxy(service.id, self._merged(service.proxy, defaults))
 
-    async def _follow(self, registration: _Registration) -> None:
+    async def _watch_defaults(self, registration: _Registration) -> None:
         service, state = registration.service, self._state
         asked = replace(request_for(service), datacenter=state.node.datacenter)
         index, failures, logged = 0, 0, ""

@@ -83,7 +83,7 @@ class Events:
     def __init__(self, node: str, services: Callable[[], Mapping[str, NodeService]]) -> None:
         self._node = node
         self._services = services
-        self._kept: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self._recent_events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.arrivals = Notifier()
         """Notified each time an event is stored."""
 
@@ -97,7 +97,7 @@ class Events:
             return None
         if event.name == REMOTE_EXEC:
             return event
-        self._kept.append(event)
+        self._recent_events.append(event)
         self.arrivals.notify()
         return event
 
@@ -116,4 +116,4 @@ class Events:
 
     def list(self, name: str = "") -> Sequence[Event]:
         """Return the stored events, optionally only those with the given name."""
-        return [event for event in self._kept if not name or event.name == name]
+        return [event for event in self._recent_events if not name or event.name == name]

@@ -66,8 +66,8 @@ class HealthView:
         if event.end_of_snapshot:
             self.complete = True
         elif event.event_batch is not None:
-            for each in event.event_batch.events or ():
-                self._update(each.service_health)
+            for batched_event in event.event_batch.events or ():
+                self._update(batched_event.service_health)
         else:
             self._update(event.service_health)
         if not self.complete:
@@ -86,7 +86,7 @@ class HealthView:
         if update is None or instance is None or instance.node is None or instance.service is None:
             raise DecodeError("health event does not contain a service instance")
         key = (instance.node.node.lower(), instance.service.id.lower())
-        if update.op == CatalogOp.REGISTER and self._wanted(instance):
+        if update.op == CatalogOp.REGISTER and self._passes_filter(instance):
             self._rows[key] = instance
             if len(self._rows) > INSTANCES_MAX:
                 raise DecodeError("the service has too many instances")
@@ -95,7 +95,7 @@ class HealthView:
         else:
             raise DecodeError(f"unknown operation {update.op}")
 
-    def _wanted(self, instance: CheckServiceNode) -> bool:
+    def _passes_filter(self, instance: CheckServiceNode) -> bool:
         assert instance.node is not None and instance.service is not None
         meta = instance.node.meta or {}
         if any(meta.get(name) != value for name, value in (self._request.node_meta_filters or {}).items()):

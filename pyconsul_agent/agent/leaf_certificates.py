@@ -97,7 +97,7 @@ class LeafCertificates:
             entry = self._entry(key)
             async with entry.lock:
                 roots = (await self._cache.get(CA_ROOTS, for_roots)).value
-                leaf = await self._current(entry, service, asked, roots)
+                leaf = await self._current_leaf(entry, service, asked, roots)
                 seen = entry.renewals.version
             left_s = deadline - self._clock.monotonic()
             if leaf.modify_index != asked.min_query_index or left_s <= 0:
@@ -119,7 +119,7 @@ class LeafCertificates:
         except ConsulError:  # the cache has logged the error, and the leaf stays valid without servers
             await sleep(min(RETRY_S, seconds(for_roots.max_query_time)))
 
-    async def _current(
+    async def _current_leaf(
         self, entry: _Entry, service: str, asked: DCSpecificRequest, roots: IndexedCARoots
     ) -> IssuedCert:
         """Return the entry's leaf, renewing it if due. If the servers cannot sign, fall back to a still valid one."""
@@ -159,7 +159,7 @@ class LeafCertificates:
         except ValueError as error:
             raise RPCError(f"invalid host name for a certificate: {error}") from None
         request = CASignRequest(datacenter=identity.datacenter, token=token, csr=csr)
-        leaf = await self._signed(request, attempts=RATE_ATTEMPTS_MAX if entry.leaf is None else 1)
+        leaf = await self._request_signature(request, attempts=RATE_ATTEMPTS_MAX if entry.leaf is None else 1)
         try:
             signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
         except ValueError as error:
@@ -196,7 +196,7 @@ class LeafCertificates:
         is_from_future = begin > now and begin >= old.valid_after.unix_seconds
         return is_from_future and old.valid_before.unix_seconds > begin + KEEP_MARGIN_S
 
-    async def _signed(self, request: CASignRequest, attempts: int) -> IssuedCert:
+    async def _request_signature(self, request: CASignRequest, attempts: int) -> IssuedCert:
         for _ in range(attempts - 1):
             try:
                 return await self._caller.call(CONNECT_CA_SIGN, request)

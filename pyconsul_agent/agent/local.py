@@ -156,7 +156,7 @@ class LocalState:
         )
         # With tag override, the catalog's tags must be read again.
         if before is not None and not service.enable_tag_override:
-            entry.in_sync = _stands(before, entry) and before.service == service
+            entry.in_sync = _is_in_catalog(before, entry) and before.service == service
         self._notify(service.id)
 
     def set_proxy(self, identity: str, proxy: ConnectProxyConfig) -> None:
@@ -196,7 +196,9 @@ class LocalState:
         entry = CheckEntry(check, token, from_config=from_config)
         entry.critical_since = now if check.status == "critical" else None
         before, self.checks[check.check_id] = self.checks.get(check.check_id), entry
-        entry.in_sync = before is not None and not before.deferred and _stands(before, entry) and before.check == check
+        entry.in_sync = (
+            before is not None and not before.deferred and _is_in_catalog(before, entry) and before.check == check
+        )
         self._notify(check.service_id)
 
     def remove_check(self, identity: str) -> bool:
@@ -475,7 +477,7 @@ class LocalState:
                 check_entry.in_sync = check_entry.refused = True
 
 
-def _stands(before: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:
+def _is_in_catalog(before: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:
     """Return whether `before` is in the catalog under the same token, so that an equal `entry` needs no write."""
     is_there = before.in_sync and not before.deleted and not before.refused
     return is_there and (before.token, before.from_config) == (entry.token, entry.from_config)
@@ -483,10 +485,10 @@ def _stands(before: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry)
 
 def same_service(mine: NodeService, theirs: NodeService) -> bool:
     """Compare two services for anti-entropy, ignoring indexes and treating nil as empty."""
-    return _normal_service(mine) == _normal_service(theirs)
+    return _normalize_service(mine) == _normalize_service(theirs)
 
 
-def _normal_service(service: NodeService) -> NodeService:
+def _normalize_service(service: NodeService) -> NodeService:
     return replace(
         service,
         tags=tuple(service.tags or ()),
@@ -500,10 +502,10 @@ def _normal_service(service: NodeService) -> NodeService:
 
 def same_check(mine: HealthCheck, theirs: HealthCheck, *, ignore_output: bool) -> bool:
     """Compare two checks for anti-entropy, ignoring type, interval, timeout and indexes."""
-    return _normal_check(mine, ignore_output) == _normal_check(theirs, ignore_output)
+    return _normalize_check(mine, ignore_output) == _normalize_check(theirs, ignore_output)
 
 
-def _normal_check(check: HealthCheck, ignore_output: bool) -> HealthCheck:
+def _normalize_check(check: HealthCheck, ignore_output: bool) -> HealthCheck:
     return replace(
         check,
         output="" if ignore_output else check.output,

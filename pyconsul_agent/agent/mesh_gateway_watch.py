@@ -78,19 +78,19 @@ class MeshGatewayWatch:
         routes = MeshRoutes(
             services=services or (),
             datacenters=self._datacenters(),
-            peer_domains=sorted({each.trust_domain for each in usable.values()}),
+            peer_domains=sorted({trust.trust_domain for trust in usable.values()}),
             imports=self._imports(usable),
             peering_servers=self._peering_servers(base),
         )
         exports = [] if known is None else self._exports(usable, refused)
         leaf = None
-        if needing_leaf := [each for each in exports if each.resolved.chain.protocol in HTTP]:
+        if needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP]:
             answer = self._leaf()
             leaf = None if answer.is_denied else answer.value
-            names = ", ".join(each.resolved.chain.service_name for each in needing_leaf)
+            names = ", ".join(export.resolved.chain.service_name for export in needing_leaf)
             if answer.is_denied:
                 self._report(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
-                exports = [each for each in exports if each.resolved.chain.protocol not in HTTP]
+                exports = [export for export in exports if export.resolved.chain.protocol not in HTTP]
             elif leaf is None and not answer.is_pending:
                 # The exports stay, because a running Envoy still has the certificate from before the agent restarted.
                 self._report(f"the CA has not signed the gateway's certificate, which peers need to call {names}")
@@ -101,26 +101,28 @@ class MeshGatewayWatch:
     def _names(self, peer: str = "") -> list[str] | None:
         what = f"services of peer {peer}" if peer else "services"
         answer = self._reads.cached(what, SERVICE_LIST, replace(self._asked, peer_name=peer))
-        return None if answer.value is None else [each.name for each in answer.value.services or ()]
+        return None if answer.value is None else [service.name for service in answer.value.services or ()]
 
     def _instances(self, name: str, condition: str = "", *, connect: bool = True) -> tuple[CheckServiceNode, ...]:
-        asked = ServiceSpecificRequest(
+        request = ServiceSpecificRequest(
             datacenter=self._asked.datacenter,
             token=self._asked.token,
             service_name=name,
             filter=condition,
             connect=connect,
         )
-        reply = self._reads.cached(f"instances of {name}", HEALTH_NODES, asked).value
+        reply = self._reads.cached(f"instances of {name}", HEALTH_NODES, request).value
         return tuple(reply.nodes or ()) if reply is not None else ()
 
     def _services(self) -> list[RoutedService] | None:
-        asked = ConfigEntryQuery(datacenter=self._asked.datacenter, token=self._asked.token, kind=SERVICE_RESOLVER)
-        names, entries = self._names(), self._reads.cached("service resolvers", ENTRY_LIST, asked).value
+        request = ConfigEntryQuery(datacenter=self._asked.datacenter, token=self._asked.token, kind=SERVICE_RESOLVER)
+        names, entries = self._names(), self._reads.cached("service resolvers", ENTRY_LIST, request).value
         if names is None or entries is None:
             return None
         resolvers = {
-            each.name.lower(): each for each in entries.entries or () if isinstance(each, ServiceResolverConfigEntry)
+            entry.name.lower(): entry
+            for entry in entries.entries or ()
+            if isinstance(entry, ServiceResolverConfigEntry)
         }
         services = []
         for name in self._destinations(names):
@@ -139,12 +141,12 @@ class MeshGatewayWatch:
                 found.remove(name)  # the usual sidecar, which needs no watch of its own
             elif not self._instances(name):
                 proxies = (row.service for row in self._instances(name, IS_PROXY, connect=False))
-                found.update(each.proxy.destination_service_name for each in proxies if each is not None)
+                found.update(proxy.proxy.destination_service_name for proxy in proxies if proxy is not None)
         return sorted(found)
 
     def _datacenters(self) -> Instances:
-        asked = DatacentersRequest(token=self._asked.token, max_age=duration(QUERY_POLL_S / 2))
-        names = self._reads.polled("datacenters", DATACENTERS, asked).value or ()
+        request = DatacentersRequest(token=self._asked.token, max_age=duration(QUERY_POLL_S / 2))
+        names = self._reads.polled("datacenters", DATACENTERS, request).value or ()
         is_waiting = not self._reads.follow("start", "start", _after_start, is_needed=False).value
         others = (name for name in names if name != self._asked.datacenter)
         return {name: self._sites.gateways(name, is_needed=is_waiting) or () for name in others}
@@ -166,18 +168,18 @@ class MeshGatewayWatch:
             if peer.lower() not in usable:
                 self._report(f"exports to peer {peer}: {refused.get(peer.lower(), peers.NO_BUNDLE)}")
                 continue
-            for each in names or ():
-                by_service.setdefault(each.name, {})[peer] = usable[peer.lower()]
+            for service_name in names or ():
+                by_service.setdefault(service_name.name, {})[peer] = usable[peer.lower()]
         exports = []
         for name, trusts in sorted(by_service.items()):
             try:
-                if (resolved := self._exported(name)) is not None:
+                if (resolved := self._resolve_export(name)) is not None:
                     exports.append(ExportedService(resolved, trusts))
             except ValueError as error:
                 self._report(f"exported service {name}: {error}")
         return exports
 
-    def _exported(self, name: str) -> ResolvedUpstream | None:
+    def _resolve_export(self, name: str) -> ResolvedUpstream | None:
         """Resolve an exported service, or return None if its discovery chain is not known yet. Raises ValueError."""
         upstream = Upstream(destination_name=name)
         if (chain := self._chain_of(upstream)) is None:
@@ -185,7 +187,7 @@ class MeshGatewayWatch:
         chain = exported_chain(chain)
         targets = (chain.targets or {}).items()
         return ResolvedUpstream(
-            upstream, chain, {key: self._instances(each.service, each.subset.filter) for key, each in targets}
+            upstream, chain, {key: self._instances(target.service, target.subset.filter) for key, target in targets}
         )
 
     def _peering_servers(self, base: ProxySnapshot) -> dict[str, PeeringServers]:
@@ -196,7 +198,7 @@ class MeshGatewayWatch:
         if answer.is_denied:
             self._report('this cluster cannot dial its peers through the gateway: its token needs peering = "read"')
         for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda each: each.modify_index):
-            if addresses := _places(peering.dial_addresses):
+            if addresses := _parse_addresses(peering.dial_addresses):
                 found[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
         own = [
             hostport.endpoint(row.node.address, int(port))
@@ -205,11 +207,11 @@ class MeshGatewayWatch:
             if not any(check.status == "critical" for check in row.checks or ())
         ]
         name = server_name(base.datacenter, base.roots.trust_domain).lower()
-        return found | {name: PeeringServers(_places(tuple(own)), is_remote=False)}
+        return found | {name: PeeringServers(_parse_addresses(tuple(own)), is_remote=False)}
 
 
-def _places(addresses: tuple[str, ...]) -> list[tuple[str, int]]:
-    split = (hostport.split(each, 0) for each in sorted(set(addresses)))
+def _parse_addresses(addresses: tuple[str, ...]) -> list[tuple[str, int]]:
+    split = (hostport.split(address, 0) for address in sorted(set(addresses)))
     return [(host, int(port)) for host, port in split if host and port.isdecimal() and 0 < int(port) < 2**16]
 
 

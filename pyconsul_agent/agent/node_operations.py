@@ -60,13 +60,13 @@ class NodeOperationWorker:
             request = OrderRequest(datacenter=node.datacenter, node=node.name, token=self._agent_token())
             try:
                 taken = await self._caller.call(ORDER_TAKE, request)
-                await run_all([self._perform(order) for order in taken.orders])
+                await run_all([self._run_operation(order) for order in taken.orders])
             except ConsulError as error:
                 self._log.warn("failed to exchange an operator request with the leader", error=str(error))
                 self._resync()
             await sleep(PAUSE_S)
 
-    async def _perform(self, order: Order) -> None:
+    async def _run_operation(self, order: Order) -> None:
         node = self._registry.state.node
         report = OrderReport(datacenter=node.datacenter, node=node.name, order_id=order.id)
         try:

@@ -159,7 +159,7 @@ class Persistence:
         self._written = 0
         self._failures: list[tuple[_Change, OSError]] = []
         self._waiting = 0
-        self._turn = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         self.queued = 0
         """The total number of changes queued so far."""
 
@@ -173,7 +173,7 @@ class Persistence:
             return
         self._waiting += 1
         try:
-            async with self._turn:
+            async with self._write_lock:
                 if self._written < until:
                     await self._write_out()
             for change, error in self._failures:
@@ -240,7 +240,7 @@ class Persistence:
         if not self._dir or not self._exists(path):
             return None
         try:
-            body = self._object(path)
+            body = self._read_object(path)
             state = TTLState(str(body["CheckID"]), str(body["Status"]), str(body["Output"]), int(body["Expires"]))
             self._require_writable(path)
         except OSError as error:
@@ -274,7 +274,7 @@ class Persistence:
         path = f"{self._dir}/{STATUSES_FILE}"
         try:
             if self._dir and self._files.exists(path):
-                body = self._object(path)
+                body = self._read_object(path)
                 self._require_writable(path)
                 return int(body["Written"]), dict(body["Statuses"])
         except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
@@ -298,11 +298,11 @@ class Persistence:
     def _load(self, folder: str, make: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
         if not self._dir:
             return
-        for file in self._names(f"{self._dir}/{folder}")[:FILES_MAX]:
+        for file in self._list_paths(f"{self._dir}/{folder}")[:FILES_MAX]:
             if file.endswith(("tmp", SET_ASIDE)) or self._files.is_dir(file):
                 continue
             try:
-                body = self._object(file)
+                body = self._read_object(file)
                 if body.get("Source", REMOTE) not in (LOCAL, REMOTE):
                     self._log.warn("definition has unknown source, purging", path=file, source=str(body["Source"]))
                     self._queue(file, None, sync=False)
@@ -319,7 +319,7 @@ class Persistence:
                 continue
             yield saved
 
-    def _names(self, folder: str) -> list[str]:
+    def _list_paths(self, folder: str) -> list[str]:
         """Return the sorted paths in a directory, as they will be once all pending changes are written."""
         there = self._files.list_dir(folder) if self._files.is_dir(folder) else ()
         paths = {f"{folder}/{name}" for name in there}
@@ -334,7 +334,7 @@ class Persistence:
         change = self._unwritten.get(path)
         return self._files.exists(path) if change is None else change.data is not None
 
-    def _object(self, file: str) -> dict[str, Any]:
+    def _read_object(self, file: str) -> dict[str, Any]:
         """Read the JSON object in a file. Raises ValueError, RecursionError or OSError."""
         change = self._unwritten.get(file)
         if change is not None and change.data is not None:
@@ -390,7 +390,7 @@ def _write_files(files: Files, batch: Mapping[str, _Change]) -> dict[str, OSErro
         folder = path.rpartition("/")[0]
         try:
             if change.data is not None:
-                _make_folder(files, folder)
+                _make_directory(files, folder)
                 if change.sync:
                     files.write_atomic(path, change.data, mode=0o600, sync=True, sync_folder=False)
                     touched.setdefault(folder, []).append(path)
@@ -421,11 +421,11 @@ def _write_status(files: Files, path: str, data: bytes) -> None:
         raise
 
 
-def _make_folder(files: Files, folder: str) -> None:
+def _make_directory(files: Files, folder: str) -> None:
     """Create a directory and its parents so that they survive a power failure."""
     if folder and not files.is_dir(folder):
         above = folder.rpartition("/")[0]
-        _make_folder(files, above)
+        _make_directory(files, above)
         files.make_dirs(folder, mode=0o700)
         files.sync_dir(above or "/")
 

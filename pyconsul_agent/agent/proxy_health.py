@@ -66,13 +66,15 @@ def _difference(snapshot: ProxySnapshot, other: ProxySnapshot) -> ProxySnapshot:
 
 def _without_checks(snapshot: ProxySnapshot) -> ProxySnapshot:
     def rows(instances: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
-        return [replace(each, checks=None) for each in instances]
+        return [replace(instance, checks=None) for instance in instances]
 
     def upstream(resolved: ResolvedUpstream) -> ResolvedUpstream:
-        return replace(resolved, instances={target: rows(each) for target, each in resolved.instances.items()})
+        return replace(
+            resolved, instances={target: rows(instances) for target, instances in resolved.instances.items()}
+        )
 
     return _with_upstreams(
         snapshot,
-        [upstream(each) for each in snapshot.upstreams],
-        [InferredUpstream(upstream(each.resolved), rows(each.instances)) for each in _inferred(snapshot)],
+        [upstream(resolved) for resolved in snapshot.upstreams],
+        [InferredUpstream(upstream(inferred.resolved), rows(inferred.instances)) for inferred in _inferred(snapshot)],
     )

@@ -90,12 +90,12 @@ class ProxyReads:
         self._datacenter = datacenter
         self._proxy_id = proxy_id
         self._notify = changed
-        self._rest: asyncio.TimerHandle | None = None
-        self._has_news = False
+        self._debounce_timer: asyncio.TimerHandle | None = None
+        self._has_changes = False
         self._log = log
         self._watches: dict[Hashable, tuple[LatestResult[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
-        self._asked: dict[Hashable, bool] = {}
+        self._round_requests: dict[Hashable, bool] = {}
         """The requests made in this round, mapped to whether the snapshot must wait for the result."""
         self._updated: set[Hashable] = set()
         """The requests whose answer has changed since the last round."""
@@ -104,23 +104,23 @@ class ProxyReads:
 
     async def close(self) -> None:
         """Stop all watches."""
-        if self._rest is not None:
-            self._rest.cancel()
+        if self._debounce_timer is not None:
+            self._debounce_timer.cancel()
         await self._tasks.close()
 
     @contextmanager
     def round(self) -> Iterator[None]:
         """Wrap one round of reads. On exit, stop the watches that the round did not request."""
-        self._asked = {}
+        self._round_requests = {}
         self._updated.update([key for key, (_, task) in self._watches.items() if task.done()])  # `follow` raises these
         self._last_parts = {name: part for name, part in self._parts.items() if self._updated.isdisjoint(part.asked)}
         self._parts, self._updated = {}, set()
         yield
-        for key in [key for key in self._watches if key not in self._asked]:
+        for key in [key for key in self._watches if key not in self._round_requests]:
             self._watches.pop(key)[1].cancel()
-        if len(self._asked) > SMALL_ROUND_READS and self._rest is None:
-            rest_s = min(len(self._asked) * REST_PER_READ_S, REST_MAX_S)
-            self._rest = asyncio.get_running_loop().call_later(rest_s, self._end_rest)
+        if len(self._round_requests) > SMALL_ROUND_READS and self._debounce_timer is None:
+            rest_s = min(len(self._round_requests) * REST_PER_READ_S, REST_MAX_S)
+            self._debounce_timer = asyncio.get_running_loop().call_later(rest_s, self._end_debounce)
 
     def memoize(self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
         """Return `compute(*arguments)`, or its result from the last round if its arguments and answers are the same.
@@ -129,38 +129,42 @@ class ProxyReads:
         """
         part = self._last_parts.get(name)
         if part is None or part.arguments != arguments:
-            outer, self._asked = self._asked, {}
+            outer, self._round_requests = self._round_requests, {}
             try:
-                part = _Part(arguments, self._asked, compute(*arguments))
+                part = _Part(arguments, self._round_requests, compute(*arguments))
             finally:
-                self._asked = outer
+                self._round_requests = outer
         self._parts[name] = part
         for key, is_needed in part.asked.items():
-            self._asked[key] = is_needed or self._asked.get(key, False)
+            self._round_requests[key] = is_needed or self._round_requests.get(key, False)
         result: T = part.result
         return result
 
     def _changed(self) -> None:
-        if self._rest is None:
+        if self._debounce_timer is None:
             self._notify()
         else:
-            self._has_news = True
+            self._has_changes = True
 
-    def _end_rest(self) -> None:
-        self._rest = None
-        if self._has_news:
-            self._has_news = False
+    def _end_debounce(self) -> None:
+        self._debounce_timer = None
+        if self._has_changes:
+            self._has_changes = False
             self._notify()
 
     @property
     def is_complete(self) -> bool:
         """Whether all reads required in this round have finished."""
-        return not any(is_needed and self._watches[key][0].is_pending for key, is_needed in self._asked.items())
+        return not any(
+            is_needed and self._watches[key][0].is_pending for key, is_needed in self._round_requests.items()
+        )
 
     def missing(self) -> list[str]:
         """List the required reads in this round that have no value, each with its last error."""
-        answers = (self._watches[key][0] for key, is_needed in self._asked.items() if is_needed)
-        return [f"the {each.what} ({each.error or 'no response yet'})" for each in answers if each.value is None]
+        answers = (self._watches[key][0] for key, is_needed in self._round_requests.items() if is_needed)
+        return [
+            f"the {answer.what} ({answer.error or 'no response yet'})" for answer in answers if answer.value is None
+        ]
 
     def cached(
         self, what: str, kind: CacheType[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
@@ -203,7 +207,7 @@ class ProxyReads:
 
         `is_local` says that the data is in this datacenter. The outage of another one must not hold up the proxy.
         """
-        self._asked[key] = is_needed or self._asked.get(key, False)
+        self._round_requests[key] = is_needed or self._round_requests.get(key, False)
         if key not in self._watches:
             answer: LatestResult[T] = LatestResult(what=what)
             reading = self._run(key, answer, after, is_local=is_local)

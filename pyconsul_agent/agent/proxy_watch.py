@@ -78,11 +78,11 @@ class ProxyWatch:
 
     def __init__(self, sources: ProxySources, proxy_id: str, token: str, changed: Callable[[], None], log: Log) -> None:
         self._sources = sources
-        self._here = sources.datacenter
+        self._datacenter = sources.datacenter
         self._token = token
-        self._reads = ProxyReads(sources.cache, self._here, proxy_id, changed, log)
+        self._reads = ProxyReads(sources.cache, self._datacenter, proxy_id, changed, log)
         self._problems: list[str] = []
-        self._sites = RemoteClusterReads(self._reads, sources.call_peering, self._here, token, self._report)
+        self._sites = RemoteClusterReads(self._reads, sources.call_peering, self._datacenter, token, self._report)
         self._gateway_mode = MeshGatewayConfig()
         """The mesh gateway mode for upstreams that do not set their own."""
         self._has_served = False
@@ -100,13 +100,13 @@ class ProxyWatch:
         """Build a snapshot, or return None until the roots and the proxy's own certificates and rules are known."""
         self._problems = []
         join = {
-            MESH_GATEWAY_KIND: self._mesh_gateway,
-            kinds.API_GATEWAY: self._api_gateway,
-            kinds.INGRESS_GATEWAY: self._ingress,
-            kinds.TERMINATING_GATEWAY: self._terminating,
+            MESH_GATEWAY_KIND: self._mesh_gateway_snapshot,
+            kinds.API_GATEWAY: self._api_gateway_snapshot,
+            kinds.INGRESS_GATEWAY: self._ingress_snapshot,
+            kinds.TERMINATING_GATEWAY: self._terminating_snapshot,
         }
         with self._reads.round():
-            roots = self._reads.cached("CA roots", CA_ROOTS, DCSpecificRequest(datacenter=self._here)).value
+            roots = self._reads.cached("CA roots", CA_ROOTS, DCSpecificRequest(datacenter=self._datacenter)).value
             mesh = self._mesh_entry()
             if roots is None or not roots.roots or mesh.is_pending:
                 return None
@@ -114,13 +114,13 @@ class ProxyWatch:
             entry = entry if isinstance(entry, MeshConfigEntry) else MeshConfigEntry()
             base = ProxySnapshot(
                 service=service,
-                datacenter=self._here,
+                datacenter=self._datacenter,
                 roots=roots,
                 mesh=entry,
                 metrics_of_1_16=self._sources.metrics_of_1_16,
             )
             self._sites.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
-            found = join.get(service.kind, self._sidecar)(base)
+            found = join.get(service.kind, self._sidecar_snapshot)(base)
             return (
                 None if found is None else replace(found, is_complete=self._reads.is_complete, problems=self._problems)
             )
@@ -130,7 +130,7 @@ class ProxyWatch:
 
     # --- the kinds of proxies ---------------------------------------------------------------------------------
 
-    def _sidecar(self, base: ProxySnapshot) -> ProxySnapshot | None:
+    def _sidecar_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         proxy = base.service.proxy
         self._gateway_mode = proxy.mesh_gateway
         try:
@@ -138,7 +138,9 @@ class ProxyWatch:
         except ValueError:  # the error is reported when the public listener is built
             protocol = ""
         own = self._destination(proxy.destination_service_name, protocol)
-        upstreams = self._upstreams(base, (each for each in proxy.upstreams or () if not each.centrally_configured))
+        upstreams = self._upstreams(
+            base, (upstream for upstream in proxy.upstreams or () if not upstream.centrally_configured)
+        )
         transparent = self._transparent(base) if proxy.mode == TRANSPARENT else None
         checks = self._sources.exposed_checks(proxy.destination_service_id) if proxy.expose.checks else ()
         if own is None:
@@ -156,29 +158,29 @@ class ProxyWatch:
     def _transparent(self, base: ProxySnapshot) -> Transparent:
         """Read a transparent proxy's data. Traffic may not leave the mesh until the mesh entry is known to allow it."""
         is_open = self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
-        watch = TransparentWatch(self._reads, self._here, self._token)
+        watch = TransparentWatch(self._reads, self._datacenter, self._token)
         return watch.read(base.service.proxy, partial(self._upstreams, base), passes_through=is_open)
 
-    def _ingress(self, base: ProxySnapshot) -> ProxySnapshot | None:
+    def _ingress_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
         reply, links = self._entry(kinds.INGRESS_GATEWAY, name).value, self._links(base.service)
         if reply is None or links is None:
             return None
         entry = reply.entry if isinstance(reply.entry, IngressGatewayConfigEntry) else IngressGatewayConfigEntry()
         # Keep using the leaf for the previous hosts until the CA has signed a leaf for the new hosts.
-        leaf = self._leaf(name, ingress.dns_names(entry, self._here, self._sources.domains)).value
+        leaf = self._leaf(name, ingress.dns_names(entry, self._datacenter, self._sources.domains)).value
         self._ingress_leaf = leaf = leaf or self._ingress_leaf
         upstreams = self._upstreams(base, filter(None, (ingress.upstream_of(entry, link) for link in links)))
         return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, ingress=entry)
 
-    def _mesh_gateway(self, base: ProxySnapshot) -> ProxySnapshot | None:
-        asked = DCSpecificRequest(datacenter=self._here, token=self._token)
+    def _mesh_gateway_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
+        request = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
         watch = MeshGatewayWatch(
-            self._reads, self._sites, asked, chain_of=self._chain, leaf=lambda: self._leaf(""), report=self._report
+            self._reads, self._sites, request, chain_of=self._chain, leaf=lambda: self._leaf(""), report=self._report
         )
         return watch.snapshot(base)
 
-    def _api_gateway(self, base: ProxySnapshot) -> ProxySnapshot | None:
+    def _api_gateway_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
         leaf, gateway = self._leaf(name).value, read_gateway(name, self._entry, self._report)
         if gateway is None:
@@ -186,18 +188,18 @@ class ProxyWatch:
         upstreams = self._upstreams(base, api_gateway.route_upstreams(gateway))
         return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, api_gateway=gateway)
 
-    def _terminating(self, base: ProxySnapshot) -> ProxySnapshot | None:
+    def _terminating_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         if (links := self._links(base.service)) is None:
             return None
         destinations = []
         for link in links:
             try:
-                destinations.append(self._linked(link))
+                destinations.append(self._linked_destination(link))
             except ValueError as error:
                 self._problems.append(f"service {link.service.name}: {error}")
         leaves = [self._leaf(link.service.name) for link in links]
         self._has_served |= any(destinations)
-        if not self._has_served and any(each.value is None and not each.is_denied for each in leaves):
+        if not self._has_served and any(leaf.value is None and not leaf.is_denied for leaf in leaves):
             return None  # the CA is unavailable, so Envoy keeps its configuration from before the agent restarted
         return replace(base, destinations=list(filter(None, destinations)))
 
@@ -206,8 +208,8 @@ class ProxyWatch:
     def _destination(self, name: str, protocol: str) -> Destination | None:
         target = IntentionMatchEntry(partition="default", namespace="default", name=name, knows_header_fields=True)
         match = IntentionQueryMatch(type="destination", entries=(target,))
-        asked = IntentionQueryRequest(datacenter=self._here, token=self._token, match=match)
-        leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, asked)
+        request = IntentionQueryRequest(datacenter=self._datacenter, token=self._token, match=match)
+        leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, request)
         if leaf is not None and intentions.is_denied:  # a proxy that cannot read its intentions denies all connections
             return Destination(name, protocol, leaf, (), default_allow=False)
         matches = intentions.value.matches if intentions.value else None
@@ -226,50 +228,54 @@ class ProxyWatch:
     def _jwt_providers(self, intentions: Sequence[Intention]) -> dict[str, JWTProviderConfigEntry] | None:
         """Return the readable JWT providers that the intentions refer to, or None while any is pending."""
         reads = {name: self._entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))}
-        if any(each.is_pending for each in reads.values()):
+        if any(read.is_pending for read in reads.values()):
             return None
-        entries = {name: each.value.entry for name, each in reads.items() if each.value is not None}
+        entries = {name: read.value.entry for name, read in reads.items() if read.value is not None}
         return {name: entry for name, entry in entries.items() if isinstance(entry, JWTProviderConfigEntry)}
 
-    def _linked(self, link: GatewayService) -> Destination | None:
+    def _linked_destination(self, link: GatewayService) -> Destination | None:
         """Return the destination for a terminating gateway's service, or None if data is missing. Raises ValueError."""
         name = link.service.name
-        asked = ServiceConfigRequest(datacenter=self._here, token=self._token, name=name)
-        defaults = self._reads.cached(f"defaults of {name}", DEFAULTS, asked).value
+        request = ServiceConfigRequest(datacenter=self._datacenter, token=self._token, name=name)
+        defaults = self._reads.cached(f"defaults of {name}", DEFAULTS, request).value
         reply = self._entry(kinds.SERVICE_RESOLVER, name).value
         entry = reply.entry if reply else None
         resolver = entry if isinstance(entry, ServiceResolverConfigEntry) else ServiceResolverConfigEntry()
-        whole = ServiceSpecificRequest(datacenter=self._here, token=self._token, service_name=name)
+        whole = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=name)
         subsets = {subset: replace(whole, filter=rule.filter) for subset, rule in (resolver.subsets or {}).items()}
         instances = self._instances({"": whole, **subsets})
         found = self._destination(name, Settings(defaults.proxy_config if defaults else None).protocol())
         if defaults is None or reply is None or instances is None or found is None:
             return None
-        if required := [each.name for each in defaults.envoy_extensions or () if each.required]:
+        if required := [extension.name for extension in defaults.envoy_extensions or () if extension.required]:
             raise ValueError(f"the required {Unsupported.EXTENSION.refusal(required[0])}")
-        for each in defaults.envoy_extensions or ():
-            self._problems.append(f"service {name}: {Unsupported.EXTENSION.refusal(each.name)}")
+        for extension in defaults.envoy_extensions or ():
+            self._problems.append(f"service {name}: {Unsupported.EXTENSION.refusal(extension.name)}")
         addresses = defaults.destination or DestinationConfig()
         return replace(found, external=ExternalService(link, resolver, instances, addresses))
 
     def _links(self, gateway: NodeService) -> list[GatewayService] | None:
-        asked = ServiceSpecificRequest(datacenter=self._here, token=self._token, service_name=gateway.service)
-        reply = self._reads.cached("services of the gateway", GATEWAY_SERVICES, asked).value
-        return None if reply is None else [each for each in reply.services or () if each.gateway_kind == gateway.kind]
+        request = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=gateway.service)
+        reply = self._reads.cached("services of the gateway", GATEWAY_SERVICES, request).value
+        return (
+            None
+            if reply is None
+            else [service for service in reply.services or () if service.gateway_kind == gateway.kind]
+        )
 
     def _entry(self, kind: str, name: str) -> LatestResult[ConfigEntryResponse]:
-        asked = ConfigEntryQuery(datacenter=self._here, token=self._token, kind=kind, name=name)
-        return self._reads.cached(f"{kind} {name}", ENTRIES, asked)
+        request = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kind, name=name)
+        return self._reads.cached(f"{kind} {name}", ENTRIES, request)
 
     def _mesh_entry(self) -> LatestResult[ConfigEntryResponse]:
-        asked = ConfigEntryQuery(datacenter=self._here, kind=kinds.MESH, name=kinds.MESH)
-        return self._reads.cached("mesh entry", MESH_ENTRY, asked)
+        request = ConfigEntryQuery(datacenter=self._datacenter, kind=kinds.MESH, name=kinds.MESH)
+        return self._reads.cached("mesh entry", MESH_ENTRY, request)
 
     def _leaf(self, name: str, dns_names: tuple[str, ...] = ()) -> LatestResult[IssuedCert]:
         async def after(last: IssuedCert | None) -> IssuedCert:
             index = 0 if last is None else last.modify_index
-            asked = DCSpecificRequest(datacenter=self._here, token=self._token, min_query_index=index)
-            return (await self._sources.leaves(name, asked, dns_names)).value
+            request = DCSpecificRequest(datacenter=self._datacenter, token=self._token, min_query_index=index)
+            return (await self._sources.leaves(name, request, dns_names)).value
 
         return self._reads.follow((name, dns_names), f"leaf certificate of {name or 'the gateway'}", after)
 
@@ -285,9 +291,9 @@ class ProxyWatch:
             for key, asked in requests.items()
         }
         return {
-            key: (each.value.nodes if each.value else None) or ()
-            for key, each in answers.items()
-            if not each.is_pending
+            key: (answer.value.nodes if answer.value else None) or ()
+            for key, answer in answers.items()
+            if not answer.is_pending
         }
 
     def _upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
@@ -323,21 +329,25 @@ class ProxyWatch:
         if (chain := self._chain(upstream)) is None:
             return None
         # The second attempt makes the snapshot wait for the targets that are still pending.
-        return self._resolved(upstream, chain, is_needed=False) or self._resolved(upstream, chain, is_needed=True)
+        return self._resolve_chain(upstream, chain, is_needed=False) or self._resolve_chain(
+            upstream, chain, is_needed=True
+        )
 
-    def _resolved(
+    def _resolve_chain(
         self, upstream: Upstream, chain: CompiledDiscoveryChain, *, is_needed: bool
     ) -> ResolvedUpstream | None:
-        requests = {key: self._instances_of(each) for key, each in (chain.targets or {}).items() if not each.peer}
+        requests = {
+            key: self._instances_request(target) for key, target in (chain.targets or {}).items() if not target.peer
+        }
         known = self._known_instances(requests, is_needed=is_needed)
         if (resolved := self._sites.resolved(upstream, chain, is_needed=is_needed)) is None:
             return None
         resolved = replace(resolved, instances={**resolved.instances, **known})
-        return resolved if is_ready(resolved, self._here) else None
+        return resolved if is_ready(resolved, self._datacenter) else None
 
     def _chain(self, upstream: Upstream) -> CompiledDiscoveryChain | None:
         settings = Settings(upstream.config)
-        asked = DiscoveryChainRequest(
+        request = DiscoveryChainRequest(
             datacenter=self._sources.datacenter,
             token=self._token,
             name=upstream.destination_name,
@@ -349,10 +359,10 @@ class ProxyWatch:
             override_protocol=settings.protocol(),
             override_connect_timeout=Duration(settings.ms_as_ns("connect_timeout_ms") or 0),
         )
-        reply = self._reads.cached(f"discovery chain of {asked.name}", CHAINS, asked).value
+        reply = self._reads.cached(f"discovery chain of {request.name}", CHAINS, request).value
         return None if reply is None else reply.chain
 
-    def _instances_of(self, target: DiscoveryTarget) -> ServiceSpecificRequest:
+    def _instances_request(self, target: DiscoveryTarget) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(
             datacenter=target.datacenter,
             token=self._token,
@@ -363,7 +373,7 @@ class ProxyWatch:
 
     def _query(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
         sources, name = self._sources, upstream.destination_name
-        asked = PreparedQueryExecuteRequest(
+        request = PreparedQueryExecuteRequest(
             datacenter=upstream.datacenter or sources.datacenter,
             token=self._token,
             query_id_or_name=name,
@@ -371,7 +381,7 @@ class ProxyWatch:
             agent=QuerySource(datacenter=sources.datacenter, node=sources.node),
             max_age=duration(QUERY_POLL_S / 2),
         )
-        reply = self._reads.cached(f"prepared query {name}", QUERY_EXECUTE, asked).value
+        reply = self._reads.cached(f"prepared query {name}", QUERY_EXECUTE, request).value
         if reply is None:
             return None
         found = DiscoveryTarget(id=name, service=reply.service, datacenter=reply.datacenter)
@@ -380,5 +390,5 @@ class ProxyWatch:
             reply.nodes or (), key=lambda row: (row.node and row.node.node, row.service and row.service.id)
         )
         return ResolvedUpstream(
-            upstream, query_chain(upstream, asked.datacenter, trust_domain, found), {name: instances}
+            upstream, query_chain(upstream, request.datacenter, trust_domain, found), {name: instances}
         )

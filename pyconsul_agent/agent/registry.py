@@ -199,9 +199,9 @@ class Registry:
         service = sidecars.without_sidecar(service)
         wanted = definitions.checks_with_ids(list(checks), service.id, service.service)
         for check in (*wanted, *(sidecar.checks if sidecar is not None else ())):
-            self._admit(check, from_config)
+            self._validate_check(check, from_config)
         present = {check.check_id: check for check in self.state.checks_of(service.id)}
-        self._note_service(service.id)
+        self._save_service_undo(service.id)
         self.state.add_service(self._with_defaults(service), token, from_config=from_config)
         if persist and not from_config:
             self._persistence.save_service(service, token)
@@ -211,12 +211,12 @@ class Registry:
             before = present.get(check.check_id)
             if before is not None and not self.kept.is_unconfirmed(row.check_id):
                 row = replace(row, status=before.status, output=before.output)
-            self._note_check(row.check_id)
+            self._save_check_undo(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
         if replace_checks:
             # compat: Consul also removes the service's maintenance check, even though an operator set it.
-            for identity in present.keys() - {SERVICE_MAINTENANCE + service.id, *(each.check_id for each in wanted)}:
-                self._note_check(identity)
+            for identity in present.keys() - {SERVICE_MAINTENANCE + service.id, *(check.check_id for check in wanted)}:
+                self._save_check_undo(identity)
                 self.remove_check(identity)
         if sidecar is not None:
             self.add_service(
@@ -238,7 +238,7 @@ class Registry:
             return None
         identity = service.id + sidecars.SUFFIX
         asked = replace(asked, port=asked.port or self.assigned_port(service.id))
-        taken = {each.port for key, each in self.state.live_services().items() if key != identity}
+        taken = {other_service.port for key, other_service in self.state.live_services().items() if key != identity}
         return sidecars.build_sidecar(service, asked, token, taken, self.sidecar_ports)
 
     def assigned_port(self, service_id: str) -> int:
@@ -265,7 +265,7 @@ class Registry:
 
     def add_check(self, check: CheckType, *, service_id: str = "", token: str = "", from_config: bool = False) -> None:
         """Add or replace a node or service check. An unchanged check keeps its status. Raises ValueError."""
-        self._admit(check, from_config)
+        self._validate_check(check, from_config)
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
         row = definitions.catalog_row(check, self.state.node.name, service_id=service_id, from_config=from_config)
@@ -273,10 +273,10 @@ class Registry:
         is_same = before is not None and known is not None and digest(known, before) == digest(check, row)
         if before is not None and is_same and not self.kept.is_unconfirmed(row.check_id):
             row = replace(row, status=before.status, output=before.output)
-        self._note_check(row.check_id)
+        self._save_check_undo(row.check_id)
         self._put_check(row, check, token, from_config=from_config, persist=True)
 
-    def _admit(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
+    def _validate_check(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Raise ValueError if the check is invalid or may not run on this agent."""
         of_expectation = expectation_problem if is_stored else new_expectation_problem
         if problem := check_problem(check, reworded=self._settings.reworded_errors) or of_expectation(check):
@@ -336,7 +336,7 @@ class Registry:
 
     # --- undoing ----------------------------------------------------------------------------------------------
 
-    def _note_service(self, identity: str) -> None:
+    def _save_service_undo(self, identity: str) -> None:
         if (service := self.state.service(identity)) is None:
             self._rollbacks.record_undo(("service", identity), lambda: self.remove_service(identity))
             return
@@ -354,7 +354,7 @@ class Registry:
 
         self._rollbacks.record_undo(("service", identity), put_back)
 
-    def _note_check(self, identity: str) -> None:
+    def _save_check_undo(self, identity: str) -> None:
         entry, definition = self.state.checks.get(identity), self._definitions.get(identity)
         before = None if entry is None or entry.deleted else replace(entry)
 
@@ -370,15 +370,15 @@ class Registry:
 
     def set_node_maintenance(self, enable: bool, reason: str, token: str) -> None:
         """Enable or disable node maintenance mode. Enabling it again keeps the original reason."""
-        self._maintain("", enable, reason, token)
+        self._set_maintenance("", enable, reason, token)
 
     def set_service_maintenance(self, service_id: str, enable: bool, reason: str, token: str) -> None:
         """Enable or disable maintenance mode for a service. Raises KeyError if the service is unknown."""
         if self.state.service(service_id) is None:
             raise KeyError(service_id)
-        self._maintain(service_id, enable, reason, token)
+        self._set_maintenance(service_id, enable, reason, token)
 
-    def _maintain(self, service_id: str, enable: bool, reason: str, token: str) -> None:
+    def _set_maintenance(self, service_id: str, enable: bool, reason: str, token: str) -> None:
         row = maintenance_check(self.state.node.name, service_id, reason)
         if not enable:
             self.remove_check(row.check_id)
@@ -393,7 +393,7 @@ class Registry:
     def validate_all(self, checks: Iterable[CheckType]) -> None:
         """Raise ValueError if any of these configured checks is not allowed to run on this agent."""
         for check in checks:
-            self._admit(check, from_config=True)
+            self._validate_check(check, from_config=True)
 
     def unload(self) -> PreReloadState:
         """Remove all services and checks from memory, but not from disk. Return the state for `carry_over`."""
@@ -447,7 +447,7 @@ class Registry:
             row = check.check if check.definition is None else replace(check.check, status="critical", output="")
             try:
                 if check.definition is not None:
-                    self._admit(check.definition, from_config=check.source == LOCAL, is_stored=True)
+                    self._validate_check(check.definition, from_config=check.source == LOCAL, is_stored=True)
                 self._put_check(row, check.definition, check.token, from_config=False, persist=False)
             except ValueError as error:
                 self._log.warn("Failed to restore check", check=identity, error=str(error))
@@ -456,20 +456,20 @@ class Registry:
     # --- runners ----------------------------------------------------------------------------------------------
 
     def _start_runner(self, identity: str, check: CheckType, token: str, saved: TTLState | None) -> None:
-        work = self._ttl_work(identity, check, saved) if check.ttl > 0 else self._work(identity, check, token)
+        work = self._ttl_runner(identity, check, saved) if check.ttl > 0 else self._check_runner(identity, check, token)
         if self._stopped:
             work.close()
         else:
             self._runners[identity] = self._tasks.start_task(work, f"check {identity}")
 
-    def _ttl_work(self, identity: str, check: CheckType, saved: TTLState | None) -> Coroutine[Any, Any, None]:
+    def _ttl_runner(self, identity: str, check: CheckType, saved: TTLState | None) -> Coroutine[Any, Any, None]:
         timer = TTLTimer(check, self._report, output_bytes_max=output_limit(check, self._settings.output_bytes_max))
         if saved is not None:
             timer.restore(saved.output)
         self._ttl[identity] = timer
         return timer.run()
 
-    def _work(self, identity: str, check: CheckType, token: str) -> Coroutine[Any, Any, None]:
+    def _check_runner(self, identity: str, check: CheckType, token: str) -> Coroutine[Any, Any, None]:
         """Return the coroutine that runs a check other than a TTL check."""
         if check_kinds(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
@@ -485,9 +485,9 @@ class Registry:
                 token=lambda: self.state.secret_of(token, from_config=False),
             )
         changed = self._alias_changed[identity] = asyncio.Event()
-        return run_alias(identity, self._alias(check.alias_service), changed, self._report)
+        return run_alias(identity, self._alias_evaluator(check.alias_service), changed, self._report)
 
-    def _alias(self, service_id: str) -> Callable[[], Result]:
+    def _alias_evaluator(self, service_id: str) -> Callable[[], Result]:
         def evaluate() -> Result:
             checks = [
                 check

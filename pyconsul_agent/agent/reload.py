@@ -22,7 +22,7 @@ class Definitions(Record):
 
 
 @contextmanager
-def _naming(what: str) -> Iterator[None]:
+def _name_in_errors(what: str) -> Iterator[None]:
     """Add the definition's name to any ValueError raised inside the block."""
     try:
         yield
@@ -47,7 +47,7 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
     taken = {*named, *ports.values(), *(each.port for each in given if each.id not in replaced)}
     placed = list(definitions.services)
     for number, sidecar in asked.items():
-        with _naming(f"services[{number}]"):
+        with _name_in_errors(f"services[{number}]"):
             port = ports.get(number) or free_port(services[number], taken, registry.sidecar_ports)
         taken.add(port)
         connect = replace(services[number].connect, sidecar_service=replace(sidecar, port=port))
@@ -60,13 +60,13 @@ def load(registry: Registry, definitions: Definitions) -> None:
     saved = registry.saved_services()
     definitions = _with_ports(registry, definitions, (each.service for each in saved))
     for number, service in enumerate(definitions.services):
-        with _naming(f"services[{number}]"):
+        with _name_in_errors(f"services[{number}]"):
             registry.add_service(
                 to_node_service(service), definition_checks(service), token=service.token, from_config=True
             )
     registry.restore_services(saved)
     for number, check in enumerate(definitions.checks):
-        with _naming(f"checks[{number}]"):
+        with _name_in_errors(f"checks[{number}]"):
             registry.add_check(check.check_type(), service_id=check.service_id, token=check.token, from_config=True)
     registry.restore_checks()
 
@@ -76,13 +76,13 @@ def validate_definitions(registry: Registry, definitions: Definitions) -> Defini
     given, live = registry.state.given_services(), registry.state.live_services()
     definitions = _with_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
-        with _naming(f"services[{number}]"):
+        with _name_in_errors(f"services[{number}]"):
             registry.validate_all(definition_checks(service))
             if (sidecar := registry.sidecar_of(to_node_service(service), service.token)) is not None:
                 registry.validate_all(sidecar.checks)
     known = {identity for service in definitions.services for identity in service_ids(service)} | given
     for number, check in enumerate(definitions.checks):
-        with _naming(f"checks[{number}]"):
+        with _name_in_errors(f"checks[{number}]"):
             registry.validate_all([check])
             if check.service_id and check.service_id not in known:
                 raise ValueError(f'ServiceID "{check.service_id}" does not exist')

@@ -52,7 +52,7 @@ class RemoteClusterReads:
     ) -> None:
         self._reads = reads
         self._call = call
-        self._here = datacenter
+        self._datacenter = datacenter
         self._token = token
         self._report = report
         self._own_name = self._own_domain = ""
@@ -67,37 +67,37 @@ class RemoteClusterReads:
 
     def gateways(self, datacenter: str, *, is_needed: bool = True) -> Instances | None:
         """Return the mesh gateways of a datacenter."""
-        asked = ServiceDumpRequest(
+        request = ServiceDumpRequest(
             datacenter=datacenter, token=self._token, service_kind=MESH_GATEWAY_KIND, use_service_kind=True
         )
-        answer = self._reads.cached(f"mesh gateways of {datacenter}", SERVICE_DUMP, asked, is_needed=is_needed)
+        answer = self._reads.cached(f"mesh gateways of {datacenter}", SERVICE_DUMP, request, is_needed=is_needed)
         return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
 
     def imported(self, peer: str, service: str) -> Instances | None:
         """Return the instances of a mesh service imported from a peer. There is one for each of the peer's gateways."""
-        asked = ServiceSpecificRequest(
-            datacenter=self._here, token=self._token, service_name=service, peer_name=peer, connect=True
+        request = ServiceSpecificRequest(
+            datacenter=self._datacenter, token=self._token, service_name=service, peer_name=peer, connect=True
         )
-        answer = self._reads.cached(f"instances of {service} at peer {peer}", HEALTH_NODES, asked)
+        answer = self._reads.cached(f"instances of {service} at peer {peer}", HEALTH_NODES, request)
         return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
 
     def peerings(self) -> LatestResult[IndexedPeerings]:
         """Return the cluster's peerings. Requires `peering:read`."""
-        return self._follow("peerings", methods.PEERING_STATES, DCSpecificRequest(token=self._token))
+        return self._watch_query("peerings", methods.PEERING_STATES, DCSpecificRequest(token=self._token))
 
     def trusts(self, service: str = "") -> tuple[dict[str, PeerTrust], dict[str, str]] | None:
         """Return the trust information (see `peers.trusts`) for the peers that may call a service, or for all peers."""
         kind = "" if service else MESH_GATEWAY_KIND
-        asked = ServiceSpecificRequest(
+        request = ServiceSpecificRequest(
             token=self._token, service_name=service or self._own_name, service_kind=kind, allow_stale=True
         )
-        answer = self._follow(f"trust bundles of {service or 'all peers'}", methods.PEERING_TRUST_BUNDLES, asked)
+        answer = self._watch_query(f"trust bundles of {service or 'all peers'}", methods.PEERING_TRUST_BUNDLES, request)
         if answer.is_pending:
             return None
         messages = answer.value.messages if answer.value and not answer.is_denied else ()
         return peers.trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
-    def _follow(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> LatestResult[ReplyT]:
+    def _watch_query(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> LatestResult[ReplyT]:
         """Keep a result up to date with blocking queries.
 
         The cache cannot be used, because Consul servers offer these methods only over gRPC.
@@ -129,7 +129,7 @@ class RemoteClusterReads:
             self._report(f"service {service}: peer {peer}: {cause}")
         return PeerCallers(
             own=PeerTrust((), self._own_domain, roots=()),
-            gateway=Identity(self._own_domain, self._here, "", role=MESH_GATEWAY).uri,
+            gateway=Identity(self._own_domain, self._datacenter, "", role=MESH_GATEWAY).uri,
             trusts=tuple(dict.fromkeys(usable[peer] for peer in sorted(usable))),
             intentions=[deny_if_unknown(row) for row in intentions if row.source_peer.lower() in usable],
         )
@@ -139,18 +139,18 @@ class RemoteClusterReads:
     ) -> ResolvedUpstream | None:
         """Resolve an upstream, adding the data for its targets in peer clusters and the gateways known so far."""
         targets = dict(chain.targets or {})
-        at_peers = [each for each in targets.values() if each.peer]
-        imports = {each.id: self.imported(each.peer, each.service) for each in at_peers}
+        at_peers = [target for target in targets.values() if target.peer]
+        imports = {target.id: self.imported(target.peer, target.service) for target in at_peers}
         gateways = {
             key: self.gateways(datacenter, is_needed=is_needed)
-            for key, each in targets.items()
-            if (datacenter := clusters.gateway_datacenter(each, self._here))
+            for key, target in targets.items()
+            if (datacenter := clusters.gateway_datacenter(target, self._datacenter))
         }
         known = self.trusts() if at_peers else ({}, {})
         if known is None or None in imports.values():
             return None
         for target in at_peers:
-            targets[target.id] = self._named(target, imports[target.id] or (), *known)
+            targets[target.id] = self._with_cluster_name(target, imports[target.id] or (), *known)
         return ResolvedUpstream(
             upstream,
             replace(chain, targets=targets),
@@ -167,11 +167,11 @@ class RemoteClusterReads:
         instances, known = self.imported(upstream.destination_peer, upstream.destination_name), self.trusts()
         trust = known[0].get(upstream.destination_peer.lower()) if known else None
         meta = peers.imported_meta(instances or (), trust)
-        chain = peers.peer_chain(upstream, self._here, meta.protocol if meta else "")
+        chain = peers.peer_chain(upstream, self._datacenter, meta.protocol if meta else "")
         resolved = self.resolved(upstream, chain, is_needed=True)
-        return resolved if resolved is not None and clusters.is_ready(resolved, self._here) else None
+        return resolved if resolved is not None and clusters.is_ready(resolved, self._datacenter) else None
 
-    def _named(
+    def _with_cluster_name(
         self, target: DiscoveryTarget, instances: Instances, usable: dict[str, PeerTrust], refused: dict[str, str]
     ) -> DiscoveryTarget:
         """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""

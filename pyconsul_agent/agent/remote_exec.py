@@ -62,8 +62,8 @@ def read_target(payload: bytes | None) -> tuple[str, str]:
     """Return the prefix and the session that an event names. Raises DecodeError."""
     value = _object(payload or b"")
     prefix, session = value.get("Prefix"), value.get("Session")
-    for each in (prefix, session):
-        if not isinstance(each, str) or not each or len(each) > NAME_CHARACTERS_MAX:
+    for part in (prefix, session):
+        if not isinstance(part, str) or not part or len(part) > NAME_CHARACTERS_MAX:
             raise DecodeError("no prefix or session in a remote exec event")
     assert isinstance(prefix, str) and isinstance(session, str)
     return prefix.strip("/"), session
@@ -125,7 +125,7 @@ class _Output:
     async def chunk(self, quiet_s: float) -> bytes | None:
         """Return the next chunk: empty if there was no output for `quiet_s`, or None after the last one."""
         if not self._waiting and not self.ended:
-            await self._woken(quiet_s)
+            await self._wait_for_wakeup(quiet_s)
         if self._waiting and len(self._waiting) < CHUNK_BYTES and not self.ended:
             try:
                 async with timeout(CHUNK_DEADLINE_S):
@@ -138,7 +138,7 @@ class _Output:
         del self._waiting[:CHUNK_BYTES]
         return None if self.ended and not taken else taken
 
-    async def _woken(self, limit_s: float) -> None:
+    async def _wait_for_wakeup(self, limit_s: float) -> None:
         self._wake.clear()
         try:
             async with timeout(limit_s):
@@ -189,7 +189,7 @@ class RemoteExec:
 
     async def _run(self, event: Event) -> None:
         prefix, session = read_target(event.payload)
-        job = await self._job(prefix, session)
+        job = await self._read_job(prefix, session)
         if job is None:
             self._log.debug("remote exec aborted, job spec missing", id=event.id)
             return
@@ -202,12 +202,12 @@ class RemoteExec:
         code = await self._execute(job, write)
         await write("exit", str(code).encode())
 
-    async def _job(self, prefix: str, session: str) -> Job | None:
+    async def _read_job(self, prefix: str, session: str) -> Job | None:
         """Read the job from any server, and fall back to the leader if that server does not have it yet."""
         key = f"{prefix}/{session}/job".encode("utf-8", "surrogateescape")
         for stale in (True, False):
-            asked = KeyRequest(datacenter=self._datacenter, key=key, allow_stale=stale, token=self._token())
-            reply = await self._caller.call(KVS_GET, asked)
+            request = KeyRequest(datacenter=self._datacenter, key=key, allow_stale=stale, token=self._token())
+            reply = await self._caller.call(KVS_GET, request)
             if reply.entries:
                 return read_job(reply.entries[0].value)
         return None
@@ -215,8 +215,8 @@ class RemoteExec:
     async def _write(self, key: str, value: bytes, session: str) -> None:
         """Write a key under the session's lock. Raises RPCError, or _Refused if the session has ended."""
         row = DirEntry(key=key.encode("utf-8", "surrogateescape"), value=value or None, session=session)
-        asked = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=row, token=self._token())
-        if not await self._caller.call(KVS_APPLY, asked):
+        request = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=row, token=self._token())
+        if not await self._caller.call(KVS_APPLY, request):
             raise _Refused(f"write of {key} failed")
 
     async def _execute(self, job: Job, write: Write) -> int:
@@ -230,7 +230,9 @@ class RemoteExec:
             arguments = [SHELL, "-c", script or job.command]
         self._log.info("remote exec", command=" ".join(arguments))
         output = _Output()
-        program = asyncio.get_running_loop().create_task(self._program(arguments, output), name="remote exec program")
+        program = asyncio.get_running_loop().create_task(
+            self._run_program(arguments, output), name="remote exec program"
+        )
         try:
             await _upload(output, write, job.wait_s)
             return await program
@@ -240,7 +242,7 @@ class RemoteExec:
             if script:
                 self._files.remove(script)
 
-    async def _program(self, arguments: list[str], output: _Output) -> int:
+    async def _run_program(self, arguments: list[str], output: _Output) -> int:
         try:
             ended = await self._process.run(
                 arguments, timeout_s=JOB_S_MAX, output_bytes_max=CHUNK_BYTES, on_output=output.feed

@@ -45,11 +45,11 @@ class Rollbacks:
 
         An entry that a later request has changed again is rolled back only if that request fails too.
         """
-        at = next(at for at, each in enumerate(self._waiting) if each is journal)
+        at = next(position for position, other_journal in enumerate(self._waiting) if other_journal is journal)
         del self._waiting[at]
         if not undo:
             return
-        later = {key: each for each in reversed(self._waiting[at:]) for key in each}
+        later = {key: other_journal for other_journal in reversed(self._waiting[at:]) for key in other_journal}
         for key, step in journal.items():
             if key in later:
                 later[key][key] = step

@@ -68,11 +68,11 @@ class TokenFile:
         self._files = files
         self._blocking = blocking
         self._path = f"{data_dir}/{FILE_NAME}" if data_dir and keeps else ""
-        self._turn = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     async def set_secret(self, kind: str, secret: str) -> None:
         """Persist a new secret, and then start using it. On OSError, nothing is changed."""
-        async with self._turn:
+        async with self._write_lock:
             if self._path:
                 given = {**self._own.overrides, kind: secret}
                 body = {STORED_NAMES[kind]: given[kind] for kind in STORED_NAMES if given.get(kind)}

@@ -41,33 +41,35 @@ class TransparentWatch:
     ) -> Transparent:
         """Return the upstreams known so far. `resolve` looks up the chains and instances of upstreams."""
         own = proxy.destination_service_name
-        allowed = self._allowed("upstreams", ALLOWED_SERVICES, own)
+        allowed = self._allowed_services("upstreams", ALLOWED_SERVICES, own)
         local = [("", name) for name in allowed]
         # An imported service keeps its virtual IP after its export has ended.
-        imported = [(peer, name) for peer, name in self._imported() if self._instances(peer, name)]
+        imported = [(peer, name) for peer, name in self._imported_services() if self._instances(peer, name)]
         upstreams = [
-            InferredUpstream(each, self._instances(each.upstream.destination_peer, each.upstream.destination_name))
-            for each in resolve(inferred_upstreams(proxy, [*local, *imported]))
+            InferredUpstream(
+                resolved, self._instances(resolved.upstream.destination_peer, resolved.upstream.destination_name)
+            )
+            for resolved in resolve(inferred_upstreams(proxy, [*local, *imported]))
         ]
-        egresses = [self._egress(name) for name in self._allowed("destinations", ALLOWED_DESTINATIONS, own)]
+        egresses = [self._egress(name) for name in self._allowed_services("destinations", ALLOWED_DESTINATIONS, own)]
         return Transparent(
-            upstreams, [each for each in egresses if each is not None], passes_through, frozenset(allowed)
+            upstreams, [egress for egress in egresses if egress is not None], passes_through, frozenset(allowed)
         )
 
     def _request(self, service: str) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)
 
-    def _allowed(
+    def _allowed_services(
         self, what: str, kind: CacheType[ServiceSpecificRequest, IndexedServiceList], source: str
     ) -> list[str]:
         reply = self._reads.cached(f"allowed {what} of {source}", kind, self._request(source)).value
-        return sorted(each.name for each in reply.services or ()) if reply else []
+        return sorted(service.name for service in reply.services or ()) if reply else []
 
-    def _imported(self) -> list[PeeredName]:
+    def _imported_services(self) -> list[PeeredName]:
         """Return all imported mesh services, unfiltered, because only the exporting cluster knows their intentions."""
-        asked = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
-        reply = self._reads.cached("imported services", IMPORTED_SERVICES, asked).value
-        return sorted((each.peer, each.service_name.name) for each in reply.services or ()) if reply else []
+        request = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
+        reply = self._reads.cached("imported services", IMPORTED_SERVICES, request).value
+        return sorted((service.peer, service.service_name.name) for service in reply.services or ()) if reply else []
 
     def _instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
         return self._reads.memoize(("instances", peer, service), self._read_instances, peer, service)
@@ -91,9 +93,9 @@ class TransparentWatch:
 def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[PeeredName]) -> Iterator[Upstream]:
     """Yield an upstream with its central settings for each service that has no listener of its own."""
     named = {
-        (each.destination_peer, each.destination_name): each
-        for each in proxy.upstreams or ()
-        if each.destination_type in ("", SERVICE) and not each.datacenter
+        (upstream.destination_peer, upstream.destination_name): upstream
+        for upstream in proxy.upstreams or ()
+        if upstream.destination_type in ("", SERVICE) and not upstream.datacenter
     }
     for peer, name in services:
         upstream = named.get((peer, name)) or named.get(ANY) or Upstream(centrally_configured=True)

@@ -134,28 +134,28 @@ class Watches:
     async def _run(self, definition: Definition) -> None:
         plan = definition.plan()
         while True:
-            outcome = await self._asked(plan)
+            outcome = await self._run_query(plan)
             if isinstance(outcome, Failure):
                 wait = format_duration(duration(outcome.retry_s))
                 self._log.error("Watch errored", type=plan.kind, error=outcome.text, retry=wait)
                 await sleep(outcome.retry_s)
             elif isinstance(outcome, WatchUpdate):
-                await self._hand_over(definition, outcome)
+                await self._run_handler(definition, outcome)
 
-    async def _asked(self, plan: Plan) -> WatchUpdate | Failure | None:
+    async def _run_query(self, plan: Plan) -> WatchUpdate | Failure | None:
         try:
             answer = await self._fetch(plan.request())
         except ConsulError as error:
             return plan.handle_failure(str(error))
         return plan.handle_response(answer.status, answer.index, answer.body)
 
-    async def _hand_over(self, definition: Definition, news: WatchUpdate) -> None:
+    async def _run_handler(self, definition: Definition, news: WatchUpdate) -> None:
         """Call the handler and wait for it to finish. A failure is logged and does not stop the watch."""
         try:
             if isinstance(definition.handler, Script):
                 await self._run_program(definition, definition.handler, news)
             else:
-                await self._call(definition.handler, news)
+                await self._call_http_handler(definition.handler, news)
         except (OSError, ValueError, ConsulError) as error:
             reason = (error.strerror or "").lower() if isinstance(error, OSError) else str(error)
             self._log.error("Failed to run watch handler", watch=definition.label, error=reason or str(error))
@@ -173,9 +173,11 @@ class Watches:
         if ended.timed_out:
             self._log.error("watch handler was killed", watch=definition.label, after=f"{HANDLER_S_MAX:.0f}s")
         elif ended.exit_code:
-            self._log.error("Failed to run watch handler", watch=definition.label, error=_exit(ended.exit_code))
+            self._log.error(
+                "Failed to run watch handler", watch=definition.label, error=_describe_exit(ended.exit_code)
+            )
 
-    async def _call(self, to: HTTP, news: WatchUpdate) -> None:
+    async def _call_http_handler(self, to: HTTP, news: WatchUpdate) -> None:
         status, body = await self._poster.post(to, handlers.headers(to, news), news.compact())
         output, url = body.decode("utf-8", "replace"), redacted_url(to.url)
         if 200 <= status <= 299:
@@ -184,5 +186,5 @@ class Watches:
             self._log.error("http watch handler failed with output", http_handler=url, status=status, output=output)
 
 
-def _exit(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"signal: {-code}" if code < 0 else f"exit status {code}"

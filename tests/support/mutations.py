@@ -355,7 +355,7 @@ MUTANTS = (
     Mutant("strict_sidecar_admits_plain_connections", "xds/transparent.py", ' and proxy.mutual_tls_mode == "permissive"', "", "transparent"),
     Mutant("destination_takes_the_port_of_virtual_ips", "xds/transparent.py", "for port in ports for each in by_address", "for port in () for each in by_address", "transparent"),
     Mutant("virtual_ips_start_beside_an_old_server", "server/leader/transparent_mode.py", "if is_used and not lacking:", "if is_used:", "transparent"),
-    Mutant("large_proxy_is_rebuilt_for_each_answer", "agent/proxy_reads.py", "len(self._asked) > SMALL_ROUND_READS and", "False and", "transparent"),
+    Mutant("large_proxy_is_rebuilt_for_each_answer", "agent/proxy_reads.py", "len(self._round_requests) > SMALL_ROUND_READS and", "False and", "transparent"),
     Mutant("older_proxies_get_no_virtual_ip", "server/leader/transparent_mode.py", "        await self._address_instances()\n", "", "transparent"),
     # --- API gateways -------------------------------------------------------------------------------------------
     Mutant("private_key_shown_to_mesh_read", "acl/certificate_keys.py", "if authorizer.mesh_write() or", "if authorizer.mesh_read() or", "api gateway"),

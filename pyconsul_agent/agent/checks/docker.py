@@ -108,10 +108,10 @@ class DockerExecutor:
             "Cmd": list(check.script_args or ()),
         }
         said = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._ask("POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_S, wanted)
+        answer = await self._send_request("POST", f"/containers/{quote(container, safe='')}/exec", said, CALL_S, wanted)
         if answer.status == 404:
             raise DockerFailed(f"create exec failed for unknown container {container}")
-        _expect(answer, 201, f"create exec failed for container {container}", said.data)
+        _require_status(answer, 201, f"create exec failed for container {container}", said.data)
         return quote(str(_document(said.data).get("Id", "")), safe="")
 
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
@@ -119,8 +119,8 @@ class DockerExecutor:
         said = TailBuffer(limit)
         timeout_s = seconds(check.timeout) or DAY_S
         start = {"Detach": False, "Tty": False}
-        answer = await self._ask("POST", f"/exec/{run}/start", OutputDecoder(said), timeout_s, start)
-        _expect(answer, 200, f"start exec failed for container {check.docker_container_id}", said.data)
+        answer = await self._send_request("POST", f"/exec/{run}/start", OutputDecoder(said), timeout_s, start)
+        _require_status(answer, 200, f"start exec failed for container {check.docker_container_id}", said.data)
         if answer.problem:
             raise NetTimeout(answer.problem)
         return with_capture_note(said.data, said.total, limit)
@@ -128,10 +128,10 @@ class DockerExecutor:
     async def _inspect(self, run: str) -> dict[str, Any]:
         """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
         said = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._ask("GET", f"/exec/{run}/json", said, CALL_S)
+        answer = await self._send_request("GET", f"/exec/{run}/json", said, CALL_S)
         return _document(said.data) if answer.status == 200 else {}
 
-    async def _ask(
+    async def _send_request(
         self, method: str, path: str, body: BodySink, timeout_s: float, content: dict[str, Any] | None = None
     ) -> ResponseHead:
         """Send a request to the Engine. Raises NetError or DockerFailed."""
@@ -147,7 +147,7 @@ class DockerExecutor:
             raise DockerFailed(str(error)) from None
 
 
-def _expect(answer: ResponseHead, status: int, words: str, said: bytes) -> None:
+def _require_status(answer: ResponseHead, status: int, words: str, said: bytes) -> None:
     """Raise DockerFailed unless the response has the expected status."""
     if answer.status != status:
         text = said[:ERROR_BYTES_MAX].decode("utf-8", "replace")

@@ -30,7 +30,7 @@ class ExposedChecks:
         self._log = log
         self._proxies: dict[str, tuple[str, str]] = {}
         """Maps the ID of each proxy that exposes checks to its service's ID and the proxy's host."""
-        self._places: dict[str, tuple[str, int]] = {}
+        self._listener_addresses: dict[str, tuple[str, int]] = {}
         """The proxy host and port for each check ID. The port is 0 if no port was free."""
         state.watch(self.refresh)
 
@@ -40,9 +40,9 @@ class ExposedChecks:
         if service is not None and service.kind == CONNECT_PROXY and service.proxy.expose.checks:
             self._proxies[service_id] = service.proxy.destination_service_id, service.address or LOOPBACK
         if before != self._proxies.get(service_id) or any(service_id == own for own, _ in self._proxies.values()):
-            self._assign()
+            self._assign_ports()
 
-    def _assign(self) -> None:
+    def _assign_ports(self) -> None:
         hosts = dict(self._proxies.values())
         # A check that is being replaced has no definition for a moment, and keeps its port.
         wanted = {
@@ -50,15 +50,22 @@ class ExposedChecks:
             for identity, check in self._state.live_checks().items()
             if check.service_id
             and check.service_id in hosts
-            and (_path(self._definitions[identity]) if identity in self._definitions else identity in self._places)
+            and (
+                _path(self._definitions[identity])
+                if identity in self._definitions
+                else identity in self._listener_addresses
+            )
         }
-        before, taken = self._places, {port for identity, (_, port) in self._places.items() if identity in wanted}
+        before, taken = (
+            self._listener_addresses,
+            {port for identity, (_, port) in self._listener_addresses.items() if identity in wanted},
+        )
         free = (port for port in self._range if port not in taken)
-        self._places = {
+        self._listener_addresses = {
             identity: (host, before.get(identity, ("", 0))[1] or next(free, 0)) for identity, host in wanted.items()
         }
         for identity in before.keys() | wanted.keys():
-            port = self._places.get(identity, ("", 0))[1]
+            port = self._listener_addresses.get(identity, ("", 0))[1]
             if not port and identity not in before:
                 self._log.warn("No port is free to expose a check; raise ports.expose_max_port", check=identity)
             if (entry := self._state.checks.get(identity)) is not None and entry.check.exposed_port != port:
@@ -68,7 +75,7 @@ class ExposedChecks:
         """Return the paths that a service's proxy must expose."""
         return [
             replace(path, listener_port=port, parsed_from_check=True)
-            for identity, (_, port) in self._places.items()
+            for identity, (_, port) in self._listener_addresses.items()
             if port
             and self._state.checks[identity].check.service_id == service_id
             and (path := _path(self._definitions.get(identity) or CheckType()))
@@ -82,8 +89,8 @@ class ExposedChecks:
 
         def run() -> Awaitable[Result]:
             nonlocal place, probe
-            if (now := self._places.get(check.check_id, ("", 0))) != place:
-                place, probe = now, make(_rerouted(check, *now) if now[1] else check)
+            if (now := self._listener_addresses.get(check.check_id, ("", 0))) != place:
+                place, probe = now, make(_reroute_check(check, *now) if now[1] else check)
             return probe()
 
         return run
@@ -103,7 +110,7 @@ def _path(check: CheckType) -> ExposePath | None:
     return None
 
 
-def _rerouted(check: CheckType, host: str, port: int) -> CheckType:
+def _reroute_check(check: CheckType, host: str, port: int) -> CheckType:
     place = endpoint(host, port)
     if check.grpc:
         return replace(check, grpc=place + "".join(check.grpc.partition("/")[1:]))

@@ -106,7 +106,7 @@ class ExternalChecks:
         )
         self._tasks = TaskOwner(log)
         self._agents: tuple[str, ...] = ()
-        self._follower: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
         self._expiry: asyncio.TimerHandle | None = None
         self._lists = 0
         self._running: dict[Key, SharedCheck] = {}
@@ -138,7 +138,7 @@ class ExternalChecks:
         failing_since = loop.time()
         try:
             while True:
-                began = loop.time()
+                started_at = loop.time()
                 try:
                     async with timeout(CALL_S):
                         agents = await self._group.renew()
@@ -146,31 +146,31 @@ class ExternalChecks:
                     if loop.time() - failing_since >= self._group.ttl_s:  # do not warn during startup or an election
                         self._warn("Cannot participate in running external checks", error=str(error) or "no response")
                 else:
-                    failing_since = began
-                    self._take_part(agents, until=began + self._group.ttl_s)
+                    failing_since = started_at
+                    self._update_agents(agents, until=started_at + self._group.ttl_s)
                 await sleep(RENEW_S)
         finally:
             if self._expiry is not None:
                 self._expiry.cancel()
             await self._tasks.close()
 
-    def _take_part(self, agents: tuple[str, ...], *, until: float) -> None:
+    def _update_agents(self, agents: tuple[str, ...], *, until: float) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_at(until, self._expired)
+        self._expiry = asyncio.get_running_loop().call_at(until, self._on_session_expired)
         if agents != self._agents:
             self._log.info("Sharing external checks with other agents", agents=len(agents))
             self._agents = agents
-            if self._follower is not None:
-                self._follower.cancel()
-            self._follower = self._tasks.start_task(self._follow(agents), "external catalog")
+            if self._watch_task is not None:
+                self._watch_task.cancel()
+            self._watch_task = self._tasks.start_task(self._watch_catalog(agents), "external catalog")
 
-    def _expired(self) -> None:
+    def _on_session_expired(self) -> None:
         """Stop all checks, because the session may have expired and other agents may take them over."""
         self._log.warn("Stopping external checks: the session was not renewed in time", checks=len(self._running))
         self._agents = ()
-        if self._follower is not None:
-            self._follower.cancel()
+        if self._watch_task is not None:
+            self._watch_task.cancel()
         for key in list(self._running):
             self._stop(key)
 
@@ -182,7 +182,7 @@ class ExternalChecks:
             if not self._agents:
                 continue
             report, now = self._own_report(), self._tools.clock.monotonic()
-            if report == published or (now < due and _outline(report) == _outline(published)):
+            if report == published or (now < due and _without_run_times(report) == _without_run_times(published)):
                 continue
             try:
                 async with timeout(CALL_S):
@@ -196,9 +196,13 @@ class ExternalChecks:
         checks = self._running.values()
         return Report(
             self._group.session,
-            {each.name: each.ran_unix_s for each in checks},
-            {each.name: problem for each in checks if (problem := self._problem(each))},
-            [row_digest(each.row) for each in checks if each.row.definition.expect or each.problem == external.HELD],
+            {check.name: check.ran_unix_s for check in checks},
+            {check.name: problem for check in checks if (problem := self._problem(check))},
+            [
+                row_digest(check.row)
+                for check in checks
+                if check.row.definition.expect or check.problem == external.HELD
+            ],
         )
 
     def _problem(self, shared: SharedCheck) -> str:
@@ -209,10 +213,10 @@ class ExternalChecks:
 
     # --- the share ------------------------------------------------------------------------------------------------
 
-    async def _follow(self, agents: Sequence[str]) -> None:
+    async def _watch_catalog(self, agents: Sequence[str]) -> None:
         """Watch the catalog, and run the checks that are assigned to this agent out of `agents`."""
         index, known, is_first = 0, dict[str, bool](), True
-        await run_paced(self._share([each.row for each in self._running.values()], agents, known))
+        await run_paced(self._run_assigned([shared.row for shared in self._running.values()], agents, known))
         while True:
             request = ChecksInStateRequest(
                 datacenter=self._settings.datacenter,
@@ -236,7 +240,7 @@ class ExternalChecks:
                     self._log.info("No checks were found on external nodes, or the token is not allowed to read them")
                 index, is_first, self._probed = reply.index, False, probed
                 known = await run_paced(
-                    self._share(_with_node_checks(reply.health_checks or (), probed), agents, known)
+                    self._run_assigned(_with_node_checks(reply.health_checks or (), probed), agents, known)
                 )
             await sleep(LIST_PAUSE_S)
 
@@ -258,9 +262,9 @@ class ExternalChecks:
                 await sleep(RENEW_S)
             else:
                 services = (found.services if found else None) or {}
-                return sorted({each.port for each in services.values() if each and 0 < each.port <= 0xFFFF})
+                return sorted({service.port for service in services.values() if service and 0 < service.port <= 0xFFFF})
 
-    def _share(
+    def _run_assigned(
         self, rows: Sequence[HealthCheck], agents: Sequence[str], known: dict[str, bool]
     ) -> Steps[dict[str, bool]]:
         """Run exactly those `rows` that are assigned to this agent.
@@ -269,7 +273,7 @@ class ExternalChecks:
         """
         is_own: dict[str, bool] = {}
         kept: set[Key] = set()
-        expecting = self._expecting()
+        expecting = self._checks_with_expect()
         for count, row in enumerate(rows, 1):
             if row.node not in is_own:
                 is_known = row.node in known
@@ -278,7 +282,7 @@ class ExternalChecks:
                 self._warn(
                     "Too many external checks for one agent; skipping those over the limit", limit=str(CHECKS_MAX)
                 )
-            elif is_own[row.node] and self._keep_running(row, expecting):
+            elif is_own[row.node] and self._ensure_running(row, expecting):
                 kept.add((row.node, row.check_id))
             if count % SLICE_ROWS == 0:
                 yield
@@ -286,7 +290,7 @@ class ExternalChecks:
             self._stop(key)
         return is_own
 
-    def _expecting(self) -> set[str]:
+    def _checks_with_expect(self) -> set[str]:
         """Return the checks known to have `Expect` while a Consul server is present.
 
         A Consul leader lists them without that field.
@@ -295,7 +299,7 @@ class ExternalChecks:
             return set()
         return self._group.expecting() | set(self._own_report().expecting)
 
-    def _keep_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
+    def _ensure_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
         """Start a check, or update its row if it is already running. Return False if it needs no runner."""
         key = row.node, row.check_id
         shared = self._running.get(key)
@@ -339,7 +343,7 @@ class ExternalChecks:
             thresholds.resume()
         work = run_probe(
             check,
-            partial(self._timed, shared, probe),
+            partial(self._run_probe, shared, probe),
             partial(self._report, key),
             self._tools.random,
             first_s_max=FIRST_RUN_S_MAX,
@@ -355,7 +359,7 @@ class ExternalChecks:
 
     # --- results --------------------------------------------------------------------------------------------------
 
-    async def _timed(self, shared: SharedCheck, probe: Probe) -> Result:
+    async def _run_probe(self, shared: SharedCheck, probe: Probe) -> Result:
         try:
             return await probe()
         finally:
@@ -427,15 +431,17 @@ class ExternalChecks:
                 running.output_due = self._tools.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
             if (gone := operation.service) is not None:
-                self._deregistered(gone.node, gone.service.id)
+                self._on_deregistered(gone.node, gone.service.id)
 
-    def _deregistered(self, node: str, service_id: str) -> None:
+    def _on_deregistered(self, node: str, service_id: str) -> None:
         self._log.info("Deregistered an external service that was critical for too long", node=node, service=service_id)
-        for key in [key for key, each in self._running.items() if key[0] == node and each.row.service_id == service_id]:
+        for key in [
+            key for key, shared in self._running.items() if key[0] == node and shared.row.service_id == service_id
+        ]:
             self._stop(key)
 
 
-def _outline(report: Report) -> Report:
+def _without_run_times(report: Report) -> Report:
     """Return the report with each run time reduced to whether the check has run."""
     return replace(report, last_runs={name: min(ran_s, 1) for name, ran_s in report.last_runs.items()})
 

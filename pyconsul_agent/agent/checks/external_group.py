@@ -65,7 +65,7 @@ class CheckRunnerGroup:
 
     async def renew(self) -> tuple[str, ...]:
         """Join the group or extend the membership by `ttl_s`, and return all members' names. Raises ConsulError."""
-        if not (self._session and await self._renewed()):
+        if not (self._session and await self._renew_session()):
             self._session = ""
             await self._end_earlier_sessions()
             session = Session(
@@ -73,16 +73,16 @@ class CheckRunnerGroup:
             )
             self._session = await self._apply("create", session)
         own = PREFIX + self._node.encode(errors="surrogateescape")
-        if (held := await self._held()).get(own) != self._session:
+        if (held := await self._locked_keys()).get(own) != self._session:
             entry = DirEntry(key=own, session=self._session)
             lock = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=entry, token=self._token())
             if not await self._caller.call(methods.KVS_APPLY, lock):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} is locked by another session")
-            if own not in (held := await self._held()):
+            if own not in (held := await self._locked_keys()):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} cannot be read")
         return tuple(key.removeprefix(PREFIX).decode(errors="surrogateescape") for key in held)
 
-    async def _renewed(self) -> bool:
+    async def _renew_session(self) -> bool:
         request = SessionSpecificRequest(
             datacenter=self._datacenter, session_id=self._session, session=self._session, token=self._token()
         )
@@ -102,7 +102,7 @@ class CheckRunnerGroup:
         request = SessionRequest(datacenter=self._datacenter, op=op, session=session, token=self._token())
         return await self._caller.call(methods.SESSION_APPLY, request)
 
-    async def _held(self) -> dict[bytes, str]:
+    async def _locked_keys(self) -> dict[bytes, str]:
         """Return the locked keys and their sessions. Reports may be large, so values are read only after a change."""
         listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
         names = await self._caller.call(methods.KVS_LIST_KEYS, listing)

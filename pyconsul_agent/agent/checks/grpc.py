@@ -67,8 +67,8 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
         except (TimeoutError, NetTimeout):
             return Result(CRITICAL, str(RPCFailed("DeadlineExceeded", "context deadline exceeded")))
         except (NetError, OSError, ValueError) as error:
-            why = f"dial tcp: {error}" if isinstance(error, ValueError) else error
-            text = f'connection error: desc = "transport: Error while dialing {why}"'
+            reason = f"dial tcp: {error}" if isinstance(error, ValueError) else error
+            text = f'connection error: desc = "transport: Error while dialing {reason}"'
             return Result(CRITICAL, str(RPCFailed("Unavailable", text)))
         if status == 1:
             return Result(PASSING, f"gRPC check {target}: success")

@@ -35,8 +35,8 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
         except (NetError, OSError, ValueError, TimeoutError) as error:
             if not connected:
                 late = f"dial tcp {target}: i/o timeout"
-                why = late if isinstance(error, TimeoutError) else error
-                return Result(CRITICAL, f"Failed to dial to {target}: {why}")
+                reason = late if isinstance(error, TimeoutError) else error
+                return Result(CRITICAL, f"Failed to dial to {target}: {reason}")
             text = "context deadline exceeded" if isinstance(error, TimeoutError) else str(error)
             return Result(CRITICAL, f"HTTP2 ping failed: {text}")
         return Result(PASSING, "HTTP2 ping was successful")

@@ -37,7 +37,7 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
             return Result(
                 CRITICAL, f"Node {address} is not reachable: {str(error) or 'its name could not be resolved'}"
             )
-        if await _answers(tools.net, hosts[:ADDRESSES_MAX], ports):
+        if await _is_reachable(tools.net, hosts[:ADDRESSES_MAX], ports):
             return Result(PASSING, f"Node {address} is reachable")
         tried, ports = ", ".join(map(str, ports)), ()
         return Result(CRITICAL, f"Node {address} is not reachable: no response on TCP {tried} or UDP {TRACEROUTE_PORT}")
@@ -45,21 +45,21 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
     return probe
 
 
-async def _answers(net: Net, hosts: Sequence[str], ports: Sequence[int]) -> bool:
-    attempts = [asyncio.ensure_future(_answers_tcp(net, host, port)) for host in hosts for port in ports]
-    attempts += [asyncio.ensure_future(_answers_udp(net, host)) for host in hosts]
+async def _is_reachable(net: Net, hosts: Sequence[str], ports: Sequence[int]) -> bool:
+    attempts = [asyncio.ensure_future(_probe_tcp(net, host, port)) for host in hosts for port in ports]
+    attempts += [asyncio.ensure_future(_probe_udp(net, host)) for host in hosts]
     try:
         for attempt in asyncio.as_completed(attempts):
             if await attempt:
                 return True
         return False
     finally:
-        for each in attempts:
-            each.cancel()
+        for pending_attempt in attempts:
+            pending_attempt.cancel()
         await asyncio.gather(*attempts, return_exceptions=True)
 
 
-async def _answers_tcp(net: Net, host: str, port: int) -> bool:
+async def _probe_tcp(net: Net, host: str, port: int) -> bool:
     try:
         transport, _ = await net.connect(asyncio.Protocol, host, port, timeout_s=TIMEOUT_S)
     except NetError as error:
@@ -68,7 +68,7 @@ async def _answers_tcp(net: Net, host: str, port: int) -> bool:
     return True
 
 
-async def _answers_udp(net: Net, host: str) -> bool:
+async def _probe_udp(net: Net, host: str) -> bool:
     heard, peer = asyncio.Event(), (host, TRACEROUTE_PORT)
 
     def failed(error: NetError) -> None:

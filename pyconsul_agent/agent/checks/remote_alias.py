@@ -28,7 +28,7 @@ async def run_remote_alias(
     index, failures = 0, 0
     while True:
         try:
-            result, index = await _ask(check, caller, index, datacenter, token())
+            result, index = await _fetch_result(check, caller, index, datacenter, token())
         except ConsulError as error:
             failures += 1
             index = 0
@@ -45,8 +45,10 @@ def retry_delay_s(failures: int) -> float:
     return RETRY_S if failures <= PATIENT_FAILURES else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
 
 
-async def _ask(check: CheckType, caller: Caller, index: int, datacenter: str, token: str) -> tuple[Result, int]:
-    asked = NodeSpecificRequest(
+async def _fetch_result(
+    check: CheckType, caller: Caller, index: int, datacenter: str, token: str
+) -> tuple[Result, int]:
+    request = NodeSpecificRequest(
         datacenter=datacenter,
         node=check.alias_node,
         token=token,
@@ -55,7 +57,7 @@ async def _ask(check: CheckType, caller: Caller, index: int, datacenter: str, to
         allow_stale=True,
         max_stale_duration=duration(MAX_STALE_S),
     )
-    reply = await caller.call(HEALTH_NODE_CHECKS, asked)
+    reply = await caller.call(HEALTH_NODE_CHECKS, request)
     rows = [row for row in reply.health_checks or () if row.service_id in ("", check.alias_service)]
     exists = True
     if check.alias_service:

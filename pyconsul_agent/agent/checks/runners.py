@@ -175,7 +175,7 @@ class TTLTimer:
         self._report = report
         self._limit = output_bytes_max
         self._last_output = ""
-        self._spoken = asyncio.Event()
+        self._updated = asyncio.Event()
 
     @property
     def ttl_s(self) -> float:
@@ -191,7 +191,7 @@ class TTLTimer:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
         output = truncate_output(output, self._limit)
         self._last_output = output
-        self._spoken.set()
+        self._updated.set()
         self._report(self._check.check_id, status, output)
         return output
 
@@ -202,18 +202,18 @@ class TTLTimer:
     async def run(self) -> None:
         """Report the check as critical once each time its TTL expires, until cancelled."""
         while True:
-            self._spoken.clear()
+            self._updated.clear()
             try:
                 async with timeout(self.ttl_s):
-                    await self._spoken.wait()
+                    await self._updated.wait()
             except TimeoutError:
-                if self._spoken.is_set():  # an update arrived in the same loop iteration as the timeout
+                if self._updated.is_set():  # an update arrived in the same loop iteration as the timeout
                     continue
                 text = "TTL expired"
                 if self._last_output:
                     text = f"TTL expired (last output before timeout follows): {self._last_output}"
                 self._report(self._check.check_id, CRITICAL, text)
-                await self._spoken.wait()
+                await self._updated.wait()
 
 
 def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *, node: str = "") -> Result:

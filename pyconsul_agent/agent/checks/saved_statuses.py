@@ -53,7 +53,7 @@ class SavedStatuses:
         self._definitions = definitions
         self._persistence = persistence
         self._clock = clock
-        self._before: dict[str, str] = {}
+        self._loaded_statuses: dict[str, str] = {}
         """The statuses from the file, by digest. Used only while the agent loads its checks."""
         self._unconfirmed: dict[str, tuple[str, str]] = {}
         """The digest and restored status of each check that has not produced a result yet."""
@@ -70,19 +70,21 @@ class SavedStatuses:
         self._loaded_at = self._clock.boottime()
         written_ns, self._written = self._persistence.load_statuses()
         if 0 <= self._clock.wall_ns() - written_ns <= AGE_S_MAX * NANOSECONDS_PER_SECOND:
-            self._before = {key: status for key, status in self._written.items() if status in (PASSING, WARNING)}
+            self._loaded_statuses = {
+                key: status for key, status in self._written.items() if status in (PASSING, WARNING)
+            }
 
     def has_status(self, check: CheckType, row: HealthCheck) -> bool:
         """Return whether the file has a status for a check with this definition."""
-        return bool(self._before) and digest(check, row) in self._before
+        return bool(self._loaded_statuses) and digest(check, row) in self._loaded_statuses
 
     def restored(self, check: CheckType, row: HealthCheck) -> HealthCheck:
         """Return the row of a check that the agent runs, with its saved status applied if there is one."""
         kept = self._unconfirmed.pop(row.check_id, None)
-        if kept is None and not self._before:
+        if kept is None and not self._loaded_statuses:
             return row
         key = digest(check, row)
-        status = kept[1] if kept is not None and kept[0] == key else self._before.get(key)
+        status = kept[1] if kept is not None and kept[0] == key else self._loaded_statuses.get(key)
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
             return row
         self._unconfirmed[row.check_id] = key, status
@@ -113,7 +115,7 @@ class SavedStatuses:
     async def run(self) -> None:
         """Keep the file up to date until cancelled. Checks that are registered from now on get no restored status."""
         loop = asyncio.get_running_loop()
-        self._before, refresh_at = {}, loop.time() + REFRESH_S
+        self._loaded_statuses, refresh_at = {}, loop.time() + REFRESH_S
         self._state.watch(self._wake)
         try:
             while True:

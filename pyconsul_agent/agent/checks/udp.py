@@ -31,13 +31,13 @@ def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:
             return Result(CRITICAL, f"dial udp: {error}")
         except TimeoutError:
             return Result(CRITICAL, f"dial udp: lookup {host}: i/o timeout")
-        problem = await _heard(net, (address, port), timeout_s)
+        problem = await _send_probe(net, (address, port), timeout_s)
         return Result(CRITICAL, problem) if problem else Result(PASSING, f"UDP connect {check.udp}: Success")
 
     return probe
 
 
-async def _heard(net: Net, peer: Address, timeout_s: float) -> str | None:
+async def _send_probe(net: Net, peer: Address, timeout_s: float) -> str | None:
     """Send a datagram to the peer, and return the resulting error, or None if there is none."""
     outcome: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 

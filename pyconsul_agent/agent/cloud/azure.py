@@ -147,7 +147,7 @@ def _listing_path(subscription: str, settings: Settings) -> str:
 
 def _is_same_origin(url: str, other: str) -> bool:
     try:
-        return len({(each.scheme, each.host, each.port) for each in (parse(url), parse(other))}) == 1
+        return len({(parsed.scheme, parsed.host, parsed.port) for parsed in (parse(url), parse(other))}) == 1
     except BadURL:
         return False
 

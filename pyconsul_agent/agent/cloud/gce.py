@@ -41,7 +41,7 @@ class GCEProvider:
             page = await session.page(f"{url}?{urlencode(query, errors='replace')}")
             try:
                 found += _addresses(page, settings)
-                unreachable.update(each.rpartition("/")[2] for each in page.get("unreachables") or ())
+                unreachable.update(zone.rpartition("/")[2] for zone in page.get("unreachables") or ())
             except PARSE_ERRORS:
                 raise NetError(f"the response from {API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):

@@ -66,14 +66,14 @@ class GoogleCredentials:
             if not files.is_file(path):
                 return None
         try:
-            return _login_call(_parsed(bounded_reader(files)(path)), self._env.clock.wall_ns() // 10**9)
+            return _login_call(_parse_credentials(bounded_reader(files)(path)), self._env.clock.wall_ns() // 10**9)
         except OSError as error:
             raise NetError(f"{path}: {(error.strerror or str(error)).lower()}") from None
         except ValueError as error:
             raise NetError(f"{path}: {error}") from None
 
 
-def _parsed(data: bytes) -> Document:
+def _parse_credentials(data: bytes) -> Document:
     try:
         document = json.loads(plain_text(data))
     except (ValueError, RecursionError):
@@ -120,12 +120,12 @@ def _assertion(document: Document, audience: str, now: int) -> str:
         "exp": issued + ASSERTION_S,
     }
     signed = f"{_encoded_json(header)}.{_encoded_json(claims)}"
-    return f"{signed}.{_encoded(key.sign(signed.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
+    return f"{signed}.{_encode_base64url(key.sign(signed.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
 
 
 def _encoded_json(part: Mapping[str, object]) -> str:
-    return _encoded(json.dumps(part).encode())
+    return _encode_base64url(json.dumps(part).encode())
 
 
-def _encoded(data: bytes) -> str:
+def _encode_base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()

@@ -66,7 +66,7 @@ class Credentials:
         try:
             entry = await self._blocking(lambda: self._entry(kubeconfig))
             if entry.get("exec") and not any(entry.get(key) for key in STATIC_CREDENTIAL_KEYS):
-                entry |= await self._of_plugin(entry)
+                entry |= await self._run_plugin(entry)
             return await self._blocking(lambda: self._access(entry))
         except OSError as error:
             raise NetError(f"{error.filename or 'kubeconfig'}: {(error.strerror or str(error)).lower()}") from None
@@ -83,8 +83,8 @@ class Credentials:
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
         if paths := [kubeconfig] if kubeconfig else [path for path in usual.split(":") if self._files.is_file(path)]:
             documents = [(path, _document(path, self._read(path))) for path in paths]
-            if kubeconfig or not (host and port) or any(each.get("current-context") for _, each in documents):
-                return _current(documents)
+            if kubeconfig or not (host and port) or any(document.get("current-context") for _, document in documents):
+                return _current_context(documents)
         if not (host and port):
             raise ValueError(
                 f"there is no kubeconfig at {usual}, and KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set"
@@ -129,7 +129,7 @@ class Credentials:
             return "Basic " + base64.b64encode(f"{entry['username']}:{entry.get('password', '')}".encode()).decode()
         return ""
 
-    async def _of_plugin(self, entry: Entry) -> Entry:
+    async def _run_plugin(self, entry: Entry) -> Entry:
         """Run the user's credential plugin, such as `aws eks get-token`, and return its credentials."""
         plugin = entry["exec"]
         spec: dict[str, Any] = {"interactive": False}
@@ -137,7 +137,7 @@ class Credentials:
             told = ("server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data")
             spec["cluster"] = {key: entry[key] for key in told if key in entry}
         info = {"apiVersion": plugin["apiVersion"], "kind": "ExecCredential", "spec": spec}
-        variables = {each["name"]: each["value"] for each in plugin.get("env") or ()}
+        variables = {variable["name"]: variable["value"] for variable in plugin.get("env") or ()}
         result = await self._process.run(
             [plugin["command"], *(plugin.get("args") or ())],
             timeout_s=PLUGIN_S,
@@ -181,7 +181,7 @@ def _document(path: str, data: bytes) -> Mapping[str, Any]:
         raise ValueError(f"{path}{f':{mark.line + 1}' if mark else ''} is not valid YAML") from None
 
 
-def _current(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
+def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
     """Return the current context of several files. The first file that defines a name or a value wins."""
     where = ", ".join(path for path, _ in documents)
 
@@ -189,7 +189,7 @@ def _current(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
         for path, document in documents:
             for row in document.get(f"{kind}s") or ():
                 if row["name"] == name:
-                    return _anchored(row.get(kind) or {}, posixpath.dirname(path) or ".")
+                    return _resolve_paths(row.get(kind) or {}, posixpath.dirname(path) or ".")
         raise ValueError(f"{where} has no {kind} {name!r}")
 
     current = next(filter(None, (document.get("current-context") for _, document in documents)), None)
@@ -204,7 +204,7 @@ def _current(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
     return entry
 
 
-def _anchored(given: Mapping[str, Any], folder: str) -> Entry:
+def _resolve_paths(given: Mapping[str, Any], folder: str) -> Entry:
     entry = {**given, **{key: posixpath.join(folder, given[key]) for key in PATHS if given.get(key)}}
     if (plugin := given.get("exec")) and "/" in plugin["command"]:
         entry["exec"] = {**plugin, "command": posixpath.join(folder, plugin["command"])}

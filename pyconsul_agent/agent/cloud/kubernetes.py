@@ -101,7 +101,9 @@ def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
 def pod_address(pod: Mapping[str, Any], *, on_host: bool) -> str:
     """Return a pod's join address, or "" if it is not running, not ready, or lacks an IP or the annotated port."""
     status = pod.get("status") or {}
-    is_ready = all(each["status"] == "True" for each in status.get("conditions") or () if each["type"] == "Ready")
+    is_ready = all(
+        condition["status"] == "True" for condition in status.get("conditions") or () if condition["type"] == "Ready"
+    )
     ip = str(status.get("hostIP" if on_host else "podIP") or "")
     if status.get("phase") != "Running" or not is_ready or not ip:
         return ""

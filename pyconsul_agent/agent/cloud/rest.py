@@ -182,7 +182,7 @@ def redact_text(text: str, secrets: Iterable[str]) -> str:
 
 def _is_rate_limit(status: int, body: bytes) -> bool:
     try:
-        return status == 403 and any(each["reason"] in RATE_LIMITS for each in json.loads(body)["error"]["errors"])
+        return status == 403 and any(error["reason"] in RATE_LIMITS for error in json.loads(body)["error"]["errors"])
     except PARSE_ERRORS:
         return False
 

@@ -75,7 +75,7 @@ def container_services(
     `node` is this agent's name, which makes IDs unique in the cluster. `address` is where published ports are
     reachable.
     """
-    given = _given(container)
+    given = _service_settings(container)
     state = container.get("State") or {}
     if given.get("IGNORE") or state.get("Restarting") or not state.get("Running", True):
         return []  # the engine lists a container as running while it waits for its restart
@@ -86,8 +86,8 @@ def container_services(
             "the container has a SERVICE_NAME, but no "
             f"{'published port' if is_mapped else 'exposed port that can be reached'}"
         )
-    ports = [port for port in found if not _of(given, port, several=False).get("IGNORE")]
-    return [_described(container, given, port, node, address, several=len(ports) > 1) for port in ports]
+    ports = [port for port in found if not _port_settings(given, port, several=False).get("IGNORE")]
+    return [_describe_service(container, given, port, node, address, several=len(ports) > 1) for port in ports]
 
 
 def container_ports(container: Mapping[str, Any], which: AddressMode, address: str) -> list[Port]:
@@ -95,20 +95,22 @@ def container_ports(container: Mapping[str, Any], which: AddressMode, address: s
     host, network = container["HostConfig"], container["NetworkSettings"]
     if host.get("NetworkMode") == "host":  # nothing is mapped: every port is the host's
         named = {**(container["Config"].get("ExposedPorts") or {}), **(host.get("PortBindings") or {})}
-        return [Port(inside, protocol, "", inside) for inside, protocol in _numbers(named)]
+        return [Port(inside, protocol, "", inside) for inside, protocol in _port_numbers(named)]
     if which == "internal":
         networks = (network.get("Networks") or {}).values()
-        own = next((one[key] for key in ("IPAddress", "GlobalIPv6Address") for one in networks if one.get(key)), "")
+        own = next(
+            (network[key] for key in ("IPAddress", "GlobalIPv6Address") for network in networks if network.get(key)), ""
+        )
         exposed = {**(container["Config"].get("ExposedPorts") or {}), **(network.get("Ports") or {})}
-        return [Port(inside, protocol, own, inside) for inside, protocol in _numbers(exposed) if own]
+        return [Port(inside, protocol, own, inside) for inside, protocol in _port_numbers(exposed) if own]
     published = network.get("Ports") or {}
     return [
-        _published(inside, protocol, published[f"{inside}/{protocol}"], address)
-        for inside, protocol in _numbers({name: where for name, where in published.items() if where})
+        _best_binding(inside, protocol, published[f"{inside}/{protocol}"], address)
+        for inside, protocol in _port_numbers({name: where for name, where in published.items() if where})
     ]
 
 
-def _published(inside: int, protocol: str, bindings: Sequence[Mapping[str, str]], node: str) -> Port:
+def _best_binding(inside: int, protocol: str, bindings: Sequence[Mapping[str, str]], node: str) -> Port:
     """Choose the most reachable binding. A port that is published on one host address is reachable only there."""
 
     def rank(binding: Mapping[str, str]) -> tuple[bool, bool, bool]:
@@ -120,13 +122,13 @@ def _published(inside: int, protocol: str, bindings: Sequence[Mapping[str, str]]
     return Port(inside, protocol, "" if address in EVERY_ADDRESS else address, int(binding["HostPort"]))
 
 
-def _numbers(named: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
+def _port_numbers(named: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
     """Yield the number and protocol of each port in sorted order, for example (80, "tcp") for "80/tcp"."""
     for number, _, protocol in sorted(name.partition("/") for name in named or ()):
         yield int(number), protocol or "tcp"
 
 
-def _given(container: Mapping[str, Any]) -> dict[str, str]:
+def _service_settings(container: Mapping[str, Any]) -> dict[str, str]:
     """Return the container's `SERVICE_` labels and variables, without that prefix."""
     config = container["Config"]
     variables = dict(line.split("=", 1) for line in config.get("Env") or () if "=" in line)
@@ -149,22 +151,22 @@ def _is_public(variable: str, text: str) -> bool:
     return not (is_secret_name(key) or is_document or meta_problem({key.lower(): text}) or redacted(text) != text)
 
 
-def _of(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
+def _port_settings(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
     """Return the settings for one port. A name that is shared by several ports gets the port number appended."""
     shared, own = {}, {}
     for name, text in given.items():
-        found = PORT_KEY_PATTERN.fullmatch(name)
-        if found is None:
+        match = PORT_KEY_PATTERN.fullmatch(name)
+        if match is None:
             shared[name] = f"{text}-{port.inside}" if several and name == "NAME" else text
-        elif int(found[1]) == port.inside:
-            own[found[2]] = text
+        elif int(match[1]) == port.inside:
+            own[match[2]] = text
     return {**shared, **own}
 
 
-def _described(
+def _describe_service(
     container: Mapping[str, Any], given: Mapping[str, str], port: Port, node: str, address: str, *, several: bool
 ) -> ContainerService:
-    words = _of(given, port, several=several)
+    words = _port_settings(given, port, several=several)
     name = container["Name"].lstrip("/")
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
     udp = ":udp" if port.protocol == "udp" else ""
@@ -187,7 +189,7 @@ def _described(
     ignored = tuple(PREFIX + key for key in sorted(asked) if key != kind and key not in CHECK_OPTION_KEYS)
     if ignored and not kind:  # without a check the service would count as healthy
         raise ValueError(
-            f"{ignored[0]} does not define a supported check: use one of {', '.join(PREFIX + each for each in CHECKS)}"
+            f"{ignored[0]} does not define a supported check: use one of {', '.join(PREFIX + kind for kind in CHECKS)}"
         )
     check = _check(words, kind, port.address or address, port.outside)
     return ContainerService(service, (check,) if check else (), ignored)

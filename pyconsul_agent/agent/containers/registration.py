@@ -64,7 +64,7 @@ class _Changes:
 
     def __init__(self) -> None:
         self.news = asyncio.Event()
-        self._named: set[str] | None = set()
+        self._changed_containers: set[str] | None = set()
 
     async def read(self, events: AsyncIterator[Any]) -> None:
         """Read events until the stream ends, which also sets `news`. Raises NetError."""
@@ -73,17 +73,17 @@ class _Changes:
                 actor = event.get("Actor") or {}
                 of_network = event.get("Type") == "network"
                 identity = (actor.get("Attributes") or {}).get("container") if of_network else actor.get("ID")
-                if identity and self._named is not None and len(self._named) < NAMED_MAX:
-                    self._named.add(identity)
+                if identity and self._changed_containers is not None and len(self._changed_containers) < NAMED_MAX:
+                    self._changed_containers.add(identity)
                 else:
-                    self._named = None
+                    self._changed_containers = None
                 self.news.set()
         finally:
             self.news.set()
 
     def take(self) -> set[str] | None:
         """Return and reset the IDs of the changed containers. None means that any container may have changed."""
-        named, self._named = self._named, set()
+        named, self._changed_containers = self._changed_containers, set()
         self.news.clear()
         return named
 
@@ -108,7 +108,7 @@ class ContainerRegistrar:
         `judge_of` returns the authorization function for a secret, or raises RPCError or NetError. It is None if ACLs
         are disabled.
         """
-        self._judge_of = judge_of
+        self._authorizer_of = judge_of
         self._refusals = 0
         """The number of consecutive scans that lacked a permission.
 
@@ -121,7 +121,7 @@ class ContainerRegistrar:
         self._known: dict[str, ContainerService] = {}
         self._inspected: dict[str, Any] = {}
         """The engine's last response for each running container."""
-        self._refused: dict[str, str] = {}
+        self._last_errors: dict[str, str] = {}
         """The last error for each container, so that it is logged only once."""
 
     async def run(self) -> None:
@@ -133,16 +133,16 @@ class ContainerRegistrar:
                     await self.sync_services()
                     self._log.info("registering containers", which=self._which, services=len(self._known))
                     failures, was_there = 0, True
-                    await self._follow(events)
+                    await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
                 self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
                 if not was_there:
-                    await self._keep({})
+                    await self._sync_services({})
             await sleep(backoff_s(failures, RETRY_MIN_S, RETRY_MAX_S))
             failures += 1
 
-    async def _follow(self, events: AsyncIterator[Any]) -> None:
+    async def _watch_events(self, events: AsyncIterator[Any]) -> None:
         """Scan after each burst of events, and periodically without one. Return when the event stream ends."""
         loop, changes = asyncio.get_running_loop(), _Changes()
         reading = asyncio.ensure_future(changes.read(events))
@@ -180,12 +180,12 @@ class ContainerRegistrar:
             except (ValueError, LookupError, TypeError) as error:
                 refused[identity] = f"{container.get('Name', '')}: {error}"
                 continue
-            for one in services:
-                if (name := one.service.id) in found:
+            for service in services:
+                if (name := service.service.id) in found:
                     refused[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
-                found[name] = one
-        self._tell(refused)
-        await self._keep(found)
+                found[name] = service
+        self._log_refusals(refused)
+        await self._sync_services(found)
 
     async def _inspect(self, changed: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""
@@ -202,16 +202,16 @@ class ContainerRegistrar:
                     found[identity] = self._inspected[identity]
         return found
 
-    async def _keep(self, found: Mapping[str, ContainerService]) -> None:
+    async def _sync_services(self, found: Mapping[str, ContainerService]) -> None:
         """Make the registry's container services match `found`, as far as the token permits."""
         token = self._token()
-        judge = await self._judge(token)
+        judge = await self._authorizer(token)
         registered = {
             name: service
             for name, service in self._registry.state.live_services().items()
             if (service.meta or {}).get("external-source") == SOURCE["external-source"]
         }
-        known = {name: one for name, one in self._known.items() if name in registered}
+        known = {name: service for name, service in self._known.items() if name in registered}
         refused: dict[str, str] = {}
         lacks_right = False
         for name in [*sorted(registered.keys() - found.keys()), *found]:
@@ -232,14 +232,14 @@ class ContainerRegistrar:
             except (ValueError, PermissionDenied) as error:
                 refused[name] = f"{name}: {error}"
                 lacks_right |= isinstance(error, PermissionDenied)
-        self._tell(refused)
+        self._log_refusals(refused)
         self._known, self._tokens_used = known, {name: self._tokens_used[name] for name in known}
         self._refusals = self._refusals + 1 if lacks_right else 0
 
-    async def _judge(self, token: str) -> ServiceAuthorizer:
+    async def _authorizer(self, token: str) -> ServiceAuthorizer:
         """Return the token's authorization function, which denies everything if the token cannot be resolved."""
         try:
-            return await self._judge_of(token) if self._judge_of else lambda service, checks: None
+            return await self._authorizer_of(token) if self._authorizer_of else lambda service, checks: None
         except (RPCError, NetError) as error:
             reason = f"the token cannot be resolved: {error}"
 
@@ -248,8 +248,8 @@ class ContainerRegistrar:
 
         return refuse
 
-    def _tell(self, refused: Mapping[str, str]) -> None:
+    def _log_refusals(self, refused: Mapping[str, str]) -> None:
         for name, text in refused.items():
-            if self._refused.get(name) != text:
+            if self._last_errors.get(name) != text:
                 self._log.warn("container cannot be registered", error=text)
-                self._refused[name] = text
+                self._last_errors[name] = text

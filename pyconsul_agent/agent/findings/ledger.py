@@ -24,7 +24,7 @@ SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
 """The kinds that are redundant when the same node has `server-silent`."""
 SILENCE_WARNED_S = 60.0
 """How long a live agent may fail to report its findings before that is a warning. A restart takes less."""
-ORDER = {kind: place for place, kind in enumerate(KINDS)}
+ORDER = {kind: position for position, kind in enumerate(KINDS)}
 
 Key = tuple[str, str, str]
 
@@ -35,35 +35,35 @@ class FindingTracker:
     def __init__(self) -> None:
         self._own_since: dict[Key, float] = {}
         self._shown_since: dict[Key, float] = {}
-        self._seen = Observations(node="")
+        self._observations = Observations(node="")
         self.findings: tuple[Finding, ...] = ()
         self.told: tuple[ReportedFault, ...] = ()
         """The faults to report to other agents, most severe first."""
 
     def evaluate(self, seen: Observations, now: float) -> None:
         """Evaluate one set of observations. `now` is monotonic time."""
-        self._seen, faults = seen, own_faults(seen)
-        self._own_since = since = _continued(self._own_since, faults, now)
+        self._observations, faults = seen, own_faults(seen)
+        self._own_since = since = _update_start_times(self._own_since, faults, now)
         aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
         own = sorted((fault for fault in aged if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
-        self.told = _public(own, seen)
-        merged = _merged(own, seen)
-        self._shown_since = since = _continued(self._shown_since, merged, now)
+        self.told = _shareable_faults(own, seen)
+        merged = _merge_faults(own, seen)
+        self._shown_since = since = _update_start_times(self._shown_since, merged, now)
         merged = sorted((_escalated(fault, now - since[_key(fault)]) for fault in merged), key=_rank)
         self.findings = tuple(_finding(fault, seen, now - since[_key(fault)]) for fault in merged)
 
     @property
     def is_settling(self) -> bool:
         """Whether a fault that is reported to other agents is likely to clear within seconds."""
-        return any(each.kind in SETTLING_KINDS and each.age_s < SETTLING_S for each in self.told)
+        return any(fault.kind in SETTLING_KINDS and fault.age_s < SETTLING_S for fault in self.told)
 
     def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return the findings for a caller who may read this agent and the nodes that `may_read` accepts.
 
         If anything is hidden, a finding of unknown severity says so.
         """
-        seen = self._seen
-        shown = tuple(each for each in self.findings if each.node in ("", seen.node) or may_read(each.node))
+        seen = self._observations
+        shown = tuple(finding for finding in self.findings if finding.node in ("", seen.node) or may_read(finding.node))
         if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
             return shown
         return *shown, _finding(
@@ -83,34 +83,37 @@ def _escalated(fault: Fault, age_s: float) -> Fault:
     return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNED_S else fault
 
 
-def _continued(since: dict[Key, float], faults: Iterable[Fault], now: float) -> dict[Key, float]:
+def _update_start_times(since: dict[Key, float], faults: Iterable[Fault], now: float) -> dict[Key, float]:
     return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
 
 
 def _finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
     action = KINDS.get(fault.kind, UNKNOWN_KIND).action
     return Finding(
-        kind=_line(fault.kind),
+        kind=_printable_line(fault.kind),
         severity=fault.severity,
-        node=_line(fault.node),
-        summary=_line(fault.summary),
+        node=_printable_line(fault.node),
+        summary=_printable_line(fault.summary),
         since=format_time(GoTime(int(max(seen.wall_s - age_s, 0)))),
         action=ENROLLED_ACTIONS.get(fault.kind, action) if seen.is_enrolled else action,
     )
 
 
-def _line(text: str) -> str:
+def _printable_line(text: str) -> str:
     """Return `text` as one truncated line that is safe to print."""
     line = "".join(letter if letter.isprintable() else " " for letter in text[: TEXT_MAX + 1])
     return line if len(line) <= TEXT_MAX else f"{line[: TEXT_MAX - 3]}..."
 
 
-def _public(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ...]:
+def _shareable_faults(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ...]:
     """Return the faults to share with other agents. Gossip has no ACLs, so they may name only its members."""
     told: dict[tuple[str, str, str], ReportedFault] = {}
     for fault in own:
         public = KINDS[fault.kind].public
-        node, summary = "" if public and fault.node != seen.node else fault.node, _line(public or fault.summary)
+        node, summary = (
+            "" if public and fault.node != seen.node else fault.node,
+            _printable_line(public or fault.summary),
+        )
         each = ReportedFault(
             kind=fault.kind, severity=fault.severity, node=node, summary=summary, age_s=int(fault.age_s)
         )
@@ -118,12 +121,14 @@ def _public(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ..
     return tuple(told.values())
 
 
-def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
+def _merge_faults(own: Sequence[Fault], seen: Observations) -> list[Fault]:
     """Merge faults, using the best source for each kind and node: this agent, the leader, other agents, gossip."""
     reports = sorted((peer.report for peer in seen.peers if peer.report), key=lambda report: not report.leads)
     merged = list(own)
-    known = {(fault.kind, fault.node) for fault in own} | {(each.kind, "") for each in own if KINDS[each.kind].public}
-    for source in (*(list(_heard(report)) for report in reports), faults_of_peers(seen)):
+    known = {(fault.kind, fault.node) for fault in own} | {
+        (fault.kind, "") for fault in own if KINDS[fault.kind].public
+    }
+    for source in (*(list(_reported_faults(report)) for report in reports), faults_of_peers(seen)):
         news = [fault for fault in source if (fault.kind, fault.node) not in known]
         merged += news
         known.update((fault.kind, fault.node) for fault in news)
@@ -132,12 +137,12 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
     ]
     # A server from another cluster is already running, so advice to start it would be misleading.
     merged = [fault for fault in merged if fault.kind != "server-silent" or ("foreign-log", fault.node) not in known]
-    if ("no-leader", seen.node) in known and _nobody_leads(seen):
+    if ("no-leader", seen.node) in known and _all_report_no_leader(seen):
         return _one_lack_of_leader(merged, seen)
     return merged
 
 
-def _nobody_leads(seen: Observations) -> bool:
+def _all_report_no_leader(seen: Observations) -> bool:
     """Return whether every live server reports no leader.
 
     A server that does not respond may still have a leader behind a broken link.
@@ -145,16 +150,16 @@ def _nobody_leads(seen: Observations) -> bool:
     servers = [peer for peer in seen.peers if peer.is_server]
     living = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
     return bool(seen.is_server or servers) and all(
-        report and any(each.kind == "no-leader" for each in report.faults) for report in living
+        report and any(fault.kind == "no-leader" for fault in report.faults) for report in living
     )
 
 
-def _heard(report: Report) -> Iterator[Fault]:
-    for place, each in enumerate(report.faults):
-        severity = each.severity if each.severity in SEVERITIES else UNKNOWN
-        earlier = sum((other.kind, other.node) == (each.kind, each.node) for other in report.faults[:place])
+def _reported_faults(report: Report) -> Iterator[Fault]:
+    for position, fault in enumerate(report.faults):
+        severity = fault.severity if fault.severity in SEVERITIES else UNKNOWN
+        earlier = sum((other.kind, other.node) == (fault.kind, fault.node) for other in report.faults[:position])
         yield Fault(
-            each.kind, severity, each.node, each.summary, str(earlier or ""), min(max(each.age_s, 0), AGE_S_MAX)
+            fault.kind, severity, fault.node, fault.summary, str(earlier or ""), min(max(fault.age_s, 0), AGE_S_MAX)
         )
 
 

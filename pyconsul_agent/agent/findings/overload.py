@@ -22,7 +22,7 @@ class OverloadTracker:
     """Samples the process's load and the rejection counters of its limits. All times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._late: deque[tuple[float, float]] = deque(maxlen=LATE_COUNT_MIN)
+        self._late_timers: deque[tuple[float, float]] = deque(maxlen=LATE_COUNT_MIN)
         """The firing time and delay of the most recent timers that fired late."""
         self._out_of_descriptors_at = -math.inf
         self._refusals: dict[str, tuple[int, float]] = {}
@@ -31,18 +31,18 @@ class OverloadTracker:
     def sample(self, now: float, *, late_s: float, has_descriptors: bool) -> None:
         """Record how late a timer fired, and whether a new client would get a file descriptor."""
         if late_s >= LATE_S:
-            self._late.append((now, late_s))
+            self._late_timers.append((now, late_s))
         if not has_descriptors:
             self._out_of_descriptors_at = now
 
     def loop_late_s(self, now: float) -> float:
         """Return the longest recent event loop delay if the loop has been delayed repeatedly, otherwise 0."""
-        if len(self._late) < LATE_COUNT_MIN:
+        if len(self._late_timers) < LATE_COUNT_MIN:
             return 0.0
-        (first_at, _), (last_at, _) = self._late[0], self._late[-1]
+        (first_at, _), (last_at, _) = self._late_timers[0], self._late_timers[-1]
         if last_at - first_at > LATE_WINDOW_S or now - last_at > LATE_SHOWN_S:
             return 0.0
-        return max(late_s for _, late_s in self._late)
+        return max(late_s for _, late_s in self._late_timers)
 
     def lacks_descriptors(self, now: float) -> bool:
         """Return whether the agent has recently had no file descriptors for new clients."""

@@ -18,7 +18,7 @@ def peering_faults(seen: Observations) -> Iterator[Fault]:
 
     These are only warnings, because this cluster still works and serves the last known state of its imported services.
     """
-    yield from islice(_of_streams(seen), LISTED_MAX)
+    yield from islice(_stream_faults(seen), LISTED_MAX)
     for peer, user in islice(seen.server.unknown_peers.items(), LISTED_MAX):
         yield Fault(
             "peer-unknown", WARNING, "", f"{user} refers to the peer {peer}, but no peering has that name.", peer
@@ -27,7 +27,7 @@ def peering_faults(seen: Observations) -> Iterator[Fault]:
         yield Fault("peering-port-closed", WARNING, seen.node, f"The server cannot accept cluster peers ({problem}).")
 
 
-def _of_streams(seen: Observations) -> Iterator[Fault]:
+def _stream_faults(seen: Observations) -> Iterator[Fault]:
     for peering in seen.server.peerings:
         name, cause = peering.name, (peering.stream_status or StreamStatus()).cause
         if peering.state == PeeringState.TERMINATED:

@@ -174,9 +174,9 @@ def notification_faults(seen: Observations) -> Iterator[Fault]:
 def proxy_faults(seen: Observations) -> Iterator[Fault]:
     """Report this agent's Envoy proxies that lack some or all of their configuration."""
     for kind, form in PROXY_SUMMARIES.items():
-        faults = [each for each in seen.proxy_faults if each.kind == kind]
-        for each in faults[:PROXY_FAULTS_MAX]:
-            summary = form.format(proxy=each.proxy, evidence=each.evidence)
-            yield Fault(kind, WARNING, seen.node, summary, f"{each.proxy}: {each.evidence}")
+        faults = [fault for fault in seen.proxy_faults if fault.kind == kind]
+        for fault in faults[:PROXY_FAULTS_MAX]:
+            summary = form.format(proxy=fault.proxy, evidence=fault.evidence)
+            yield Fault(kind, WARNING, seen.node, summary, f"{fault.proxy}: {fault.evidence}")
         if (more := len(faults) - PROXY_FAULTS_MAX) > 0:
             yield Fault(kind, WARNING, seen.node, f"There are {more} more findings of this kind. See the agent's log.")

@@ -35,8 +35,10 @@ SECOND_CLUSTER = (
 UNKNOWN_CA = "certificate signed by unknown authority"
 
 
-def _lifetimes(seen: Observations) -> Iterator[Fault]:
-    placed = [(seen.node, each) for each in seen.lifetimes] + [("", each) for each in seen.server.lifetimes]
+def _check_lifetimes(seen: Observations) -> Iterator[Fault]:
+    placed = [(seen.node, lifetime) for lifetime in seen.lifetimes] + [
+        ("", lifetime) for lifetime in seen.server.lifetimes
+    ]
     for node, life in placed:
         if life.family == CA_REPLACEMENT:
             if 0 < life.ends - seen.wall_s < life.warned_s:
@@ -57,12 +59,12 @@ def _lifetimes(seen: Observations) -> Iterator[Fault]:
         yield Fault(f"{life.family}-{state}", severity, node, f"{life.what} {words}.", life.what)
 
 
-def _certificates(seen: Observations) -> Iterator[Fault]:
+def _check_certificates(seen: Observations) -> Iterator[Fault]:
     for problem in seen.unfit_certificates:
         yield Fault("certificate-unfit", CRITICAL, seen.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
 
 
-def _calls(seen: Observations) -> Iterator[Fault]:
+def _check_calls(seen: Observations) -> Iterator[Fault]:
     for server, error in seen.call_errors.items():
         if tls_error := find_code(error, ErrorCode.TLS_FAILED):
             is_remote = find_code(error, ErrorCode.TLS_ALERT_RECEIVED)
@@ -85,7 +87,7 @@ def _key_error(seen: Observations) -> str:
     return next((text for text in KEY_ERRORS if text in seen.join_error), "")
 
 
-def _gossip(seen: Observations) -> Iterator[Fault]:
+def _check_gossip(seen: Observations) -> Iterator[Fault]:
     if seen.name_taken_by:
         yield Fault("name-taken", CRITICAL, seen.node, f"The node at {seen.name_taken_by} has the same name.")
     if reason := _key_error(seen):
@@ -110,7 +112,7 @@ def _gossip(seen: Observations) -> Iterator[Fault]:
         yield Fault("gossip-key-wrong", WARNING, "", summary, host)
 
 
-def _leader(seen: Observations) -> Iterator[Fault]:
+def _check_leader(seen: Observations) -> Iterator[Fault]:
     is_alone = not any(peer.status is MemberStatus.ALIVE for peer in seen.peers)
     if seen.is_enrolled and is_alone and UNKNOWN_CA in seen.leaderless:
         summary = (
@@ -122,7 +124,7 @@ def _leader(seen: Observations) -> Iterator[Fault]:
         yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
 
 
-def _other_leader(seen: Observations) -> Iterator[Fault]:
+def _check_other_leader(seen: Observations) -> Iterator[Fault]:
     """Compare this server with any server that has just reported itself as the leader."""
     for peer in seen.peers:
         if not (seen.is_server and peer.report and peer.report.leads):
@@ -140,7 +142,7 @@ def _other_leader(seen: Observations) -> Iterator[Fault]:
             yield Fault("acl-mismatch", WARNING, seen.node, summary, peer.name)
 
 
-def _servers(seen: Observations) -> Iterator[Fault]:
+def _check_servers(seen: Observations) -> Iterator[Fault]:
     judged = seen.server.judged
     if seen.server.leads and not judged:
         yield Fault(
@@ -164,12 +166,12 @@ def _servers(seen: Observations) -> Iterator[Fault]:
             )
 
 
-def _tolerance(seen: Observations) -> Iterator[Fault]:
+def _check_tolerance(seen: Observations) -> Iterator[Fault]:
     server = seen.server
     if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
-    voters = [each for each in server.judged if each.is_voter]
-    healthy, quorum = sum(not (each.silence or each.lag) for each in voters), len(voters) // 2 + 1
+    voters = [state for state in server.judged if state.is_voter]
+    healthy, quorum = sum(not (voter.silence or voter.lag) for voter in voters), len(voters) // 2 + 1
     if server.commit_stalled_s:
         yield Fault(
             "no-failure-tolerance",
@@ -179,7 +181,7 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
         )
     elif healthy <= quorum:
         summary = f"One more server failure will stop the cluster (healthy voters: {healthy}, required: {quorum})."
-        if joining := [each.name for each in server.judged if not (each.is_voter or each.silence or each.lag)]:
+        if joining := [state.name for state in server.judged if not (state.is_voter or state.silence or state.lag)]:
             summary += f" These servers will vote once they are stable: {', '.join(joining)}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
     elif server.failure_tolerance == 0:
@@ -192,7 +194,7 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
     server = seen.server
     if not server.judged or seen.is_trial:  # the servers that a trial lacks are running in production
         return
-    present = {each.name.lower() for each in server.judged}
+    present = {state.name.lower() for state in server.judged}
     if server.enrolled_servers:
         # A live server is about to be added. If that fails, the server itself reports that it has no leader.
         present.update(peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE)
@@ -213,7 +215,7 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
             yield Fault("server-missing", severity, name, summary)
 
 
-def _tokens(seen: Observations) -> Iterator[Fault]:
+def _check_tokens(seen: Observations) -> Iterator[Fault]:
     if seen.node_denied and seen.lacks_agent_token:
         yield Fault(
             "token-missing",
@@ -231,7 +233,7 @@ def _tokens(seen: Observations) -> Iterator[Fault]:
         yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not recognize the agent's {key}.", key)
 
 
-def _registrations(seen: Observations) -> Iterator[Fault]:
+def _check_registrations(seen: Observations) -> Iterator[Fault]:
     for what, error in list(seen.refusals.items())[:LISTED_MAX]:
         if (
             what == OWN_NODE
@@ -251,7 +253,7 @@ def _registrations(seen: Observations) -> Iterator[Fault]:
         )
 
 
-def _storage(seen: Observations) -> Iterator[Fault]:
+def _check_storage(seen: Observations) -> Iterator[Fault]:
     if seen.disk is not None:
         (free, total), (least, most) = seen.disk, DISK_WARNED_BYTES
         if free < min(max(total // 20, least), most, total // 2):
@@ -265,7 +267,7 @@ def _storage(seen: Observations) -> Iterator[Fault]:
         yield Fault("journal-unwritable", WARNING, seen.node, summary)
 
 
-def _backups(seen: Observations) -> Iterator[Fault]:
+def _check_backups(seen: Observations) -> Iterator[Fault]:
     age_s, failure = seen.backups.age_s, seen.backups.failure
     newest = (
         "The server has no verified backup"
@@ -291,7 +293,7 @@ def _backups(seen: Observations) -> Iterator[Fault]:
         yield Fault("data-set-aside", WARNING, seen.node, summary, folder)
 
 
-def _takeover(seen: Observations) -> Iterator[Fault]:
+def _check_takeover(seen: Observations) -> Iterator[Fault]:
     status = seen.takeover
     if status.rival:
         summary = (
@@ -327,42 +329,42 @@ def _takeover(seen: Observations) -> Iterator[Fault]:
         yield Fault("client-not-returned", WARNING, name, summary)
 
 
-def _state(seen: Observations) -> Iterator[Fault]:
+def _check_state(seen: Observations) -> Iterator[Fault]:
     if seen.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root certificate.")
     for line in seen.server.divergence[:LISTED_MAX]:
         yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
-    for node, why in list(seen.server.unattended.items())[:LISTED_MAX]:
+    for node, reason in list(seen.server.unattended.items())[:LISTED_MAX]:
         yield Fault(
             "check-unattended",
             WARNING,
             node,
-            f"No agent runs this node's checks, so their status is unreliable: {why}.",
+            f"No agent runs this node's checks, so their status is unreliable: {reason}.",
         )
 
 
-def _unseen(seen: Observations) -> Iterator[Fault]:
+def _report_unobserved(seen: Observations) -> Iterator[Fault]:
     for what in seen.unseen:
         yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not check {what}.", what)
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
-    _lifetimes,
-    _certificates,
-    _calls,
-    _gossip,
-    _leader,
-    _other_leader,
+    _check_lifetimes,
+    _check_certificates,
+    _check_calls,
+    _check_gossip,
+    _check_leader,
+    _check_other_leader,
     peering_faults,
-    _servers,
-    _tolerance,
+    _check_servers,
+    _check_tolerance,
     _missing_servers,
-    _tokens,
-    _registrations,
-    _storage,
-    _backups,
-    _takeover,
-    _state,
+    _check_tokens,
+    _check_registrations,
+    _check_storage,
+    _check_backups,
+    _check_takeover,
+    _check_state,
     progress_rules.commit_faults,
     progress_rules.raft_log_faults,
     progress_rules.link_faults,
@@ -371,7 +373,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     progress_rules.overload_faults,
     progress_rules.notification_faults,
     progress_rules.proxy_faults,
-    _unseen,
+    _report_unobserved,
 )
 
 
@@ -382,8 +384,8 @@ def own_faults(seen: Observations) -> list[Fault]:
 
 def faults_of_peers(seen: Observations) -> list[Fault]:
     """Return the faults inferred from other members' responses or silence. Each agent derives these itself."""
-    of_members = [fault for peer in seen.peers for fault in _of_peer(peer, seen.node)]
-    return [*of_members, *_unconfirmed_commits(seen), *_clocks(seen)]
+    of_members = [fault for peer in seen.peers for fault in _check_peer(peer, seen.node)]
+    return [*of_members, *_unconfirmed_commits(seen), *_check_clocks(seen)]
 
 
 def _unconfirmed_commits(seen: Observations) -> Iterator[Fault]:
@@ -395,7 +397,7 @@ def _unconfirmed_commits(seen: Observations) -> Iterator[Fault]:
         yield Fault("not-observed", UNKNOWN, "", summary, "commits")
 
 
-def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
+def _check_peer(peer: Peer, observer: str) -> Iterator[Fault]:
     if peer.status is MemberStatus.FAILED and peer.is_server:
         yield Fault("server-silent", CRITICAL, peer.name, f"{observer} reports this node as failed (gossip).")
     elif peer.status is MemberStatus.FAILED:
@@ -420,7 +422,7 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
         yield Fault("packet-loss", WARNING, peer.name, summary)
 
 
-def _clocks(seen: Observations) -> Iterator[Fault]:
+def _check_clocks(seen: Observations) -> Iterator[Fault]:
     """Report clock skew. The reference is the server that most agents agree with, or the leader in a tie."""
     heard = [(peer, peer.clock_ahead_s) for peer in seen.peers if peer.clock_ahead_s is not None]
     ahead = {seen.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in heard}
@@ -429,7 +431,7 @@ def _clocks(seen: Observations) -> Iterator[Fault]:
         leads[seen.node] = seen.server.leads
 
     def support(name: str) -> tuple[int, bool, str]:
-        return sum(abs(each - ahead[name]) <= SKEW_WARNED_S for each in ahead.values()), leads[name], name
+        return sum(abs(offset_s - ahead[name]) <= SKEW_WARNED_S for offset_s in ahead.values()), leads[name], name
 
     right = max(leads, key=support)
     for name, ahead_s in ahead.items():

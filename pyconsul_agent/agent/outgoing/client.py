@@ -66,7 +66,7 @@ class Client:
         with ExitStack() as connection:
             answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
             return ResponseHead(
-                answer.status, answer.status_text, answer.headers, await _finish(answer, reader, end) or ""
+                answer.status, answer.status_text, answer.headers, await _read_body(answer, reader, end) or ""
             )
 
     async def begin(
@@ -106,12 +106,12 @@ class Client:
         try:
             async with timeout_at(end):
                 if proxy is not None and url.scheme == "https":
-                    await self._tunnel(request, url, proxy, (reader, writer))
+                    await self._open_tunnel(request, url, proxy, (reader, writer))
                 writer.write(sent)
                 answer = ResponseParser(
                     body, method=request.method, follows=request.follows, takes_gzip=request.accepts_gzip
                 )
-                await _until_begun(answer, reader)
+                await _read_head(answer, reader)
         except TimeoutError:
             raise NetTimeout(NO_HEAD) from None
         except ssl.SSLError as error:
@@ -129,33 +129,33 @@ class Client:
             )
             return reader, Writer(transport, protocol, reader, loop)
         to = proxy or url
-        tls, name = await self._trust(request, to.host) if to.scheme == "https" else (None, "")
+        tls, name = await self._tls_for_host(request, to.host) if to.scheme == "https" else (None, "")
         left_s = max(end - loop.time(), 0.0)
         return await open_by_name(
             self._net, self._resolver, to.host, to.port, timeout_s=left_s, tls=tls, server_name=name
         )
 
-    async def _trust(self, request: Request, host: str) -> tuple[ssl.SSLContext, str]:
+    async def _tls_for_host(self, request: Request, host: str) -> tuple[ssl.SSLContext, str]:
         """Return the TLS context for `host`, and the server name to expect."""
         rules = self._tls.now.checks
         context = await self._blocking(lambda: rules.context("http/1.1", verify=not request.skip_verify))
         return context, rules.name(request.server_name, host)
 
-    async def _tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
+    async def _open_tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
         """Open a tunnel through a proxy and start TLS with the host. Raises NetError, DecodeError or OSError."""
         reader, writer = stream
         to = endpoint(url.host, url.port)
         headers = (("Proxy-Authorization", proxy.credentials),) if proxy.credentials else ()
         writer.write("\r\n".join([f"CONNECT {to} HTTP/1.1", f"Host: {to}", *map(": ".join, headers), "", ""]).encode())
         answer = ResponseParser(HeadBuffer(0), method="CONNECT", follows=False, takes_gzip=False)
-        await _until_begun(answer, reader)
+        await _read_head(answer, reader)
         if answer.status != 200:
             raise ConnectionLost(f"proxyconnect tcp: {answer.status_text}")
-        context, name = await self._trust(request, url.host)
+        context, name = await self._tls_for_host(request, url.host)
         await writer.start_tls(context, server_hostname=name)
 
 
-async def _until_begun(answer: ResponseParser, reader: asyncio.StreamReader) -> None:
+async def _read_head(answer: ResponseParser, reader: asyncio.StreamReader) -> None:
     """Read until the status and headers are complete. Raises ConnectionLost, DecodeError or OSError."""
     while not answer.begun:
         data = await reader.read(READ_BYTES)
@@ -164,7 +164,7 @@ async def _until_begun(answer: ResponseParser, reader: asyncio.StreamReader) -> 
         answer.feed(data)
 
 
-async def _finish(answer: ResponseParser, reader: asyncio.StreamReader, end: float) -> str | None:
+async def _read_body(answer: ResponseParser, reader: asyncio.StreamReader, end: float) -> str | None:
     """Read the body. Return why it ended early, or None if it did not."""
     try:
         async with timeout_at(end):

@@ -30,7 +30,7 @@ class BadHost(NetError):
         super().__init__(f"unable to parse docker host `{host}`")
 
 
-class _Unread(bytearray):
+class _BufferedBody(bytearray):
     """A `BodySink` that buffers all bytes until they are consumed."""
 
     def feed(self, data: bytes) -> None:
@@ -61,13 +61,13 @@ class DockerEngine:
 
     async def get(self, path: str) -> Any:
         """Send a GET request and return the decoded JSON. As with `stream`, errors include the engine's address."""
-        async with self._opened(path) as pieces:
-            return self._decoded(await self._whole(pieces))
+        async with self._open_body(path) as pieces:
+            return self._decode_json(await self._read_all(pieces))
 
     @contextlib.asynccontextmanager
     async def stream(self, path: str) -> AsyncIterator[AsyncIterator[Any]]:
         """Open an endless response with one JSON value per line. On entry, the response has already started."""
-        async with self._opened(path) as pieces:
+        async with self._open_body(path) as pieces:
             yield self._values(pieces)
 
     def _request(self, method: str, path: str, content: Any = None, *, follows: bool = False) -> Request:
@@ -84,13 +84,13 @@ class DockerEngine:
         )
 
     @contextlib.asynccontextmanager
-    async def _opened(self, path: str) -> AsyncIterator[AsyncIterator[bytes]]:
+    async def _open_body(self, path: str) -> AsyncIterator[AsyncIterator[bytes]]:
         """Open a successful response's body. The version is queried each time, as the engine may have been replaced."""
         if not (self._host.startswith("unix://") or self._host.rstrip("/").rpartition(":")[2].isdigit()):
             raise BadHost(self._host)
-        unread = _Unread()
+        unread = _BufferedBody()
         with contextlib.ExitStack() as connection:
-            with self._failing():
+            with self._translate_errors():
                 request = self._request("GET", await self.version() + path)
                 answer, reader = await self._client.begin(request, unread, connection, timeout_s=ANSWER_S)
 
@@ -98,7 +98,7 @@ class DockerEngine:
                 while True:
                     piece, unread[:] = bytes(unread), b""
                     yield piece
-                    with self._failing():
+                    with self._translate_errors():
                         data = b"" if answer.over else await reader.read(READ_BYTES)
                     if not data:
                         break
@@ -107,13 +107,13 @@ class DockerEngine:
                     raise self._failure("the response is not HTTP")
 
             if answer.status != 200:
-                text = (await self._whole(pieces())).decode(errors="replace").strip()
+                text = (await self._read_all(pieces())).decode(errors="replace").strip()
                 with contextlib.suppress(ValueError, TypeError, KeyError):
                     text = json.loads(text)["message"]
                 raise self._failure(text or f"status {answer.status}")
             yield pieces()
 
-    async def _whole(self, pieces: AsyncIterator[bytes]) -> bytes:
+    async def _read_all(self, pieces: AsyncIterator[bytes]) -> bytes:
         try:
             async with timeout(ANSWER_S):
                 data = b"".join([piece async for piece in pieces])
@@ -128,12 +128,12 @@ class DockerEngine:
         async for piece in pieces:
             *lines, rest = (rest + piece).split(b"\n")
             for line in filter(bytes.strip, lines):
-                yield self._decoded(line)
+                yield self._decode_json(line)
             if len(rest) > LINE_BYTES_MAX:
                 raise self._failure("a line in the response is too long")
 
     @contextlib.contextmanager
-    def _failing(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except BadHost:
@@ -146,7 +146,7 @@ class DockerEngine:
         except OSError as error:
             raise self._failure(error_text(error)) from error
 
-    def _decoded(self, data: bytes) -> Any:
+    def _decode_json(self, data: bytes) -> Any:
         try:
             return json.loads(data)
         except ValueError:

@@ -38,7 +38,7 @@ class ProviderClient:
         if body is not None:
             headers.append(("Content-Type", "application/json"))
         method = "GET" if body is None else "POST"
-        status, answer = await self.request(method, url, headers, body or b"", tls=_trusting(ca_cert), verify=True)
+        status, answer = await self.request(method, url, headers, body or b"", tls=_tls_settings(ca_cert), verify=True)
         if status not in (200, 201):
             raise NetError(f"{_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(answer)}")
         return answer
@@ -75,7 +75,7 @@ def error_reason(answer: bytes) -> str:
     return f": {' '.join(text.split())[:REASON_CHARS_MAX]}" if isinstance(text, str) else ""
 
 
-def _trusting(ca_cert: str) -> AgentTLS:
+def _tls_settings(ca_cert: str) -> AgentTLS:
     """Return TLS settings that trust only `ca_cert`, or the system's CAs if it is empty.
 
     The agent's own certificate is not presented. Raises NetError.

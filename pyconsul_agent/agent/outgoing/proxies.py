@@ -17,15 +17,17 @@ class Proxies:
     """The proxy settings from the environment."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        self._proxies = {"http": _of(environ, "HTTP_PROXY"), "https": _of(environ, "HTTPS_PROXY")}
-        self._spared = [entry.strip().lower() for entry in _of(environ, "NO_PROXY").split(",") if entry.strip()]
+        self._proxies = {"http": _get_variable(environ, "HTTP_PROXY"), "https": _get_variable(environ, "HTTPS_PROXY")}
+        self._no_proxy = [
+            entry.strip().lower() for entry in _get_variable(environ, "NO_PROXY").split(",") if entry.strip()
+        ]
 
     def for_url(self, url: URL) -> URL | None:
         """Return the proxy for a URL, or None for a direct connection. Raises BadURL for an unusable proxy."""
         proxy = self._proxies[url.scheme]
         if not proxy or url.host == "localhost" or _is_loopback(url.host):
             return None
-        if any(_spares(entry, url.host, url.port) for entry in self._spared):
+        if any(_matches_no_proxy(entry, url.host, url.port) for entry in self._no_proxy):
             return None
         found = parse(proxy if "://" in proxy else f"http://{proxy}")
         if found.scheme != "http":
@@ -33,7 +35,7 @@ class Proxies:
         return found
 
 
-def _of(environ: Mapping[str, str], name: str) -> str:
+def _get_variable(environ: Mapping[str, str], name: str) -> str:
     return environ.get(name) or environ.get(name.lower()) or ""
 
 
@@ -44,7 +46,7 @@ def _is_loopback(host: str) -> bool:
         return False
 
 
-def _spares(entry: str, host: str, port: int) -> bool:
+def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
     """Return whether a NO_PROXY entry matches this host and port."""
     if entry == "*":
         return True
@@ -53,6 +55,6 @@ def _spares(entry: str, host: str, port: int) -> bool:
     except ValueError:  # the host or the entry is not an IP address
         name, colon, its_port = entry.rpartition(":")
     if colon and its_port.isdecimal() and (name.endswith("]") or ":" not in name):
-        return int(its_port) == port and _spares(name.removeprefix("[").removesuffix("]"), host, port)
+        return int(its_port) == port and _matches_no_proxy(name.removeprefix("[").removesuffix("]"), host, port)
     below = entry.removeprefix("*")
     return host.endswith(below if below.startswith(".") else f".{below}") or host == below

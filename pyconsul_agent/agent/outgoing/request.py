@@ -12,8 +12,8 @@ from pyconsul_agent.structs.base import GoStruct
 WITH_BODY = {"POST", "PUT", "PATCH"}
 _NAME = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _BREAKS = patterns.pattern(r"[\x00\r\n]")
-_OURS = {"host", "content-length", "transfer-encoding", "trailer", "connection"}
-_SECRET = {"authorization", "cookie", "www-authenticate"}
+_RESERVED_HEADERS = {"host", "content-length", "transfer-encoding", "trailer", "connection"}
+_SECRET_HEADERS = {"authorization", "cookie", "www-authenticate"}
 
 
 class BadRequest(ValueError):
@@ -55,7 +55,7 @@ def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
     host = next((value for name, value in request.headers if name.lower() == "host" and value), url.authority)
     target = f"http://{url.authority}{url.target}" if proxy is not None else url.target
     lines = [f"{request.method} {target} HTTP/1.1", f"Host: {host}"]
-    lines += [f"{name}: {value}" for name, value in request.headers if name.lower() not in _OURS]
+    lines += [f"{name}: {value}" for name, value in request.headers if name.lower() not in _RESERVED_HEADERS]
     if request.body or request.method in WITH_BODY:
         lines.append(f"Content-Length: {len(request.body)}")
     if url.credentials and not any(name.lower() == "authorization" for name, _ in request.headers):
@@ -79,7 +79,7 @@ def follow_redirect(request: Request, url: URL, status: int, location: str) -> t
     if urlsplit(location).scheme:
         dropped.add("host")
     if to.host != url.host and not to.host.endswith(f".{url.host}"):
-        dropped |= _SECRET
+        dropped |= _SECRET_HEADERS
     headers = tuple((name, value) for name, value in request.headers if name.lower() not in dropped)
     if status in (307, 308):
         return replace(request, headers=headers), to

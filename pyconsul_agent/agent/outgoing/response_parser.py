@@ -89,11 +89,11 @@ class ResponseParser:
         self._has_body = method not in ("HEAD", "CONNECT")
         self._follows = follows
         self._takes_gzip = takes_gzip
-        self._unpacker: Any = None
+        self._decompressor: Any = None
         self._unread = bytearray()
         self._head_bytes = 0
         self._body_bytes = 0
-        self._reading = self._answer()
+        self._reading = self._read_response()
         self.status = 0
         self.status_text = ""
         self.headers: dict[str, str] = {}
@@ -124,22 +124,22 @@ class ResponseParser:
                 raise
             self.problem, self.over = str(error), True
 
-    def _answer(self) -> ParseSteps[None]:
-        version = yield from self._head()
+    def _read_response(self) -> ParseSteps[None]:
+        version = yield from self._read_head()
         while 100 <= self.status < 200 and self.status != SWITCHING_PROTOCOLS:  # skip interim 1xx responses
-            version = yield from self._head()
-        is_chunked, length = self._is_chunked(version), self._length()
+            version = yield from self._read_head()
+        is_chunked, length = self._is_chunked(version), self._content_length()
         self.begun, self.has_length = True, is_chunked or length is not None
         if not self._has_body or self.status in WITHOUT_BODY or self.location:
             return
         if self._takes_gzip and self.headers.get("content-encoding", "").lower() == "gzip":
-            self._unpacker = zlib.decompressobj(zlib.MAX_WBITS | 16)
+            self._decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
         if is_chunked:
-            yield from self._chunks()
+            yield from self._read_chunks()
         else:
-            yield from self._bytes(BODY_BYTES_MAX if length is None else length)
+            yield from self._read_bytes(BODY_BYTES_MAX if length is None else length)
 
-    def _line(self, bytes_max: int, too_long: str) -> ParseSteps[bytes]:
+    def _read_line(self, bytes_max: int, too_long: str) -> ParseSteps[bytes]:
         """Read one line, without its LF or CRLF."""
         searched = 0
         while (end := self._unread.find(b"\n", searched, bytes_max)) < 0:
@@ -152,36 +152,36 @@ class ResponseParser:
 
     # --- the head -------------------------------------------------------------------------------------------------
 
-    def _head_line(self) -> ParseSteps[bytes]:
+    def _read_head_line(self) -> ParseSteps[bytes]:
         too_long = f"net/http: server response headers exceeded {HEAD_BYTES_MAX} bytes; aborted"
-        line = yield from self._line(max(HEAD_BYTES_MAX - self._head_bytes, 0), too_long)
+        line = yield from self._read_line(max(HEAD_BYTES_MAX - self._head_bytes, 0), too_long)
         self._head_bytes += len(line) + 1
         return line
 
-    def _head(self) -> ParseSteps[bytes]:
+    def _read_head(self) -> ParseSteps[bytes]:
         """Read a status line and its headers, and return the HTTP version."""
-        while not (line := (yield from self._head_line())):
+        while not (line := (yield from self._read_head_line())):
             pass
-        if not (found := _STATUS_LINE.fullmatch(line)):
-            raise DecodeError(f"malformed HTTP response {_shown(line)}")
-        self.status, self.headers = int(found[3]), {}
-        self.status_text = found[2][:STATUS_TEXT_BYTES_MAX].decode("utf-8", "replace")
+        if not (match := _STATUS_LINE.fullmatch(line)):
+            raise DecodeError(f"malformed HTTP response {_quote_line(line)}")
+        self.status, self.headers = int(match[3]), {}
+        self.status_text = match[2][:STATUS_TEXT_BYTES_MAX].decode("utf-8", "replace")
         header = bytearray()
         while True:
-            line = yield from self._head_line()
+            line = yield from self._read_head_line()
             if header and line.startswith((b" ", b"\t")):  # a continuation of the previous header
                 header += b" " + line.strip(b" \t")
                 continue
             if header:
-                self._keep(bytes(header))
+                self._store_header(bytes(header))
             if not line:
-                return bytes(found[1])
+                return bytes(match[1])
             header = bytearray(line)
 
-    def _keep(self, line: bytes) -> None:
+    def _store_header(self, line: bytes) -> None:
         spelled, colon, rest = line.partition(b":")
         if not colon or not _NAME.fullmatch(spelled):
-            raise DecodeError(f"malformed MIME header line: {_shown(line)}")
+            raise DecodeError(f"malformed MIME header line: {_quote_line(line)}")
         name, value = spelled.decode().lower(), rest.strip(b" \t").decode("utf-8", "surrogateescape")
         if name not in self.headers:
             if len(self.headers) < HEADERS_KEPT_MAX or name in USED_HEADERS:
@@ -192,52 +192,52 @@ class ResponseParser:
     def _is_chunked(self, version: bytes) -> bool:
         return version >= b"1.1" and self.headers.get("transfer-encoding", "").lower().endswith("chunked")
 
-    def _length(self) -> int | None:
+    def _content_length(self) -> int | None:
         if not (text := self.headers.get("content-length")):
             return None
-        if not (found := _LENGTH.fullmatch(text)):
+        if not (match := _LENGTH.fullmatch(text)):
             raise DecodeError(f"bad Content-Length {quote(text[:SHOWN_BYTES_MAX])}")
-        return int(found[1])
+        return int(match[1])
 
     # --- the body -------------------------------------------------------------------------------------------------
 
-    def _chunks(self) -> ParseSteps[None]:
+    def _read_chunks(self) -> ParseSteps[None]:
         """Read a chunked body up to its last chunk. Trailers are not read."""
         while not self.over:
-            line = yield from self._line(CHUNK_LINE_BYTES_MAX, "header line too long")
-            if not (found := _CHUNK_SIZE.fullmatch(line)):
+            line = yield from self._read_line(CHUNK_LINE_BYTES_MAX, "header line too long")
+            if not (match := _CHUNK_SIZE.fullmatch(line)):
                 raise DecodeError("invalid byte in chunk length")
-            if not (size := int(found[1], 16)):
+            if not (size := int(match[1], 16)):
                 return
-            yield from self._bytes(size)
-            if not self.over and (yield from self._line(2, "malformed chunked encoding")):
+            yield from self._read_bytes(size)
+            if not self.over and (yield from self._read_line(2, "malformed chunked encoding")):
                 raise DecodeError("malformed chunked encoding")
 
-    def _bytes(self, count: int) -> ParseSteps[None]:
+    def _read_bytes(self, count: int) -> ParseSteps[None]:
         while count and not self.over:
             while not self._unread:
                 yield
             data = bytes(self._unread[:count])
             del self._unread[:count]
             count -= len(data)
-            self._unpack(data)
+            self._decompress(data)
 
-    def _unpack(self, data: bytes) -> None:
+    def _decompress(self, data: bytes) -> None:
         """Pass body data on, decompressing it if necessary. Raises zlib.error."""
-        if self._unpacker is None:
-            self._take(data)
+        if self._decompressor is None:
+            self._add_body_data(data)
             return
         while data and not self.over:
-            if self._unpacker.eof:  # another gzip member follows
-                self._unpacker = zlib.decompressobj(zlib.MAX_WBITS | 16)
-            self._take(self._unpacker.decompress(data, UNPACKED_BYTES))
-            data = self._unpacker.unused_data if self._unpacker.eof else self._unpacker.unconsumed_tail
+            if self._decompressor.eof:  # another gzip member follows
+                self._decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)
+            self._add_body_data(self._decompressor.decompress(data, UNPACKED_BYTES))
+            data = self._decompressor.unused_data if self._decompressor.eof else self._decompressor.unconsumed_tail
 
-    def _take(self, data: bytes) -> None:
+    def _add_body_data(self, data: bytes) -> None:
         self._body.feed(data)
         self._body_bytes += len(data)
         self.over = self._body_bytes >= BODY_BYTES_MAX
 
 
-def _shown(line: bytes) -> str:
+def _quote_line(line: bytes) -> str:
     return quote(line[:SHOWN_BYTES_MAX].decode("utf-8", "surrogateescape"))
