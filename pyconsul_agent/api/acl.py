@@ -86,7 +86,7 @@ class ACL(Group[M]):
         """Create a token, which expires after `ttl` if given. A `local` token is valid only in its datacenter."""
         if ttl is not None and not to_seconds(ttl):
             raise ValueError("ttl must not be 0, because the token would never expire")
-        shared, body = _granted(options, Roles=_links("roles", roles), Local=local)
+        shared, body = _split_grants(options, Roles=_links("roles", roles), Local=local)
         expiry = {} if ttl is None else {"ExpirationTTL": duration_text(ttl)}
         return upsert_call("token", None, parser_for(Token), shared, {**body, **expiry})
 
@@ -95,7 +95,7 @@ class ACL(Group[M]):
         self, accessor: str, *, roles: Sequence[str] = (), local: bool = False, **options: Unpack[Grants]
     ) -> Call[Token]:
         """Replace a token's permissions. Its secret and expiry are kept, and `local` must not change."""
-        granted = _granted(options, Roles=_links("roles", roles), Local=local)
+        granted = _split_grants(options, Roles=_links("roles", roles), Local=local)
         return upsert_call("token", accessor, parser_for(Token), *granted)
 
     @operation
@@ -140,7 +140,7 @@ class ACL(Group[M]):
         **options: Unpack[Options],
     ) -> Call[Policy]:
         """Create a policy; `rules` are HCL or JSON."""
-        body = _policy(name, rules, description, datacenters)
+        body = _policy_body(name, rules, description, datacenters)
         return upsert_call("policy", None, parser_for(Policy), options, body)
 
     @operation
@@ -155,7 +155,7 @@ class ACL(Group[M]):
         **options: Unpack[Options],
     ) -> Call[Policy]:
         """Replace a policy."""
-        body = _policy(name, rules, description, datacenters)
+        body = _policy_body(name, rules, description, datacenters)
         return upsert_call("policy", id, parser_for(Policy), options, body)
 
     @operation
@@ -189,12 +189,12 @@ class ACL(Group[M]):
     @operation
     def create_role(self, name: str, **options: Unpack[Grants]) -> Call[Role]:
         """Create a role."""
-        return upsert_call("role", None, parser_for(Role), *_granted(options, Name=name))
+        return upsert_call("role", None, parser_for(Role), *_split_grants(options, Name=name))
 
     @operation
     def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Call[Role]:
         """Replace a role."""
-        return upsert_call("role", id, parser_for(Role), *_granted(options, Name=name))
+        return upsert_call("role", id, parser_for(Role), *_split_grants(options, Name=name))
 
     @operation
     def delete_role(self, id: str, **options: Unpack[Options]) -> Call[None]:
@@ -229,7 +229,7 @@ class ACL(Group[M]):
 
         `config` and `extra` use Consul's field names.
         """
-        body = _auth_method(name, type, config, description, max_token_ttl, extra)
+        body = _auth_method_body(name, type, config, description, max_token_ttl, extra)
         return upsert_call("auth-method", None, parser_for(AuthMethod), options, body)
 
     @operation
@@ -245,7 +245,7 @@ class ACL(Group[M]):
         **options: Unpack[Options],
     ) -> Call[AuthMethod]:
         """Replace an auth method."""
-        body = _auth_method(name, type, config, description, max_token_ttl, extra)
+        body = _auth_method_body(name, type, config, description, max_token_ttl, extra)
         return upsert_call("auth-method", name, parser_for(AuthMethod), options, body)
 
     @operation
@@ -275,7 +275,7 @@ class ACL(Group[M]):
         **options: Unpack[Options],
     ) -> Call[BindingRule]:
         """Create a binding rule that grants an identity, role or policy to `method` logins that match `selector`."""
-        body = _binding_rule(method, bind_type, bind_name, selector, description)
+        body = _binding_rule_body(method, bind_type, bind_name, selector, description)
         return upsert_call("binding-rule", None, parser_for(BindingRule), options, body)
 
     @operation
@@ -291,7 +291,7 @@ class ACL(Group[M]):
         **options: Unpack[Options],
     ) -> Call[BindingRule]:
         """Replace a binding rule."""
-        body = _binding_rule(method, bind_type, bind_name, selector, description)
+        body = _binding_rule_body(method, bind_type, bind_name, selector, description)
         return upsert_call("binding-rule", id, parser_for(BindingRule), options, body)
 
     @operation
@@ -339,7 +339,7 @@ def _links(what: str, names: Sequence[str]) -> list[dict[str, str]]:
     return [{"ID" if UUID.fullmatch(name) else "Name": name} for name in to_name_list(what, names)]
 
 
-def _granted(options: Grants, **fields: Any) -> tuple[Options, dict[str, Any]]:
+def _split_grants(options: Grants, **fields: Any) -> tuple[Options, dict[str, Any]]:
     check_names(options, Grants.__optional_keys__)
     body = omit_empty(
         Description=options.get("description"),
@@ -351,13 +351,13 @@ def _granted(options: Grants, **fields: Any) -> tuple[Options, dict[str, Any]]:
     return common_options(options), {**body, **options.get("extra", {})}
 
 
-def _policy(name: str, rules: str, description: str, datacenters: Sequence[str]) -> dict[str, Any]:
+def _policy_body(name: str, rules: str, description: str, datacenters: Sequence[str]) -> dict[str, Any]:
     return omit_empty(
         Name=name, Rules=rules, Description=description, Datacenters=to_name_list("datacenters", datacenters)
     )
 
 
-def _auth_method(
+def _auth_method_body(
     name: str, kind: str, config: Document, description: str, max_token_ttl: Duration, extra: Document | None
 ) -> dict[str, Any]:
     ttl = duration_text(max_token_ttl) if to_seconds(max_token_ttl) else ""
@@ -367,7 +367,7 @@ def _auth_method(
     }
 
 
-def _binding_rule(method: str, bind_type: str, bind_name: str, selector: str, description: str) -> dict[str, Any]:
+def _binding_rule_body(method: str, bind_type: str, bind_name: str, selector: str, description: str) -> dict[str, Any]:
     return omit_empty(
         AuthMethod=method, BindType=bind_type, BindName=bind_name, Selector=selector, Description=description
     )

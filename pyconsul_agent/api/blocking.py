@@ -58,20 +58,20 @@ class Consul(BlockingClient):
         `token` is the ACL token, and `tls` is the SSL context for HTTPS. `timeout` is the default timeout for all
         calls, and `limits` caps the number of connections.
         """
-        self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
+        self._configure(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection, *, timeout: Duration | None = None, limits: Limits | None = None) -> Self:
         """Create a client from explicit connection settings, ignoring environment variables."""
         self = cls.__new__(cls)
-        self._use(connection, timeout, limits)
+        self._configure(connection, timeout, limits)
         return self
 
-    def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
+    def _configure(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
         self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else to_seconds(timeout)
         self._agents = Agents(connection)
-        self._transports = [HTTPTransport(each, limits) for each in self._agents.connections]
+        self._transports = [HTTPTransport(agent_connection, limits) for agent_connection in self._agents.connections]
         super().__init__(BlockingCaller(self))
         self._retries = ReleaseRetrier(self._caller)
         self._caller.connection, self._caller.retry_release = connection, self._retries.start
@@ -85,7 +85,7 @@ class Consul(BlockingClient):
         return self._connection, self._timeout_s, self._limits
 
     def __setstate__(self, state: tuple[Connection, float | None, Limits | None]) -> None:
-        self._use(*state)
+        self._configure(*state)
 
     @property
     def url(self) -> str:
@@ -94,7 +94,9 @@ class Consul(BlockingClient):
 
     def __enter__(self) -> Self:
         if self._transports[0].is_closed:
-            self._transports = [HTTPTransport(each, self._limits) for each in self._agents.connections]
+            self._transports = [
+                HTTPTransport(agent_connection, self._limits) for agent_connection in self._agents.connections
+            ]
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -200,7 +202,7 @@ class Consul(BlockingClient):
 
         A background thread renews the certificates.
         """
-        return _renewed(self._connection, service)
+        return _renewing_tls(self._connection, service)
 
 
 class ServiceTLS:
@@ -232,12 +234,12 @@ def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]
 
     This is shorthand for `Consul(url, token=token).tls(service)`.
     """
-    with _renewed(with_fallbacks(os.environ, url, token), service) as renewed:
+    with _renewing_tls(with_fallbacks(os.environ, url, token), service) as renewed:
         yield renewed
 
 
 @contextmanager
-def _renewed(connection: Connection, service: str) -> Iterator[ServiceTLS]:
+def _renewing_tls(connection: Connection, service: str) -> Iterator[ServiceTLS]:
     with require_dependencies("mutual TLS"):
         from pyconsul_agent.api import consul
         from pyconsul_agent.env.loop_thread import LoopThread

@@ -111,8 +111,8 @@ def _unsafe_jumps(code: CodeType) -> frozenset[int]:
     def handler(offset: int) -> int | None:
         return next((entry.target for entry in entries if entry.start <= offset < entry.end), None)
 
-    jumps = (each for each in bytecode if "JUMP_BACKWARD" in each.opname)
-    return frozenset(each.offset for each in jumps if handler(each.argval - 2) != handler(each.argval))
+    jumps = (instruction for instruction in bytecode if "JUMP_BACKWARD" in instruction.opname)
+    return frozenset(jump.offset for jump in jumps if handler(jump.argval - 2) != handler(jump.argval))
 
 
 def _instruction(frame: FrameType, offset: int = 0) -> str:
@@ -131,7 +131,10 @@ def _is_context_manager(frame: FrameType) -> bool:
 def _awaited_by(awaiting: object) -> object:
     if type(awaiting).__name__ in _WRAPPERS:
         inner = gc.get_referents(awaiting)
-        return next((each for each in inner if inspect.isasyncgen(each) or type(each).__name__ in _WRAPPERS), None)
+        return next(
+            (referent for referent in inner if inspect.isasyncgen(referent) or type(referent).__name__ in _WRAPPERS),
+            None,
+        )
     return next(
         filter(None, (getattr(awaiting, name, None) for name in ("cr_await", "ag_await", "gi_yieldfrom"))), None
     )

@@ -49,11 +49,11 @@ class Caller:
         self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None, token: str | None = None
     ) -> Reply:
         """Send a request and return the response, regardless of its status code. Raises NoAnswer."""
-        return await self._transport.send(method, target, body, **_given(timeout=timeout_s, token=token))
+        return await self._transport.send(method, target, body, **_drop_none(timeout=timeout_s, token=token))
 
     async def send_call(self, call: Call[Any], target: str, timeout_s: float | None) -> Reply:
         """Send a call to `target` using the call's token, and return the response. Raises NoAnswer."""
-        return await self.send(call.method, target, call.body, timeout_s, **_given(token=call.token))
+        return await self.send(call.method, target, call.body, timeout_s, **_drop_none(token=call.token))
 
     async def pause(self, seconds: float) -> None:
         from pyconsul_agent.env.timeouts import sleep  # synchronous programs should not import asyncio
@@ -67,15 +67,15 @@ class Caller:
     async def perform(self, call: Call[T]) -> T:
         """Perform a call and return its result. Raises APIError or NoAnswer."""
         for prelude in self.preludes:
-            began = self.now()
+            started_at = self.now()
             await prelude(None if call.timeout_s is None else call.timeout_s / 2)
-            call = self._rest_of(call, began)
-        began = self.now()
+            call = self._with_remaining_timeout(call, started_at)
+        started_at = self.now()
         reply = await self.send_call(call, call.target(), call.timeout_s)
         may_ask_again = call.is_acl_lookup or call.path == SERVICE_NAMES or reply.is_filtered is None
-        return await self.result(self._rest_of(call, began) if may_ask_again else call, reply)
+        return await self.result(self._with_remaining_timeout(call, started_at) if may_ask_again else call, reply)
 
-    def _rest_of(self, call: Call[T], began: float) -> Call[T]:
+    def _with_remaining_timeout(self, call: Call[T], began: float) -> Call[T]:
         """Return the call with its timeout reduced by the time elapsed since `began`, for a follow-up request."""
         return call if call.timeout_s is None else replace(call, timeout_s=max(began + call.timeout_s - self.now(), 0))
 
@@ -128,7 +128,7 @@ class Caller:
         return reply
 
 
-def _given(**options: Any) -> dict[str, Any]:
+def _drop_none(**options: Any) -> dict[str, Any]:
     """Drop options that are None, so that a client subclass that overrides `send` does not have to accept them."""
     return {name: value for name, value in options.items() if value is not None}
 
@@ -151,7 +151,7 @@ class BlockingCaller(Caller):
     ) -> Reply:
         if self._stopped is not None and self._stopped.is_set():
             raise _Stopped
-        return self.transport.send(method, target, body, timeout=timeout_s, **_given(token=token))
+        return self.transport.send(method, target, body, timeout=timeout_s, **_drop_none(token=token))
 
     async def pause(self, seconds: float) -> None:
         if (self._stopped or threading.Event()).wait(min(seconds, threading.TIMEOUT_MAX)):

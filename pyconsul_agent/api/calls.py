@@ -151,7 +151,7 @@ def read_call(
         raise ValueError(f"Consul does not support filter on {path}")
     if options.get("peer"):
         read = peer_reader(path, options["peer"], read)
-    shared, timeout_s, token = _shared(path, options, ReadOptions.__optional_keys__)
+    shared, timeout_s, token = _common_options(path, options, ReadOptions.__optional_keys__)
     return Call("GET", path, read, {**(query or {}), **shared}, b"", timeout_s, accepted, is_raw, token=token)
 
 
@@ -159,7 +159,7 @@ def write_call(
     method: str, path: str, read: Callable[[Any], T], options: Options, body: Any = None, query: Query | None = None
 ) -> Call[T]:
     """Build a write call that returns JSON. `body` is either bytes or a JSON-serializable object."""
-    shared, timeout_s, token = _shared(path, options, Options.__optional_keys__)
+    shared, timeout_s, token = _common_options(path, options, Options.__optional_keys__)
     return Call(method, path, read, {**(query or {}), **shared}, encode_body(body), timeout_s, token=token)
 
 
@@ -170,7 +170,9 @@ def command(method: str, path: str, options: Options, body: Any = None, query: Q
     return call
 
 
-def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tuple[Query, float | None, str | None]:
+def _common_options(
+    path: str, options: Mapping[str, Any], known: Collection[str]
+) -> tuple[Query, float | None, str | None]:
     """Validate the common options and return the query parameters, timeout and token."""
     check_names(options, known)
     if options.get("dc") and path.startswith(AGENT_LOCAL_PATHS) and not path.startswith("/v1/agent/connect/ca/leaf/"):
@@ -213,10 +215,10 @@ def encode_body(document: Any) -> bytes:
     """Encode a request body as JSON. Bytes are sent unchanged, and None is an empty body. Raises TypeError."""
     if document is None or isinstance(document, bytes):
         return document or b""
-    return json.dumps(document, default=_plain, allow_nan=False).encode()
+    return json.dumps(document, default=_to_json_value, allow_nan=False).encode()
 
 
-def _plain(value: object) -> Any:
+def _to_json_value(value: object) -> Any:
     if isinstance(value, timedelta):
         return duration_text(value)
     if isinstance(value, Mapping):

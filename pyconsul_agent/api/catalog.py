@@ -135,7 +135,9 @@ class Catalog(Group[M]):
             body["Check"] = {**check, "Status": validate_status(status)}
         if checks:
             body["NodeMeta"] = {"external-node": "true", **(node_meta or {})}
-            body["Checks"] = [_external(check, number, service_id or service) for number, check in enumerate(checks, 1)]
+            body["Checks"] = [
+                _external_check(check, number, service_id or service) for number, check in enumerate(checks, 1)
+            ]
         return command("PUT", f"{CATALOG}/register", options, {**body, **(extra or {})})
 
     @operation
@@ -149,7 +151,7 @@ class Catalog(Group[M]):
         return command("PUT", f"{CATALOG}/deregister", options, body)
 
 
-def _external(check: Check, number: int, service_id: str) -> Document:
+def _external_check(check: Check, number: int, service_id: str) -> Document:
     """Convert a check to a catalog entry that includes its definition. Raises ValueError if no agent could run it."""
     definition = dict(check.definition)
     if not any(definition.get(kind) for kind in ("HTTP", "TCP", "UDP", "GRPC", "H2PING")):

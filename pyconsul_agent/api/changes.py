@@ -26,7 +26,7 @@ PATH = "/v1/changes"
 Kind = Literal["kv", "node", "service", "check", "config", "acl", "restore", "forget"]
 UNKNOWN = "unknown"
 """The actor reported when the journal does not know who made a change."""
-_NARROWING = ("op", "actor", "since", "until")
+_NEWER_FILTERS = ("op", "actor", "since", "until")
 """Filter parameters that older pyconsul agents silently ignore."""
 
 
@@ -239,7 +239,7 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
         if name in _Selectors.__optional_keys__
     }
     shared = {name: value for name, value in options.items() if name not in _Selectors.__optional_keys__}
-    narrowing = [name for name in _NARROWING if options.get(name)]
+    narrowing = [name for name in _NEWER_FILTERS if options.get(name)]
 
     def read(answer: Any) -> Changes:
         if narrowing and "Unattributed" not in answer:
@@ -315,9 +315,9 @@ class Follower:
         self._waiting: deque[Change] = deque()
         if index is None:
             caller.preludes += (self._try_to_begin,)
-            self._ask_at_once()
+            self._prefetch()
 
-    def _ask_at_once(self) -> None:
+    def _prefetch(self) -> None:
         if isinstance(self._caller, BlockingCaller):
             run_blocking(self._try_to_begin(self._call.timeout_s))
             return
@@ -343,7 +343,7 @@ class Follower:
         self._let_calls_pass()
 
     def _let_calls_pass(self) -> None:
-        self._caller.preludes = tuple(each for each in self._caller.preludes if each != self._try_to_begin)
+        self._caller.preludes = tuple(prelude for prelude in self._caller.preludes if prelude != self._try_to_begin)
 
     async def next(self) -> Change:
         """Return the next change, retrying during outages.
@@ -353,9 +353,9 @@ class Follower:
         caller, timeout_s = self._caller, self._call.timeout_s
         end, failures = caller.now() + (math.inf if timeout_s is None else timeout_s), 0
         while not self._waiting:
-            began = caller.now()
+            started_at = caller.now()
             try:
-                await self._read(max(min(WAIT_S, end - began), 0))
+                await self._read(max(min(WAIT_S, end - started_at), 0))
             except RequestFailed as error:
                 if not is_passing(error) or caller.now() >= end:
                     raise
@@ -367,7 +367,7 @@ class Follower:
             failures = 0
             if not self._waiting and caller.now() >= end:
                 raise RequestTimeout(f"nothing changed within {timeout_s:g} s")
-            if not self._waiting and caller.now() - began < PAUSE_S:  # a server with too many blocked reads
+            if not self._waiting and caller.now() - started_at < PAUSE_S:  # a server with too many blocked reads
                 await caller.pause(PAUSE_S)
         return self._waiting.popleft()
 
@@ -403,26 +403,30 @@ async def config_versions(
         raise ValueError("the config entry's kind and name must not be empty")
     asked = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
     changes = await _newest(caller, asked, limit, 0)
-    known = {each.previous_entry.index: each.previous_entry for each in changes if each.previous_entry}
-    for each in changes:
-        entry = known[each.index].entry if each.index in known else each.entry
-        known[each.index] = ConfigVersion(each.index, each.time, entry, each.op == "delete", each.actor)
+    known = {change.previous_entry.index: change.previous_entry for change in changes if change.previous_entry}
+    for change in changes:
+        entry = known[change.index].entry if change.index in known else change.entry
+        known[change.index] = ConfigVersion(change.index, change.time, entry, change.op == "delete", change.actor)
     return [known[index] for index in sorted(known)][-limit:]
 
 
 async def versions(caller: Caller, key: str, limit: int, before: int, options: ReadOptions) -> list[Version]:
     """Return the latest `limit` versions of a key before the index `before` (0 for no bound), oldest first."""
     changes = await _newest(caller, cast("ChangeOptions", {**options, "key": key, "values": True}), limit, before)
-    known = {each.previous.index: each.previous for each in changes if each.previous}
-    for each in changes:  # a value may be known only from the change that replaced it
-        value = known[each.index].value if each.index in known else each.value
-        known[each.index] = Version(each.index, each.time, value, each.flags, each.op == "delete", each.actor)
+    known = {change.previous.index: change.previous for change in changes if change.previous}
+    for change in changes:  # a value may be known only from the change that replaced it
+        value = known[change.index].value if change.index in known else change.value
+        known[change.index] = Version(
+            change.index, change.time, value, change.flags, change.op == "delete", change.actor
+        )
     return [known[index] for index in sorted(known)][-limit:]
 
 
 async def version_at(caller: Caller, key: str, index: int, options: ReadOptions) -> Version | None:
     """Return the version of a key that was written at `index`, or None if it is not in the journal."""
-    found = next((each for each in await versions(caller, key, 1, index + 1, options) if each.index == index), None)
+    found = next(
+        (version for version in await versions(caller, key, 1, index + 1, options) if version.index == index), None
+    )
     if found is not None and (found.deleted or found.value is not None):
         return found
     asked = cast("ChangeOptions", {**options, "key": key, "values": True})
@@ -430,4 +434,4 @@ async def version_at(caller: Caller, key: str, index: int, options: ReadOptions)
         later = await caller.perform(read_changes(asked, {"index": index, "limit": 1, "wait": wait_text(0)}))
     except ChangesGone:  # the version predates the journal, but the change that replaced it may not
         later = await caller.perform(read_changes(asked, {"limit": 1}))
-    return next((each.previous for each in later if each.previous and each.previous.index == index), found)
+    return next((change.previous for change in later if change.previous and change.previous.index == index), found)

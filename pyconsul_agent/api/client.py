@@ -202,7 +202,9 @@ class Client(AwaitedCalls):
         `connect` if the port accepts mutual TLS (see `tls`), so that proxies and other mesh clients can discover it.
         `checks` are additional checks for the agent to run.
         """
-        return Registration(self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl)
+        return Registration(
+            self._caller, _own_service_definition(name, port, address, id, tags, meta, checks, connect=connect), ttl
+        )
 
     def lock(
         self,
@@ -340,7 +342,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         Heartbeats keep the service passing, and it becomes critical if none is sent for `ttl`.
         """
         return BlockingRegistration(
-            self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl
+            self._caller, _own_service_definition(name, port, address, id, tags, meta, checks, connect=connect), ttl
         )
 
     def lock(
@@ -443,7 +445,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         return BlockingLiveSettings(self._caller, model, prefix, local_copy, on_change)
 
 
-def _show_groups(kind: type[Calls[Any]], caller: Caller) -> None:
+def _add_placeholder_groups(kind: type[Calls[Any]], caller: Caller) -> None:
     """Add placeholder operation groups to the class so that `mock.create_autospec` finds them.
 
     Each client instance overrides them with its own groups.
@@ -453,11 +455,11 @@ def _show_groups(kind: type[Calls[Any]], caller: Caller) -> None:
             setattr(kind, name, group)
 
 
-_show_groups(Client, Caller(cast("Any", None)))
-_show_groups(BlockingClient, BlockingCaller(cast("Any", None)))
+_add_placeholder_groups(Client, Caller(cast("Any", None)))
+_add_placeholder_groups(BlockingClient, BlockingCaller(cast("Any", None)))
 
 
-def _own(
+def _own_service_definition(
     name: str,
     port: int,
     address: str,

@@ -112,7 +112,7 @@ def with_fallbacks(
     )
     if not urls or (len(urls) > 1 and not all(urls)):
         raise ConfigError("the list of Consul addresses is empty or contains an empty item")
-    first, *others = (from_environment(environ, each, token, tls) for each in urls)
+    first, *others = (from_environment(environ, agent_url, token, tls) for agent_url in urls)
     return replace(first, fallbacks=tuple(others))
 
 
@@ -137,10 +137,10 @@ def from_environment(
     token_file = None
     if not token:
         token = _token(environ)
-        if paths := _reloadable(environ, ["CONSUL_HTTP_TOKEN_FILE"]):
+        if paths := _reloadable_paths(environ, ["CONSUL_HTTP_TOKEN_FILE"]):
             token_file = ReloadingValue(_token, paths, token.strip())
     text, credentials = _without_credentials(text)
-    authorization = _basic(credentials or environ.get("CONSUL_HTTP_AUTH", ""))
+    authorization = _basic_auth_header(credentials or environ.get("CONSUL_HTTP_AUTH", ""))
     if tls is not None and not text.startswith("https://"):
         raise ConfigError(f"a TLS context was given, but the URL is not https: {text}")
     connection = Connection(text, token.strip(), authorization=authorization, _token_file=token_file)
@@ -152,14 +152,14 @@ def from_environment(
     tls_files = None
     if tls is None:
         tls = _tls(environ)
-        if paths := _reloadable(environ, TLS_FILES):
+        if paths := _reloadable_paths(environ, TLS_FILES):
             tls_files = ReloadingValue(
                 _tls, {**paths, "CONSUL_HTTP_SSL_VERIFY": environ.get("CONSUL_HTTP_SSL_VERIFY", "")}, tls
             )
     return replace(connection, tls=tls, server_name=environ.get("CONSUL_TLS_SERVER_NAME") or None, _tls_files=tls_files)
 
 
-def _reloadable(environ: Mapping[str, str], variables: Sequence[str]) -> dict[str, str]:
+def _reloadable_paths(environ: Mapping[str, str], variables: Sequence[str]) -> dict[str, str]:
     """Map each of the variables that is set to its absolute path. Returns an empty dict if any path is a pipe."""
     paths = {name: os.path.abspath(environ[name]) for name in variables if environ.get(name)}
     return paths if all(can_reload(path) or not os.path.exists(path) for path in paths.values()) else {}
@@ -194,7 +194,7 @@ def _without_credentials(url: str) -> tuple[str, str]:
     return f"{scheme}://{host}{slash}{path}", unquote(credentials)
 
 
-def _basic(credentials: str) -> str:
+def _basic_auth_header(credentials: str) -> str:
     user, _, password = credentials.partition(":")
     pair = f"{user}:{password}".encode(errors="surrogateescape")
     return f"Basic {base64.b64encode(pair).decode()}" if credentials else ""

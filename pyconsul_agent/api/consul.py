@@ -53,16 +53,16 @@ class Consul(Client):
         `token` is the ACL token, and `tls` is the SSL context for HTTPS. `timeout` is the default timeout for all
         calls, and `limits` caps the number of connections.
         """
-        self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
+        self._configure(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection, *, timeout: Duration | None = None, limits: Limits | None = None) -> Self:
         """Create a client from explicit connection settings, ignoring environment variables."""
         self = cls.__new__(cls)
-        self._use(connection, timeout, limits)
+        self._configure(connection, timeout, limits)
         return self
 
-    def _use(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
+    def _configure(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
         self._connection, self._limits = connection, limits
         self._timeout_s = None if timeout is None else to_seconds(timeout)
         self._agents = Agents(connection)
@@ -117,7 +117,7 @@ class Consul(Client):
         if self._is_closed:
             raise ConsulError(f"{CLOSED}: it cannot be used outside of `async with` or after `aclose`")
         if not self._transports:
-            self._transports = [AiohttpTransport(each, self._limits) for each in self._agents.connections]
+            self._transports = [AiohttpTransport(connection, self._limits) for connection in self._agents.connections]
         transports, token = self._transports, validate_token(token)
         route = Route(self._agents, method, target, request_timeout(target, timeout, self._timeout_s))
         while True:

@@ -33,7 +33,7 @@ STOP_S = 5.0
 PERMISSION_HINT = "it needs service:read and node:read"
 NEEDED_FOR_PEERS = "it needs service:write on any service, or read on all services and nodes"
 
-_SHARED: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
+_SHARED_TABLES: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
 """Lookup tables shared by clients with the same agent, credentials and owner.
 
 Only one of the clients runs each table's watch.
@@ -64,7 +64,7 @@ class Directory:
         """Return the passing instances for a service's host name. Raises ConsulError if there are none."""
         name = service_name(host)
         assert name is not None, "is_service"
-        return await self._passing(name, via, timeout_s)
+        return await self._passing_instances(name, via, timeout_s)
 
     async def pick(
         self,
@@ -80,7 +80,7 @@ class Directory:
         tags = tuple(filter(None, [tag] if isinstance(tag, str) else tag))
         name = ServiceName(service, tags, datacenter, "", peer)
         try:
-            found = await self._passing(name, "service", None if timeout is None else to_seconds(timeout))
+            found = await self._passing_instances(name, "service", None if timeout is None else to_seconds(timeout))
         except NoInstance as error:
             site = f" of the peer {peer}" if peer else ""
             raise NoInstance(f"{'.'.join([*tags, service])}{site}: {error}") from None
@@ -88,13 +88,13 @@ class Directory:
             found.avoid(avoid)
         return Address(*found.pick(prefer))
 
-    async def _passing(self, name: ServiceName, via: str, timeout_s: float | None) -> Destinations:
+    async def _passing_instances(self, name: ServiceName, via: str, timeout_s: float | None) -> Destinations:
         end = math.inf if timeout_s is None else self._caller.now() + timeout_s
         node = await self._value(self._table("node", _read_node), end) if name.place == "local" else ""
         table = self._instances(name, via, node)
         found = await self._value(table, end)
         if not found and name.place == "nearest":
-            found = await self._elsewhere(name, via, end) or found
+            found = await self._failover_instances(name, via, end) or found
         if found:
             return found
         needed = NEEDED_FOR_PEERS if name.peer else PERMISSION_HINT
@@ -104,7 +104,7 @@ class Directory:
         not_imported = ", or no peer of this name exports it" if name.peer else ""
         raise NoInstance(NONE_PASSING + not_imported + doubt)
 
-    async def _elsewhere(self, name: ServiceName, via: str, end: float) -> Destinations | None:
+    async def _failover_instances(self, name: ServiceName, via: str, end: float) -> Destinations | None:
         """Return the instances in the nearest datacenter that has any.
 
         Raises ConsulError if none are found and a datacenter failed to respond.
@@ -133,7 +133,7 @@ class Directory:
             return table
         table = Table(read(), service, self._shared_file(key) if service else None)
         if self._connection is not None:
-            table = _SHARED.setdefault((connection_key(self._connection), self.shared_prefix, owner, key), table)
+            table = _SHARED_TABLES.setdefault((connection_key(self._connection), self.shared_prefix, owner, key), table)
         if (earlier := self._inherited.pop(key, None)) is not None:
             table.start_from(earlier)
         for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
@@ -218,7 +218,9 @@ def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinati
 
     def read(rows: Any) -> Destinations:
         found = (instance for instance in parse_instances(rows) if not node or instance.node == node)
-        return Destinations((((each.address, each.port), each.weight) for each in found), is_ordered=is_nearest)
+        return Destinations(
+            (((instance.address, instance.port), instance.weight) for instance in found), is_ordered=is_nearest
+        )
 
     query: Query = {"passing": True, "tag": name.tags, "dc": name.datacenter, "near": "_agent" if is_nearest else ""}
     return read_call(read_instances(name.service, query, {}, via).path, read, {"peer": name.peer}, query)

@@ -75,13 +75,13 @@ def service_name(host: str) -> ServiceName | None:
 
     Accepts `[tag.]name.service[.datacenter|.NAME.peer].consul`, and the `local`, `nearest` and `tagged` forms.
     """
-    if asked := PEER_NAME_PATTERN.fullmatch(host):
-        return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), "", "", asked["peer"])
-    if asked := NAME_PATTERN.fullmatch(host):
-        return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), asked["dc"] or "", "")
-    if asked := PLACED.fullmatch(host):
-        tags = () if not asked["tag"] else (asked["tag"],) if asked["place"] else tuple(asked["tag"].split("."))
-        return ServiceName(asked["service"], tags, asked["dc"] or "", (asked["place"] or "").lower())
+    if match := PEER_NAME_PATTERN.fullmatch(host):
+        return ServiceName(match["service"], (match["tag"],) if match["tag"] else (), "", "", match["peer"])
+    if match := NAME_PATTERN.fullmatch(host):
+        return ServiceName(match["service"], (match["tag"],) if match["tag"] else (), match["dc"] or "", "")
+    if match := PLACED.fullmatch(host):
+        tags = () if not match["tag"] else (match["tag"],) if match["place"] else tuple(match["tag"].split("."))
+        return ServiceName(match["service"], tags, match["dc"] or "", (match["place"] or "").lower())
     return None
 
 
@@ -102,9 +102,9 @@ class Destinations:
     def __init__(self, weighted: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
         """Store the instances. If `is_ordered` is set, they are tried in the given order and weights are ignored."""
         self._weights = {destination: max(weight, 1) for destination, weight in weighted}
-        self._all, self._sums = list(self._weights), list(itertools.accumulate(self._weights.values()))
+        self._all, self._cumulative_weights = list(self._weights), list(itertools.accumulate(self._weights.values()))
         self._is_ordered = is_ordered
-        self._avoided: dict[Destination, float] = {}
+        self._avoided_until: dict[Destination, float] = {}
         """The time until which each failed instance is tried last.
 
         Instances are never excluded, so a request always has a destination.
@@ -116,56 +116,58 @@ class Destinations:
 
     def __iter__(self) -> Iterator[Destination]:
         last = []
-        for destination in self._all if self._is_ordered else self._drawn():
-            if destination in self._avoided and boot_clock.now() < self._avoided[destination]:
+        for destination in self._all if self._is_ordered else self._weighted_order():
+            if destination in self._avoided_until and boot_clock.now() < self._avoided_until[destination]:
                 last.append(destination)
             else:
                 yield destination
         yield from last
 
-    def _drawn(self) -> Iterator[Destination]:
+    def _weighted_order(self) -> Iterator[Destination]:
         """Yield each instance once, in weighted random order.
 
         Most requests need only the first instance, so it is chosen without sorting.
         """
         if self._all:
-            (first,) = random.choices(self._all, cum_weights=self._sums)  # noqa: S311
+            (first,) = random.choices(self._all, cum_weights=self._cumulative_weights)  # noqa: S311
             yield first
-            others = (each for each in self._all if each != first)
+            others = (destination for destination in self._all if destination != first)
             yield from sorted(others, key=lambda each: random.expovariate(self._weights[each]))
 
     def pick(self, preferred: Destination | None) -> Destination:
         """Return the preferred instance, or choose another if it is gone or being avoided."""
-        if preferred in self._weights and boot_clock.now() >= self._avoided.get(preferred, 0):
+        if preferred in self._weights and boot_clock.now() >= self._avoided_until.get(preferred, 0):
             return preferred
         return next(iter(self))
 
     def avoid(self, destination: Destination) -> None:
         """Temporarily deprioritize an instance after a failed connection attempt."""
         if destination in self._weights:
-            self._avoided[destination] = max(boot_clock.now() + AVOIDED_S, self._avoided.get(destination, 0))
+            self._avoided_until[destination] = max(
+                boot_clock.now() + AVOIDED_S, self._avoided_until.get(destination, 0)
+            )
 
     def note_timeout(self, destination: Destination) -> None:
         """Record a timed-out request, and deprioritize the instance if it appears to be hung."""
         now, count = boot_clock.now(), self._timeouts.get(destination, 0) + 1
-        if count > TIMEOUTS_MAX and now < self._avoided.get(destination, 0):
+        if count > TIMEOUTS_MAX and now < self._avoided_until.get(destination, 0):
             return  # it was sent before the instance was avoided, or as a last resort
         self._timeouts[destination] = count
         if count >= TIMEOUTS_MAX:
-            self._avoided[destination] = now + backoff_s(count - TIMEOUTS_MAX, HANGING_S, HANGING_S_MAX)
+            self._avoided_until[destination] = now + backoff_s(count - TIMEOUTS_MAX, HANGING_S, HANGING_S_MAX)
 
     def note_response(self, destination: Destination) -> None:
         """Reset an instance's timeout count after it responds."""
         if self._timeouts.pop(destination, 0):
-            self._avoided.pop(destination, None)
+            self._avoided_until.pop(destination, None)
 
     def inherit(self, earlier: Destinations) -> None:
         """Take over the failure records of the instances that still exist.
 
         The records are shared rather than copied, because in-flight requests still report to the earlier object.
         """
-        self._avoided, self._timeouts = earlier._avoided, earlier._timeouts
-        for record in (self._avoided, self._timeouts):
+        self._avoided_until, self._timeouts = earlier._avoided_until, earlier._timeouts
+        for record in (self._avoided_until, self._timeouts):
             for gone in record.copy().keys() - self._weights.keys():
                 record.pop(gone, None)
 
@@ -177,7 +179,7 @@ class Destinations:
 def name_instance(error: BaseException, host: str, destination: Destination) -> None:
     """Add the instance's address to an HTTP library's error message, which otherwise has only the service name."""
     instance = f"instance {endpoint(*destination)} of {host}"
-    if len(error.args) <= 1 and all(isinstance(each, str) for each in error.args):
+    if len(error.args) <= 1 and all(isinstance(arg, str) for arg in error.args):
         error.args = (f"{str(error) or 'no response'} ({instance})",)
     else:
         error.add_note(instance)

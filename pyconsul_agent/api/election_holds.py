@@ -59,28 +59,28 @@ class ElectionHold(LockHold):
         self.flags = MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
         self._abandoned = (0, math.inf)
         """The key's index and the time when the key was first seen with a mark but no session."""
-        self._marked: Entry | None = None
+        self._marked_entry: Entry | None = None
         """The key's entry from the last read, if its flags contained an election mark."""
         self._rewound_until = -math.inf
         """The time until which a previous leader may still be working, if its mark disappeared without a release."""
-        self._revived: Entry | None = None
+        self._revived_entry: Entry | None = None
         """The key's entry, if it has gone back to an earlier term that still has its session."""
         self._own_marks: tuple[int, ...] = (self.flags,)
         """The marks of this term and of the candidate's earlier terms. It never has to wait for those."""
         if previous is not None:
-            self._marked, self._revived = previous._marked, previous._revived
+            self._marked_entry, self._revived_entry = previous._marked_entry, previous._revived_entry
             self._rewound_until = previous._rewound_until
             self._own_marks += previous._own_marks[:OWN_MARKS_MAX]
 
-    async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
-        entries = await super()._look(caller, wait_s, late_s)
-        before, entry = self._marked, next(iter(entries), None)
+    async def _read_keys(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
+        entries = await super()._read_keys(caller, wait_s, late_s)
+        before, entry = self._marked_entry, next(iter(entries), None)
         if before is not None and (entry is None or entry.index < before.index):
             if before.flags not in self._own_marks:
                 self._rewound_until = max(self._rewound_until, caller.now() + _delay_s(before))
             if entry is not None and entry.session and _delay_s(entry) and entry.flags != before.flags:
-                self._revived = entry
-        self._marked = entry if entry is not None and _delay_s(entry) else None
+                self._revived_entry = entry
+        self._marked_entry = entry if entry is not None and _delay_s(entry) else None
         return entries
 
     def _lock_delay_s(self) -> float:
@@ -105,21 +105,21 @@ class ElectionHold(LockHold):
             self._abandoned = (entry.index, since)
         return since + _delay_s(entry) - self._caller.now()
 
-    async def _try(self, entries: list[Entry]) -> bool:
+    async def _try_acquire(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
-        if entry is not None and entry == self._revived:
+        if entry is not None and entry == self._revived_entry:
             await self._unlock(entry)
             return True
         if not self._has_room(entries):
             return entry is None or not entry.session  # the key does not change when the delay expires
         unchanged = {"Verb": "check-not-exists"} if entry is None else {"Verb": "check-index", "Index": entry.index}
         lock = {"Verb": "lock", "Session": self.session, "Flags": self.flags, "Value": b64encode(self._value).decode()}
-        began = self._caller.now()
+        started_at = self._caller.now()
         failure = await self._transact([{"KV": {**step, "Key": self.key}} for step in (unchanged, lock)])
         if find_code(failure, ErrorCode.INVALID_SESSION):
             self._renew_at = -math.inf  # the next attempt will find the session gone and create a new one
         elif failure:
-            self._contention.note_lost_race(self._caller.now() - began)
+            self._contention.note_lost_race(self._caller.now() - started_at)
         return True
 
     async def _unlock(self, entry: Entry) -> None:
@@ -144,11 +144,11 @@ class ElectionHold(LockHold):
     async def _end_session(self, limit_s: float) -> None:
         """Destroy the session and then remove the mark. In this order, no in-flight request can set the mark again."""
         await self._destroy(self.session, limit_s)
-        await self._let_go(limit_s)
+        await self._release_if_held(limit_s)
 
-    async def _let_go(self, limit_s: float) -> None:
+    async def _release_if_held(self, limit_s: float) -> None:
         options: Options = {"timeout": limit_s}
-        for entry in await self._last_look(limit_s):
+        for entry in await self._read_keys_for_release(limit_s):
             if entry.flags == self.flags:
                 call = write_key(self.key, entry.value, LOCK_FLAGS, options, cas=entry.index)
                 await perform_idempotent(self._caller, call)

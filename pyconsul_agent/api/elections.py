@@ -55,7 +55,7 @@ class _Election:
         self._hold = self._new_hold(caller, None)
         self._job: Job | None = None
         self._pid = 0
-        self._switching = threading.Lock()
+        self._transition_lock = threading.Lock()
         """Prevents a term from starting while the election is stopping."""
         self._is_in_term = self._is_stopping = False
         self._term: ElectionHold | None = None
@@ -103,17 +103,17 @@ class _Election:
                 LOG.warning("the campaign for %s has ended: %s", self.key, error)
                 return
             last_refusal = ""
-            with self._switching:
+            with self._transition_lock:
                 if self._is_stopping:
                     return
                 self._is_in_term = True
-            has_worked = await self._lead(caller, hold)
-            with self._switching:
+            has_worked = await self._run_term(caller, hold)
+            with self._transition_lock:
                 self._is_in_term = False
             if not has_worked and not self._is_stopping:
                 await caller.pause(RETRY_S)
 
-    async def _lead(self, caller: Caller, hold: ElectionHold) -> bool:
+    async def _run_term(self, caller: Caller, hold: ElectionHold) -> bool:
         """Run one term, and release the key only after `on_lost` has returned. Return False if `on_elected` failed."""
 
         async def keep(own: Caller) -> None:
@@ -146,7 +146,7 @@ class _Election:
         job, self._job = self._job, None
         if job is None or self._pid != os.getpid():
             return
-        with self._switching:
+        with self._transition_lock:
             self._is_stopping = True
             is_in_term = self._is_in_term
         if is_in_term:

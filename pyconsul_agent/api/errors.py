@@ -210,10 +210,10 @@ _OF_THE_JOURNAL = ("/v1/changes", "/v1/changes/rollback")
 
 def error_for_response(method: str, target: str, status: int, body: bytes) -> APIError:
     """Return the exception that corresponds to an HTTP error response."""
-    if target.partition("?")[0] in _OF_THE_JOURNAL and (gone := _gone(status, body)) is not None:
+    if target.partition("?")[0] in _OF_THE_JOURNAL and (gone := _parse_changes_gone(status, body)) is not None:
         gone.method, gone.target, gone.body = method, target, body
         return gone
-    text = _explained(method, unquote(target.partition("?")[0]), status, body)
+    text = _error_message(method, unquote(target.partition("?")[0]), status, body)
     kind = _BY_STATUS.get(status) or next((kind for code, kind in _BY_CODE.items() if find_code(text, code)), APIError)
     said = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
     had_no_effect = find_code(said, ErrorCode.LEADER_NOT_REACHED)
@@ -233,7 +233,7 @@ def error_for_response(method: str, target: str, status: int, body: bytes) -> AP
     return error
 
 
-def _gone(status: int, body: bytes) -> ChangesGone | None:
+def _parse_changes_gone(status: int, body: bytes) -> ChangesGone | None:
     if status == HTTPStatus.NOT_FOUND:
         return ChangesGone("this agent has no change journal: it runs Consul or an older pyconsul", status)
     try:
@@ -245,7 +245,7 @@ def _gone(status: int, body: bytes) -> ChangesGone | None:
     return error
 
 
-def _explained(method: str, path: str, status: int, body: bytes) -> str:
+def _error_message(method: str, path: str, status: int, body: bytes) -> str:
     text = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
     if status == HTTPStatus.MOVED_PERMANENTLY and "//" in path:
         return f"the agent does not accept a name that begins with a slash or has two in a row: {path!r}"

@@ -111,10 +111,10 @@ class Route:
         self._is_fixed = count == 1 or pinned is not None or _concerns_the_agent(target)
         if self._is_fixed:
             return
-        self._began = boot_clock.now()
+        self._started_at = boot_clock.now()
         self._limit_s = math.inf if timeout is None else to_seconds(timeout)
         self._untried: list[int] = []
-        self._slow: int | None = None
+        self._slow_agent: int | None = None
         """The first agent that was abandoned for its silence. It gets the remaining time if all others fail."""
         if agents.claim_probe():
             self.is_probe, self.method, self.target = True, "GET", LEADER_PATH
@@ -125,9 +125,9 @@ class Route:
     def _start(self, elapsed_s: float) -> None:
         first, count = self._agents.active, len(self._agents.connections)
         self._untried = [(first + step) % count for step in range(1, count)]
-        self._aim(first, elapsed_s)
+        self._select_agent(first, elapsed_s)
 
-    def _aim(self, position: int, elapsed_s: float) -> None:
+    def _select_agent(self, position: int, elapsed_s: float) -> None:
         left_s = max(self._limit_s - elapsed_s, 0)
         self.is_probe, self.position = False, position
         self.method, self.target = self._method, with_remaining_wait(self._target, elapsed_s)
@@ -142,7 +142,7 @@ class Route:
         """
         if self._is_fixed:
             return False
-        elapsed_s = boot_clock.now() - self._began
+        elapsed_s = boot_clock.now() - self._started_at
         if self.is_probe:
             self._start(elapsed_s)
             return True
@@ -151,21 +151,21 @@ class Route:
             return False
         is_late = isinstance(error, RequestTimeout)
         if self._untried:
-            if is_late and self._slow is None:
-                self._slow = self.position
-            self._aim(self._untried.pop(0), elapsed_s)
+            if is_late and self._slow_agent is None:
+                self._slow_agent = self.position
+            self._select_agent(self._untried.pop(0), elapsed_s)
             return True
-        slow, self._slow = self._slow, None
+        slow, self._slow_agent = self._slow_agent, None
         if slow is None or is_late:
             return False
-        self._aim(slow, elapsed_s)
+        self._select_agent(slow, elapsed_s)
         return True
 
     def is_final(self, reply: Reply) -> bool:
         """Return whether the response is the request's result. If it is not, set up the next attempt."""
         if self._is_fixed:
             return True
-        elapsed_s = boot_clock.now() - self._began
+        elapsed_s = boot_clock.now() - self._started_at
         if self.is_probe:
             if knows_leader(reply):
                 self._agents.use(HOME_POSITION, "it is available again")
@@ -178,8 +178,8 @@ class Route:
         elif reply.status == HTTPStatus.FORBIDDEN and self.position != HOME_POSITION and _creates_session(self._target):
             # A session belongs to the node of the agent that creates it, and the token may be limited to its own node.
             # The denied request had no effect. The home agent decides, so that a lock waits for it instead of failing.
-            self._untried, self._slow = [], None
-            self._aim(HOME_POSITION, elapsed_s)
+            self._untried, self._slow_agent = [], None
+            self._select_agent(HOME_POSITION, elapsed_s)
             return False
         else:
             self._agents.note_response(self.position)

@@ -57,8 +57,8 @@ class ServiceTransport(httpx.BaseTransport):
         attempts = run_blocking(_attempts(self._directory, host, request))
         while True:
             try:
-                with _observed(attempts, host):
-                    return pool.handle_request(_addressed(request, host, attempts.destination))
+                with _track_outcome(attempts, host):
+                    return pool.handle_request(_request_for_instance(request, host, attempts.destination))
             except TRANSPORT_ERRORS as error:
                 if not attempts.advance(was_connected=not isinstance(error, CONNECT_ERRORS)):
                     raise
@@ -85,8 +85,8 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         attempts = await _attempts(self._directory, host, request)
         while True:
             try:
-                with _observed(attempts, host):
-                    return await pool.handle_async_request(_addressed(request, host, attempts.destination))
+                with _track_outcome(attempts, host):
+                    return await pool.handle_async_request(_request_for_instance(request, host, attempts.destination))
             except TRANSPORT_ERRORS as error:
                 if not attempts.advance(was_connected=not isinstance(error, CONNECT_ERRORS)):
                     raise
@@ -98,9 +98,9 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
 
 
 @contextmanager
-def _observed(attempts: Attempts, host: str) -> Iterator[None]:
+def _track_outcome(attempts: Attempts, host: str) -> Iterator[None]:
     """Record whether the instance responds to the request made in the block, and add its address to any error."""
-    began = boot_clock.now()
+    started_at = boot_clock.now()
     try:
         yield
     except httpx.TransportError as error:
@@ -109,7 +109,7 @@ def _observed(attempts: Attempts, host: str) -> Iterator[None]:
         name_instance(error, host, attempts.destination)
         raise
     except CancelledError:
-        if boot_clock.now() - began >= ABANDONED_S:
+        if boot_clock.now() - started_at >= ABANDONED_S:
             attempts.note_timeout()
         raise
     attempts.note_response()
@@ -148,7 +148,7 @@ def _raw_host(address: str) -> bytes:
     return httpx.URL(scheme="http", host=address).raw_host
 
 
-def _addressed(request: httpx.Request, host: str, destination: Destination) -> httpx.Request:
+def _request_for_instance(request: httpx.Request, host: str, destination: Destination) -> httpx.Request:
     """Return a copy of the request addressed to one instance. The Host header and TLS server name are unchanged."""
     addressed = object.__new__(httpx.Request)  # `copy.copy` would leave out the body
     vars(addressed).update(vars(request))

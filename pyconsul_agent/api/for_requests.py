@@ -126,7 +126,7 @@ class _Retries:
         if not isinstance(error, requests.ConnectionError | requests.ReadTimeout) or _is_unconnected(reason):
             return attempts.advance(was_connected=False)
         methods = self._left.allowed_methods
-        is_wanted = (not methods or self._method in methods) and self._count(error=reason)
+        is_wanted = (not methods or self._method in methods) and self._consume_retry(error=reason)
         if isinstance(error, requests.ReadTimeout) and not is_wanted:
             return False
         goes_on = attempts.advance(was_connected=True, is_wanted=is_wanted)
@@ -138,7 +138,7 @@ class _Retries:
         """Return whether to retry the request because of its response status. Raises RetryError as requests does."""
         if not self._left.is_retry(self._method, response.status_code, bool(response.headers.get("Retry-After"))):
             return False
-        if self._count(response=response.raw) and attempts.advance(was_connected=True, is_wanted=True):
+        if self._consume_retry(response=response.raw) and attempts.advance(was_connected=True, is_wanted=True):
             response.close()
             self._left.sleep(response.raw)
             return True
@@ -148,7 +148,7 @@ class _Retries:
             raise requests.exceptions.RetryError(text, request=response.request)
         return False
 
-    def _count(self, **cause: Any) -> bool:
+    def _consume_retry(self, **cause: Any) -> bool:
         """Use up one retry. Returns False if no more retries are allowed."""
         try:
             self._left = self._left.increment(self._method, self._url, **cause)

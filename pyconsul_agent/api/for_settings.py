@@ -45,7 +45,9 @@ class SettingsKeys(Generic[S]):
         try:
             return self._model(**KVSettingsSource(model, self.folder, entries)())
         except ValidationError as error:
-            problems = [f"{self.folder}{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors()]
+            problems = [
+                f"{self.folder}{'/'.join(map(str, detail['loc']))}: {detail['msg']}" for detail in error.errors()
+            ]
             raise ConfigError(f"invalid settings: {'; '.join(problems)}") from None
         except SettingsError as error:
             raise ConfigError(f"invalid settings in {self.folder}: {error}") from None

@@ -66,7 +66,7 @@ async def _lacks_permission(send: Send, call: Call[Any]) -> bool:
 
     Consul reports hidden items only to requests with a token, and only since 1.11.
     """
-    questions = _needed(unquote(call.path))
+    questions = _required_permissions(unquote(call.path))
     if not questions:
         return False
     query = replace(authorize(questions), token=call.token).with_query({"dc": call.query.get("dc")})
@@ -78,7 +78,7 @@ async def _lacks_permission(send: Send, call: Call[Any]) -> bool:
         return False
 
 
-def _needed(path: str) -> list[tuple[str, str, str]]:
+def _required_permissions(path: str) -> list[tuple[str, str, str]]:
     """Return the permissions needed to see any item of a list. A name with a NUL matches only prefix rules."""
     if path.startswith("/v1/kv/"):
         return [("key", path.removeprefix("/v1/kv/") + "\0", "read")]

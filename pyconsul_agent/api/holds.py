@@ -116,29 +116,29 @@ class Hold(ABC):
         """How long after sending a renewal the lock is guaranteed not to pass to another client."""
         self._valid_s = self._certain_s - terms.margin_s
         self._name = terms.session_name
-        self._unanswered = 0
+        self._unanswered_creates = 0
         """The number of session create requests that may have succeeded without returning a session ID."""
-        self._end = math.inf
+        self._acquire_deadline = math.inf
         """The deadline for acquiring the lock."""
-        self._renewed = self._seen = self._renew_at = -math.inf
+        self._renewed_at = self._last_read_at = self._renew_at = -math.inf
         """The times of the last successful renewal request, the last read of the keys, and the next renewal."""
         self._index = 0
         self._contention = ContentionBackoff()
-        self._lost = "the lock has not been acquired"
+        self._loss_reason = "the lock has not been acquired"
 
     @property
     def lost(self) -> str:
         """The reason the lock is not held, or "" if it is. This only checks the clock, and is safe in any thread."""
-        if not self._lost and self._caller.now() >= self._renewed + self._valid_s:
-            self._lose("its session could not be renewed in time")
-        if not self._lost and self._caller.now() >= self._seen + self._valid_s:
-            self._lose("its key could not be read in time")
-        return self._lost
+        if not self._loss_reason and self._caller.now() >= self._renewed_at + self._valid_s:
+            self._mark_lost("its session could not be renewed in time")
+        if not self._loss_reason and self._caller.now() >= self._last_read_at + self._valid_s:
+            self._mark_lost("its key could not be read in time")
+        return self._loss_reason
 
     @property
     def deadline(self) -> float:
         """The time, on the caller's clock, at which another client could get the lock unless the session is renewed."""
-        return self._renewed + self._certain_s
+        return self._renewed_at + self._certain_s
 
     @property
     def grace_s(self) -> float:
@@ -147,17 +147,17 @@ class Hold(ABC):
 
     def revoke(self, why: str) -> None:
         """Make the holder see the lock as lost, without releasing it. This is safe in any thread."""
-        self._lose(why)
+        self._mark_lost(why)
 
-    def _lose(self, why: str) -> None:
-        self._lost = self._lost or why
+    def _mark_lost(self, why: str) -> None:
+        self._loss_reason = self._loss_reason or why
 
     # --- acquiring -------------------------------------------------------------------------------------------------
 
     async def acquire(self) -> None:
         """Wait until the lock is acquired. Raises LockTimeout, LockConflict, or RequestFailed for permanent errors."""
         terms = self._terms
-        self._end = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
+        self._acquire_deadline = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
         self._contention = ContentionBackoff()
         if terms.marks_session:
             self._name = f"{terms.session_name} ({os.urandom(8).hex()})"
@@ -166,7 +166,7 @@ class Hold(ABC):
         except BaseException:
             await shielded(self._caller, self.give_up(LATE_S))
             raise
-        self._lost = ""
+        self._loss_reason = ""
 
     async def _wait(self) -> None:
         caller, wait_s, errors = self._caller, 0.0, 0
@@ -184,8 +184,8 @@ class Hold(ABC):
                 if errors == 1:
                     LOG.warning("the lock %s is waiting for Consul: %s", self.key, error)
                 wait_s, self._renew_at = 0, -math.inf  # the session may have ended
-                await caller.pause(max(min(DELAYED_S, self._end - caller.now()), 0))
-            if caller.now() >= self._end:
+                await caller.pause(max(min(DELAYED_S, self._acquire_deadline - caller.now()), 0))
+            if caller.now() >= self._acquire_deadline:
                 text = f"the lock {self.key} could not be acquired within {self._terms.timeout_s:g} s"
                 kind = LockUnanswered if isinstance(failure, NoAnswer) else LockTimeout
                 raise kind(text if failure is None else f"{text}: {failure}") from failure
@@ -194,37 +194,37 @@ class Hold(ABC):
         """Read the keys and try to acquire the lock. Returns None on success, or how long the next read may block."""
         caller = self._caller
         if not self.session:  # report a conflict before creating a session
-            self._token(await self._look(caller, 0, self._limit_s()))
+            self._fencing_token(await self._read_keys(caller, 0, self._limit_s()))
             await self._open()
-        await self._keep_session()
-        wait_s = max(min(wait_s, min(self._end, self._renew_at) - caller.now()), 0)
-        entries = await self._look(caller, wait_s, self._limit_s(wait_s))
+        await self._renew_if_due()
+        wait_s = max(min(wait_s, min(self._acquire_deadline, self._renew_at) - caller.now()), 0)
+        entries = await self._read_keys(caller, wait_s, self._limit_s(wait_s))
         for earlier in releases.blocking_locks(self.key, entries):
             await releases.complete_release(earlier, caller, self._limit_s())
-            entries = await self._look(caller, 0, self._limit_s())
-        token, wait_s = self._token(entries), WAIT_S
+            entries = await self._read_keys(caller, 0, self._limit_s())
+        token, wait_s = self._fencing_token(entries), WAIT_S
         delay_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries))
-        if not token and 0 < delay_s < self._end - caller.now():
+        if not token and 0 < delay_s < self._acquire_deadline - caller.now():
             return delay_s
-        if not token and await shielded(caller, self._try(entries), IN_FLIGHT_S):
-            entries = await self._look(caller, 0, self._limit_s())
-            token = self._token(entries)
+        if not token and await shielded(caller, self._try_acquire(entries), IN_FLIGHT_S):
+            entries = await self._read_keys(caller, 0, self._limit_s())
+            token = self._fencing_token(entries)
             wait_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries)) or DELAYED_S
-        if token and await self._keep_session() and caller.now() < self._renewed + self._valid_s:
+        if token and await self._renew_if_due() and caller.now() < self._renewed_at + self._valid_s:
             self.fencing_token = token
             return None
         return wait_s
 
     def _limit_s(self, after_s: float = 0.0) -> float:
         """Return the timeout for a request while acquiring. For a blocking query, this is added to its wait time."""
-        return min(REQUEST_S, max(self._end - self._caller.now() - after_s, LATE_S))
+        return min(REQUEST_S, max(self._acquire_deadline - self._caller.now() - after_s, LATE_S))
 
     def _is_waited_out(self, error: RequestFailed, errors: int) -> bool:
         if not is_passing(error) or isinstance(error, PermissionDenied):
             return False
         return self._terms.errors_max is None or (bool(self.session) and not self._is_too_many(errors))
 
-    async def _keep_session(self) -> bool:
+    async def _renew_if_due(self) -> bool:
         """Renew the session if a renewal is due. Returns False if the session was gone and had to be replaced."""
         if self._caller.now() < self._renew_at:
             return True
@@ -245,10 +245,10 @@ class Hold(ABC):
         call = write_call("PUT", "/v1/session/create", parse_id, {"timeout": self._limit_s()}, body)
 
         async def create() -> None:
-            self._unanswered += 1
+            self._unanswered_creates += 1
             self.session, self._index = await self._caller.perform(call), 0
-            self._unanswered -= 1
-            self._count_from(sent)
+            self._unanswered_creates -= 1
+            self._record_renewal(sent)
 
         await shielded(self._caller, create(), IN_FLIGHT_S)
 
@@ -262,20 +262,20 @@ class Hold(ABC):
             await caller.perform(command("PUT", f"/v1/session/renew/{quote_name(self.session)}", {"timeout": limit_s}))
         except NotFound:
             return False
-        self._count_from(sent)
+        self._record_renewal(sent)
         return True
 
-    def _count_from(self, sent: float) -> None:
-        self._renewed, self._renew_at = sent, sent + self._valid_s / RENEWALS
+    def _record_renewal(self, sent: float) -> None:
+        self._renewed_at, self._renew_at = sent, sent + self._valid_s / RENEWALS
 
-    async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
+    async def _read_keys(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
         """Read the lock's keys, blocking for up to `wait_s` if they have not changed since the last read."""
         call, index, self._index = self._read(), self._index, 0
         wait_s = min(wait_s, WAIT_S) if index and wait_s > 0 else 0
         target = call.target(index=index, wait=wait_text(wait_s)) if wait_s else call.target()
         reply = await caller.send("GET", target, b"", wait_s * JITTER + late_s)
         entries = call.result(reply)
-        self._index, self._seen = max(reply.index, 1) if reply.index >= index else 0, caller.now()
+        self._index, self._last_read_at = max(reply.index, 1) if reply.index >= index else 0, caller.now()
         return entries
 
     def _is_too_many(self, errors: int) -> bool:
@@ -295,22 +295,24 @@ class Hold(ABC):
             except RequestFailed as error:
                 errors += 1
                 if not is_passing(error) or self._is_too_many(errors):
-                    self._lose(f"the lock could not be {'watched' if error.method != 'PUT' else 'renewed'}: {error}")
+                    self._mark_lost(
+                        f"the lock could not be {'watched' if error.method != 'PUT' else 'renewed'}: {error}"
+                    )
                     return
                 await caller.pause(DELAYED_S)
             except ConsulError as error:  # a conflict, or the client has been closed
-                self._lose(str(error))
+                self._mark_lost(str(error))
                 return
 
     async def _confirm(self, caller: Caller) -> None:
         if caller.now() >= self._renew_at:
-            left_s = self._renewed + self._valid_s - caller.now()
+            left_s = self._renewed_at + self._valid_s - caller.now()
             if not await self._renew(caller, min(max(left_s / 2, DELAYED_S), REQUEST_S)):  # leave time for a retry
-                self._lose("its session expired or was destroyed")
+                self._mark_lost("its session expired or was destroyed")
                 return
-        entries = await self._look(caller, self._renew_at - caller.now(), LATE_S)
-        if not self._token(entries):
-            self._lose(self._why_not(entries))
+        entries = await self._read_keys(caller, self._renew_at - caller.now(), LATE_S)
+        if not self._fencing_token(entries):
+            self._mark_lost(self._describe_loss(entries))
 
     # --- releasing -------------------------------------------------------------------------------------------------
 
@@ -319,7 +321,7 @@ class Hold(ABC):
 
         `limit_s` is the timeout for each request. After a timeout, no further requests are sent.
         """
-        self._lose("the lock was released")
+        self._mark_lost("the lock was released")
         if not self.session:
             return
         try:
@@ -331,7 +333,7 @@ class Hold(ABC):
 
     async def _end_session(self, limit_s: float) -> None:
         try:
-            await self._let_go(limit_s)
+            await self._release_if_held(limit_s)
         except ConsulError as error:
             # Destroying a session that holds the key starts the lock delay. Retrying the release avoids that.
             is_repeated = self._terms.retries_release and isinstance(error, RequestFailed) and is_passing(error)
@@ -363,7 +365,7 @@ class Hold(ABC):
         await self.release(limit_s)
         if had_session and self._terms.deletes_key:
             await self.clean_up(limit_s)
-        if self._unanswered and self._terms.marks_session:
+        if self._unanswered_creates and self._terms.marks_session:
             await self._destroy_strays(limit_s)
 
     def blocks(self, entries: list[Entry]) -> bool:
@@ -396,18 +398,18 @@ class Hold(ABC):
         listing = read_call("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
         for session in await self._caller.perform(listing):
             await self._destroy(session, limit_s)
-        self._unanswered = 0
+        self._unanswered_creates = 0
 
     async def clean_up(self, limit_s: float = GOODBYE_S) -> bool:
         """Delete the key if the lock is not in use, and return False if it is. Raises ConsulError."""
-        entry = self._own_key(await self._last_look(limit_s))
+        entry = self._own_key(await self._read_keys_for_release(limit_s))
         if entry is None:
             return True
         if not self._is_unused(entry):
             return False
         return await perform_idempotent(self._caller, delete_key(self.key, entry.index, {"timeout": limit_s}))
 
-    async def _last_look(self, limit_s: float) -> list[Entry]:
+    async def _read_keys_for_release(self, limit_s: float) -> list[Entry]:
         """Read the keys during a release.
 
         There is no later attempt, so the read is retried if its connection breaks.
@@ -436,11 +438,11 @@ class Hold(ABC):
         """Build a consistent read of the lock's keys."""
 
     @abstractmethod
-    def _token(self, entries: list[Entry]) -> int:
+    def _fencing_token(self, entries: list[Entry]) -> int:
         """Return the fencing token if the session holds the lock, or 0 otherwise. Raises LockConflict."""
 
     @abstractmethod
-    def _why_not(self, entries: list[Entry]) -> str:
+    def _describe_loss(self, entries: list[Entry]) -> str:
         """Return a description of how the lock was lost."""
 
     @abstractmethod
@@ -452,11 +454,11 @@ class Hold(ABC):
         """Return whether there is room for another holder. Raises LockConflict."""
 
     @abstractmethod
-    async def _try(self, entries: list[Entry]) -> bool:
+    async def _try_acquire(self, entries: list[Entry]) -> bool:
         """Try to acquire the lock. Returns False if there is no point in retrying until the keys change."""
 
     @abstractmethod
-    async def _let_go(self, limit_s: float) -> None:
+    async def _release_if_held(self, limit_s: float) -> None:
         """Release the lock if this session holds it."""
 
 
@@ -469,11 +471,11 @@ class LockHold(Hold):
     def _read(self) -> Call[list[Entry]]:
         return read_call(KV_PATH + quote_name(self.key), list_parser(Entry), {"consistent": True}, accepted=MISSING)
 
-    def _token(self, entries: list[Entry]) -> int:
+    def _fencing_token(self, entries: list[Entry]) -> int:
         entry = self._own_key(entries)
         return entry.index if entry is not None and entry.session and entry.session == self.session else 0
 
-    def _why_not(self, entries: list[Entry]) -> str:
+    def _describe_loss(self, entries: list[Entry]) -> str:
         return (
             "another session holds the lock"
             if any(entry.session for entry in entries)
@@ -486,15 +488,15 @@ class LockHold(Hold):
     def _has_room(self, entries: list[Entry]) -> bool:
         return not any(entry.session for entry in entries)
 
-    async def _try(self, entries: list[Entry]) -> bool:
+    async def _try_acquire(self, entries: list[Entry]) -> bool:
         if not self._has_room(entries):
             return False
         options: Options = {"timeout": self._limit_s()}
-        began = self._caller.now()
+        started_at = self._caller.now()
         if not await self._caller.perform(write_key(self.key, self._value, self.flags, options, acquire=self.session)):
-            self._contention.note_lost_race(self._caller.now() - began)
+            self._contention.note_lost_race(self._caller.now() - started_at)
         return True
 
-    async def _let_go(self, limit_s: float) -> None:
+    async def _release_if_held(self, limit_s: float) -> None:
         call = write_key(self.key, self._value, self.flags, {"timeout": limit_s}, release=self.session)
         await perform_idempotent(self._caller, call)

@@ -101,9 +101,9 @@ class ThreadBlock:
         self._key = key
         self._has_warned = False
         self._frame = blocks.frame_of_block(caller)
-        self._switching = threading.Lock()
+        self._transition_lock = threading.Lock()
         self._spared = 0
-        self._kind: type[LockInterrupt] | None = None
+        self._exception_class: type[LockInterrupt] | None = None
         """The exception class for this block.
 
         Only a class can be sent to a thread, so each block has its own class, which nested blocks let propagate.
@@ -114,15 +114,15 @@ class ThreadBlock:
     def stop(self) -> float:
         """Interrupt the thread running the block, if that is safe. Returns the seconds to wait before trying again."""
         self._complete_exit()
-        with self._switching:
+        with self._transition_lock:
             if self._frame is None:
                 return TICK_S
             if not CAN_INTERRUPT:
                 self._warn("this version of Python")
                 return TICK_S
-            kind = self._kind = self._kind or _interrupt_class(self._raised)
+            kind = self._exception_class = self._exception_class or _interrupt_class(self._raised)
             send = _sender()
-            thread, frames = _thread_in(self._frame)
+            thread, frames = _thread_running(self._frame)
             place = (frames[0], frames[0].f_lasti) if frames else None
             if not frames or _is_cleaning_up(thread, frames):
                 return TICK_S
@@ -134,7 +134,7 @@ class ThreadBlock:
             if _is_fragile(frames) and self._spared < DEFERRED_POLLS_MAX:
                 self._spared += 1
                 return SOON_S
-            if _place_of(thread) != place or self._has_arrived():  # the thread ran while we were inspecting it
+            if _thread_position(thread) != place or self._has_arrived():  # the thread ran while we were inspecting it
                 return SOON_S
             send(thread, kind)
         return TICK_S
@@ -144,10 +144,10 @@ class ThreadBlock:
 
         A pending interrupt is raised here.
         """
-        with self._switching:
+        with self._transition_lock:
             self._frame = None
         self._complete_exit()
-        return kind is not None and kind is self._kind
+        return kind is not None and kind is self._exception_class
 
     def _warn(self, culprit: str) -> None:
         if not self._has_warned:
@@ -167,7 +167,7 @@ class ThreadBlock:
 
         This happens when a block ends with something other than a call that releases the GIL, such as a NumPy operator.
         """
-        with self._switching:
+        with self._transition_lock:
             if not self._has_arrived():
                 return
             *_, (frame, line) = traceback.walk_tb(self._raised.pop().__traceback__)
@@ -200,7 +200,7 @@ def _sender() -> Callable[[int, type[BaseException]], object]:
     return lambda thread, kind: set_exception(ctypes.c_ulong(thread), ctypes.py_object(kind))
 
 
-def _thread_in(block: FrameType) -> tuple[int, list[FrameType]]:
+def _thread_running(block: FrameType) -> tuple[int, list[FrameType]]:
     """Return the thread that is running the `block` frame, and its stack from the innermost frame up to `block`.
 
     The stack is empty if no thread is running the frame.
@@ -212,7 +212,7 @@ def _thread_in(block: FrameType) -> tuple[int, list[FrameType]]:
     return 0, []
 
 
-def _place_of(thread: int) -> tuple[FrameType, int] | None:
+def _thread_position(thread: int) -> tuple[FrameType, int] | None:
     frame = _of_all_threads(sys._current_frames).get(thread)
     return None if frame is None else (frame, frame.f_lasti)
 

@@ -85,7 +85,7 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, what
         if inspect.iscoroutine(result):
             await result
     except BaseException as error:
-        if _ends_the_job(caller, error):
+        if _should_propagate(caller, error):
             raise
         LOG.exception("%s failed", what)
         return False
@@ -95,7 +95,7 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, what
     return True
 
 
-def _ends_the_job(caller: Caller, error: BaseException) -> bool:
+def _should_propagate(caller: Caller, error: BaseException) -> bool:
     """Return whether an exception from a callback should propagate instead of being logged.
 
     In a thread, `sys.exit()` would silently stop only the job. In a task, a callback that cancels and awaits its own

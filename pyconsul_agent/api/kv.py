@@ -62,7 +62,7 @@ class KV(Group[M]):
 
         To paginate, set `limit` to the page size and `after` to the last key of the previous page.
         """
-        return _paged(read_tree(prefix, options), limit, after, lambda entry: entry.key)
+        return _paginate(read_tree(prefix, options), limit, after, lambda entry: entry.key)
 
     @operation
     def keys(
@@ -79,7 +79,7 @@ class KV(Group[M]):
         With `separator`, names are cut off after the first separator that follows the prefix, like a directory listing.
         Use `limit` and `after` to paginate.
         """
-        return _paged(read_names(prefix, separator, options), limit, after, str)
+        return _paginate(read_names(prefix, separator, options), limit, after, str)
 
     @procedure
     async def history(self, key: str, *, limit: int = 100, **options: Unpack[ReadOptions]) -> list[Version]:
@@ -88,7 +88,7 @@ class KV(Group[M]):
         The `kv keep` command controls which earlier values are retained.
         """
         entry = await self._caller.perform(read_any_key(key, options))
-        known = {each.index: each for each in await versions(self._caller, key, _count(limit), 0, options)}
+        known = {version.index: version for version in await versions(self._caller, key, _count(limit), 0, options)}
         if entry is not None:
             listed = known.get(entry.index) or Version(entry.index, None, None, entry.flags)
             known[entry.index] = replace(listed, value=entry.value)
@@ -184,14 +184,14 @@ class KV(Group[M]):
 
         Returns False if another session holds the lock. Most programs should use `consul.lock` instead.
         """
-        return write_key(key, value, flags, options, acquire=_named(session))
+        return write_key(key, value, flags, options, acquire=_require_session(session))
 
     @operation
     def release(
         self, key: str, session: str, value: str | bytes = b"", *, flags: int = 0, **options: Unpack[Options]
     ) -> Call[bool]:
         """Set `key` and unlock it. Returns False if the session does not hold the lock."""
-        return write_key(key, value, flags, options, release=_named(session))
+        return write_key(key, value, flags, options, release=_require_session(session))
 
     @operation
     def delete(self, key: str, *, cas: int | None = None, **options: Unpack[Options]) -> Call[bool]:
@@ -236,7 +236,7 @@ def _count(limit: int) -> int:
     return limit
 
 
-def _paged(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T], str]) -> Call[list[T]]:
+def _paginate(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T], str]) -> Call[list[T]]:
     """Add pagination to a list call. HashiCorp Consul ignores the parameters, so the result is also trimmed locally."""
     if limit is None and not after:
         return call
@@ -244,7 +244,7 @@ def _paged(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T
     return replace(call, query=query, read=lambda rows: [row for row in read(rows) if name(row) > after][:limit])
 
 
-def _named(session: str) -> str:
+def _require_session(session: str) -> str:
     """Return the session ID. Raises ValueError if it is empty, because the write would then be unconditional."""
     if not session:
         raise ValueError("the session ID must not be empty")

@@ -64,12 +64,14 @@ def read_key(key: str, options: ReadOptions) -> Call[Entry | None]:
 
 def read_tree(prefix: str, options: ReadOptions) -> Call[list[Entry]]:
     """Build a call that reads all entries under a prefix."""
-    return read_call(_tree(prefix or ""), list_parser(Entry), options, {"recurse": True}, accepted=MISSING)
+    return read_call(_prefix_path(prefix or ""), list_parser(Entry), options, {"recurse": True}, accepted=MISSING)
 
 
 def read_names(prefix: str, separator: str, options: ReadOptions) -> Call[list[str]]:
     """Build a call that lists the key names under a prefix."""
-    return read_call(_tree(prefix), list_parser(str), options, {"keys": True, "separator": separator}, accepted=MISSING)
+    return read_call(
+        _prefix_path(prefix), list_parser(str), options, {"keys": True, "separator": separator}, accepted=MISSING
+    )
 
 
 def write_key(key: str, value: str | bytes, flags: int, options: Options, **condition: str | int | None) -> Call[bool]:
@@ -100,10 +102,10 @@ def delete_key(key: str, cas: int | None, options: Options) -> Call[bool]:
 
 def delete_tree(prefix: str, options: Options) -> Call[None]:
     """Build a call that deletes all keys under a prefix."""
-    return command("DELETE", _tree(prefix), options, query={"recurse": True})
+    return command("DELETE", _prefix_path(prefix), options, query={"recurse": True})
 
 
-def _tree(prefix: str) -> str:
+def _prefix_path(prefix: str) -> str:
     return KV_PATH if prefix == "" else KV_PATH + quote_name(prefix)
 
 
@@ -119,11 +121,11 @@ def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
     """Build a call that reads one key, using a transaction if the key cannot appear in a URL."""
     if is_url_safe_key(key):
         return read_key(key, options)
-    call = read_call(TXN, _found, options, accepted=(HTTPStatus.CONFLICT,))
+    call = read_call(TXN, _parse_key_result, options, accepted=(HTTPStatus.CONFLICT,))
     return replace(call, method="PUT", body=encode_body([{"KV": {"Verb": "get", "Key": key}}]))
 
 
-def _found(answer: Any) -> Entry | None:
+def _parse_key_result(answer: Any) -> Entry | None:
     """Parse the result of a transaction that reads one key. Returns None if it failed because the key is missing."""
     _raise_unless(answer, "doesn't exist")
     return first_item_parser(Entry)([result["KV"] for result in answer["Results"] or ()])
@@ -149,8 +151,8 @@ def replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options
 
 def _raise_unless(answer: Any, expected: str) -> bool:
     """Return whether a transaction failed for the `expected` reason. Raises APIError for any other failure."""
-    why = "".join(error["What"] for error in answer["Errors"] or ())
-    if why and not why.endswith(expected):
-        status = HTTPStatus.FORBIDDEN if "Permission denied" in why else HTTPStatus.CONFLICT
-        raise error_for_response("PUT", TXN, status, why.encode())
-    return bool(why)
+    reason = "".join(error["What"] for error in answer["Errors"] or ())
+    if reason and not reason.endswith(expected):
+        status = HTTPStatus.FORBIDDEN if "Permission denied" in reason else HTTPStatus.CONFLICT
+        raise error_for_response("PUT", TXN, status, reason.encode())
+    return bool(reason)

@@ -97,7 +97,7 @@ class _LiveSettings(Generic[S]):
             await self._read({"timeout": START_S})
         except (RequestFailed, ConfigError) as error:
             if self._load_copy():
-                self._note(error)
+                self._record_error(error)
             elif isinstance(error, ConfigError) or not is_passing(error):
                 raise
             else:
@@ -172,12 +172,12 @@ class _LiveSettings(Generic[S]):
             return False
         return True
 
-    def _note(self, error: ConsulError) -> None:
+    def _record_error(self, error: ConsulError) -> None:
         if str(error) != str(self._error):
             LOG.warning("keeping the last good value of the settings under %s: %s", self._keys.folder, error)
         self._error = error
 
-    async def _follow(self, caller: Caller) -> None:
+    async def _watch_changes(self, caller: Caller) -> None:
         """Apply each change until the client is closed, retrying during outages."""
         call, watch = replace(read_tree(self._keys.folder, {}), warns_if_hidden=False), None
         while True:
@@ -187,9 +187,9 @@ class _LiveSettings(Generic[S]):
                 if await self._accept(caller, entries, watch.is_filtered, {"timeout": START_S}):
                     self._report_change()
             except ConfigError as error:
-                self._note(error)
+                self._record_error(error)
             except RequestFailed as error:
-                self._note(error)
+                self._record_error(error)
                 watch = None
                 await caller.pause(RETRY_S)
             except ConsulError as error:
@@ -232,7 +232,7 @@ class LiveSettings(_LiveSettings[S]):
             raise RuntimeError(f"the settings under {self._keys.folder} are already in use")
         self._is_closed, self._unreported = False, LatestValueQueue()
         await self._load()
-        self._start(self._follow)
+        self._start(self._watch_changes)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -260,7 +260,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
         `setdefault` ensures without a lock that only one thread starts it.
         """
         run_blocking(self._load())
-        self._start(self._follow)
+        self._start(self._watch_changes)
 
     @property
     def value(self) -> S:
@@ -282,12 +282,12 @@ class BlockingLiveSettings(_LiveSettings[S]):
         async def follow(caller: Caller) -> None:
             if has_changed:
                 self._report_change()
-            await self._follow(caller)
+            await self._watch_changes(caller)
 
         try:
             has_changed = run_blocking(self._read({"timeout": AFTER_FORK_S}))
         except ConsulError as error:
-            self._note(error)
+            self._record_error(error)
         finally:
             self._start(follow)
 

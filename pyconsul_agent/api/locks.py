@@ -35,7 +35,7 @@ class _Lock:
             raise TypeError(f"on_lost must be a plain function without arguments, such as `event.set`: {on_lost!r}")
         self.key = hold.key
         self._caller = caller
-        self._hold = self._unused = hold
+        self._hold = self._hold_template = hold
         """The lock's state. Each acquisition uses a fresh copy, so a late response to an earlier one has no effect."""
         self._interrupt = interrupt
         self._on_lost = on_lost
@@ -69,7 +69,7 @@ class _Lock:
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError(f"the lock {self.key} is in use: each task or thread needs its own `consul.lock(...)`")
         try:
-            self._hold, self._reported = copy.copy(self._unused), threading.Lock()
+            self._hold, self._reported = copy.copy(self._hold_template), threading.Lock()
             await self._hold.acquire()
         except BaseException:
             self._in_use.release()
@@ -100,7 +100,7 @@ class _Lock:
         if not self._pid:
             raise RuntimeError(f"the lock {self.key} has not been acquired")
 
-    def _raise_if(self, lost: str) -> None:
+    def _raise_if_lost(self, lost: str) -> None:
         if lost:
             raise LockLost(f"the lock {self.key} was lost: {lost}") from None
 
@@ -130,7 +130,7 @@ class Lock(_Lock):
         Raises LockLost if the lock had already been lost.
         """
         self._check_acquired()
-        self._raise_if(await self._end())
+        self._raise_if_lost(await self._release_once())
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is no longer held. Return False if it is still held after `timeout`."""
@@ -149,10 +149,10 @@ class Lock(_Lock):
         block, self._block = self._block, None
         is_stopped = block is not None and block.leave(kind)
         try:
-            lost = await self._end()
+            lost = await self._release_once()
         finally:
             AT_SIGTERM.leave(self)
-        self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
+        self._raise_if_lost(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
     async def _guard(self, keeper: asyncio.Task[None]) -> None:
         while not self._hold.lost:
@@ -164,7 +164,7 @@ class Lock(_Lock):
         while self._block is not None:
             await sleep(self._block.stop())
 
-    async def _end(self) -> str:
+    async def _release_once(self) -> str:
         """Release the lock if it has not been released yet. Returns the reason it was lost, or "" if it was not."""
         tasks, self._tasks, lost = self._tasks, (), self._hold.lost
         if not tasks:
@@ -199,7 +199,7 @@ class BlockingLock(_Lock):
         super().__init__(caller, hold, interrupt=interrupt, on_lost=on_lost)
         self._block: ThreadBlock | None = None
         self._threads: list[BackgroundThread | _Guard] = []
-        self._ending = threading.Lock()
+        self._release_lock = threading.Lock()
         """Serializes releases, because `on_lost` and the holder may both release the lock at the same time."""
 
     def acquire(self) -> None:
@@ -213,7 +213,7 @@ class BlockingLock(_Lock):
     def release(self) -> None:
         """Release the lock. Raises LockLost if it had already been lost. Does nothing in a forked child."""
         self._check_acquired()
-        self._raise_if(self._end())
+        self._raise_if_lost(self._release_once())
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is no longer held. Return False if it is still held after `timeout`."""
@@ -236,10 +236,10 @@ class BlockingLock(_Lock):
                 raise
         finally:
             try:
-                lost = self._end()
+                lost = self._release_once()
             finally:
                 AT_SIGTERM.leave(self)
-        self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
+        self._raise_if_lost(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
     def _begin(self, block: ThreadBlock | None) -> None:
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
@@ -250,14 +250,14 @@ class BlockingLock(_Lock):
             self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), guard]
             guard.start()
         except BaseException:
-            self._end()
+            self._release_once()
             raise
 
     def _leave_block(self, kind: type[BaseException] | None) -> bool:
         return self._block is not None and self._pid == os.getpid() and self._block.leave(kind)
 
     @uninterrupted
-    def _end(self) -> str:
+    def _release_once(self) -> str:
         """Release the lock, unless it is already released or this is a forked child.
 
         Returns the reason the lock was lost, or "" if it was not.
@@ -265,7 +265,7 @@ class BlockingLock(_Lock):
         if self._pid != os.getpid():
             return ""
         self._leave_block(None)
-        with self._ending:
+        with self._release_lock:
             if not self._pid:
                 return ""
             threads, lost = self._threads, self._hold.lost

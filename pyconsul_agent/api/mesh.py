@@ -135,11 +135,11 @@ class Intentions(Group[M]):
         return read_call(f"{INTENTIONS}/check", lambda found: parser_for(bool)(found.get("Allowed")), options, query)
 
 
-def _writable(entry: Document) -> Document:
+def _without_legacy_fields(entry: Document) -> Document:
     """Return the entry without the fields added by the legacy intentions API, which config entry writes may not set."""
     if entry["Kind"] != "service-intentions":
         return entry
-    sources = [{name: value for name, value in each.items() if "Legacy" not in name} for each in entry["Sources"]]
+    sources = [{name: value for name, value in source.items() if "Legacy" not in name} for source in entry["Sources"]]
     return {**entry, "Sources": sources}
 
 
@@ -190,12 +190,12 @@ class ConfigEntries(Group[M]):
         present = await self._caller.perform(read_call(path, _entry, reads, accepted=MISSING))
         cas = {"cas": 0 if present is None else present["ModifyIndex"]}
         known = await config_versions(self._caller, kind, name, VERSIONS_MAX, reads)
-        version = next((each for each in known if each.index == index), None)
+        version = next((version for version in known if version.index == index), None)
         if version is None or (version.entry is None and not version.deleted):
             raise NotFound(f"the journal does not have version {index} of {kind}/{name}")
         if version.entry is not None:
             return await self._caller.perform(
-                write_call("PUT", CONFIG, parser_for(bool), options, _writable(version.entry), cas)
+                write_call("PUT", CONFIG, parser_for(bool), options, _without_legacy_fields(version.entry), cas)
             )
         return present is None or await self._caller.perform(
             write_call("DELETE", path, parser_for(bool), options, None, cas)

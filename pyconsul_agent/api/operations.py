@@ -97,7 +97,7 @@ def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
         return run_blocking(self._caller.perform(build(self, *arguments, **named)))
 
-    return cast("Operation[P, T]", _paired(build, awaited, blocking))
+    return cast("Operation[P, T]", _attach_blocking(build, awaited, blocking))
 
 
 def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Operation[P, T]:
@@ -123,7 +123,7 @@ def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
         return blocking_values(build(self, *arguments, **named))
 
-    return cast("Watching[P, T]", _paired(build, awaited, blocking, is_watch=True, builds_call=False))
+    return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True, builds_call=False))
 
 
 def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
@@ -135,10 +135,10 @@ def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
         return blocking_values(Watch(self._caller, build(self, *arguments, **named)))
 
-    return cast("Watching[P, T]", _paired(build, awaited, blocking, is_watch=True))
+    return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True))
 
 
-def _paired(
+def _attach_blocking(
     build: Callable[..., Any], awaited: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
 ) -> Any:
     """Attach the blocking version of a method to the async version, and return the latter.

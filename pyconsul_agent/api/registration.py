@@ -113,7 +113,7 @@ class _Registered:
             AT_SIGTERM.enter(self, self._caller, None, task)
 
     async def _register_if_possible(self, workers: Workers) -> None:
-        """Try to register, leaving retries to `_keep`. Raises APIError for programming or deployment errors.
+        """Try to register, leaving retries to `_keep_registered`. Raises APIError for programming or deployment errors.
 
         An agent that cannot reach a server denies every token that it has not cached. A denial is therefore fatal only
         if it recurs while there is a leader, and only for the first worker, because the others must keep serving.
@@ -181,7 +181,7 @@ class _Registered:
         if not self._is_kept:  # the deregistration may have arrived first
             await self._deregister(self._caller)
 
-    async def _keep(self, caller: Caller) -> None:
+    async def _keep_registered(self, caller: Caller) -> None:
         timeout_s = min(self._interval_s, GOODBYE_S)
         while True:
             await self._wait_for_renewal(caller)
@@ -190,7 +190,7 @@ class _Registered:
                 if self._is_failing or self._registered_with != self._credentials():
                     await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
                 await self._renew(caller, timeout_s)
-                await self._settle(caller, timeout_s)
+                await self._consolidate_at_home(caller, timeout_s)
             except ConsulError as error:
                 self._note_failure(error)
                 if isinstance(caller, BlockingCaller) and not isinstance(error, RequestFailed):
@@ -200,7 +200,7 @@ class _Registered:
                     LOG.info("%s is registered", self.id)
                 self._is_failing = False
 
-    async def _settle(self, caller: Caller, timeout_s: float) -> None:
+    async def _consolidate_at_home(self, caller: Caller, timeout_s: float) -> None:
         """Move the service back to the home agent when possible, and remove its copies from other agents.
 
         A copy is removed one round after the move, so that the service is never missing from the catalog in between.
@@ -265,7 +265,7 @@ class Registration(_Registered):
 
     async def __aenter__(self) -> Self:
         await self._enter()
-        self._task = asyncio.create_task(self._keep(self._caller), name=f"registration of {self.id}")
+        self._task = asyncio.create_task(self._keep_registered(self._caller), name=f"registration of {self.id}")
         self._handle_sigterm(asyncio.current_task())
         return self
 
@@ -301,7 +301,7 @@ class BlockingRegistration(_Registered):
         assert isinstance(self._caller, BlockingCaller), "a blocking registration requires a blocking client"
         run_blocking(self._enter())
         try:
-            self._thread = BackgroundThread(f"registration of {self.id}", self._caller, self._keep)
+            self._thread = BackgroundThread(f"registration of {self.id}", self._caller, self._keep_registered)
             self._handle_sigterm()
         except BaseException:
             self.__exit__()

@@ -73,7 +73,7 @@ class ReleaseRetrier:
         """Start retrying the release of a lock."""
         self._jobs = [job for job in self._jobs if not job.is_done]
         if len(self._jobs) < RETRIES_MAX:
-            self._jobs.append(Job(f"release of {hold.key}", self._caller, lambda caller: _repeat(hold, caller)))
+            self._jobs.append(Job(f"release of {hold.key}", self._caller, lambda caller: _retry_release(hold, caller)))
 
     async def close(self) -> None:
         """Stop all retries."""
@@ -84,7 +84,7 @@ class ReleaseRetrier:
             await job.join(PAUSE_S)
 
 
-async def _repeat(hold: UnreleasedLock, caller: Caller) -> None:
+async def _retry_release(hold: UnreleasedLock, caller: Caller) -> None:
     end = caller.now() + RETRY_S_MAX
     while hold.session in _UNRELEASED and caller.now() < end:
         await caller.pause(PAUSE_S)

@@ -106,15 +106,15 @@ class ServiceConnector(aiohttp.TCPConnector):
             connection.protocol.force_close()
         if peer and isinstance(offered, list) and (reached := _avoid_passed_over(offered, peer[:2])):
             _REACHED[connection.protocol] = reached
-            req.response_class = _observed(cast("Hashable", req.response_class))
+            req.response_class = _tracking_response_class(cast("Hashable", req.response_class))
         return connection
 
     async def _connect_to(self, offered: list[_Offer] | OSError, *arguments: Any) -> Any:
-        outer, began = _OFFERED.set(offered), boot_clock.now()
+        outer, started_at = _OFFERED.set(offered), boot_clock.now()
         try:
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
-            if isinstance(offered, list) and boot_clock.now() - began >= STALLED_S:
+            if isinstance(offered, list) and boot_clock.now() - started_at >= STALLED_S:
                 found, destination, _ = offered[0]
                 found.avoid(destination)
             raise
@@ -124,13 +124,13 @@ class ServiceConnector(aiohttp.TCPConnector):
 
 
 @functools.lru_cache(RESPONSE_CLASSES_MAX)
-def _observed(base: Any) -> Any:
+def _tracking_response_class(base: Any) -> Any:
     """Return a subclass of a session's response class that records whether the instance responds."""
 
     class Observed(base):  # type: ignore[misc]
         async def start(self, connection: Any) -> Any:
             found, destination, result = _REACHED[connection.protocol]
-            began = boot_clock.now()
+            started_at = boot_clock.now()
             try:
                 started = await super().start(connection)
             except TimeoutError as error:
@@ -138,7 +138,7 @@ def _observed(base: Any) -> Any:
                 name_instance(error, result["hostname"], destination)
                 raise
             except asyncio.CancelledError:
-                if boot_clock.now() - began >= ABANDONED_S:
+                if boot_clock.now() - started_at >= ABANDONED_S:
                     found.note_timeout(destination)
                 raise
             found.note_response(destination)
@@ -185,14 +185,14 @@ class ServiceResolver(AbstractResolver):
         self._via = "connect" if connect else "service"
         self._dns = dns
         self._directory = directory or Directory(caller)
-        self._others = ThreadedResolver()
+        self._fallback_resolver = ThreadedResolver()
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         """Return the addresses of the passing instances in weighted random order. Raises OSError if there are none."""
         if not self._is_consul_name(host):
-            return await self._others.resolve(host, port, family)
+            return await self._fallback_resolver.resolve(host, port, family)
         offered = _OFFERED.get(None) or await self._offers(host, port, family)
         if isinstance(offered, OSError):
             raise offered
@@ -210,15 +210,15 @@ class ServiceResolver(AbstractResolver):
             code = socket.EAI_NONAME if isinstance(error, NoInstance) else socket.EAI_AGAIN
             raise socket.gaierror(code, f"{host}: {error}") from error
         offered: list[_Offer] = []
-        why = NONE_PASSING
+        reason = NONE_PASSING
         for address, own_port in found:  # an address may be a host name; the port defaults to the URL's port
             try:
                 results = await self._addresses(address, own_port or port, family)
                 offered += [(found, (address, own_port), {**result, "hostname": host}) for result in results]
             except (OSError, UnicodeError) as error:  # one bad address must not hide the good ones
-                why = f"{address}: {error}"
+                reason = f"{address}: {error}"
         if not offered:
-            raise socket.gaierror(socket.EAI_NONAME, f"{host}: {why}")
+            raise socket.gaierror(socket.EAI_NONAME, f"{host}: {reason}")
         return offered
 
     async def _addresses(self, address: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
@@ -229,7 +229,7 @@ class ServiceResolver(AbstractResolver):
         try:
             own = socket.AF_INET if ipaddress.ip_address(address).version == 4 else socket.AF_INET6
         except ValueError:
-            return await self._others.resolve(address, port, family)
+            return await self._fallback_resolver.resolve(address, port, family)
         result = ResolveResult(
             hostname=address, host=address, port=port, family=own, proto=0, flags=socket.AI_NUMERICHOST
         )
@@ -242,4 +242,4 @@ class ServiceResolver(AbstractResolver):
 
     async def close(self) -> None:
         """Release the resolver's resources."""
-        await self._others.close()
+        await self._fallback_resolver.close()

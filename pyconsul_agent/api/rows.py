@@ -35,10 +35,10 @@ class FrozenDict(dict[str, V]):
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (dict(self),)
 
-    def _refuse(self, *arguments: object, **named: object) -> NoReturn:
+    def _raise_read_only(self, *arguments: object, **named: object) -> NoReturn:
         raise TypeError("results are read-only: change a copy, such as dict(result)")
 
-    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _raise_read_only
 
 
 Document = Mapping[str, Any]
@@ -126,14 +126,14 @@ _READERS: dict[Any, Reader[Any]] = {
 
 def _reader(kind: Any) -> Reader[Any]:
     if kind not in _READERS:
-        _READERS[kind] = _compiled(kind)
+        _READERS[kind] = _compile_reader(kind)
     return _READERS[kind]
 
 
-def _compiled(kind: Any) -> Reader[Any]:
+def _compile_reader(kind: Any) -> Reader[Any]:
     origin, inner = get_origin(kind), get_args(kind)
     if origin is UnionType:
-        return optional_parser(next(each for each in inner if each is not NoneType))
+        return optional_parser(next(argument for argument in inner if argument is not NoneType))
     if origin is tuple:
         read: Reader[list[Any]] = list_parser(inner[0])
         return lambda values: tuple(read(values))

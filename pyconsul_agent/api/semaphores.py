@@ -55,7 +55,7 @@ class SemaphoreHold(Hold):
         key = self._prefix + self.session
         return next((entry for entry in entries if entry.key == key and entry.session == self.session), None)
 
-    def _token(self, entries: list[Entry]) -> int:
+    def _fencing_token(self, entries: list[Entry]) -> int:
         """Return the holder list's index as the fencing token, or 0 if the semaphore is not held.
 
         The index of the contender's own key would only show when it started waiting.
@@ -64,7 +64,7 @@ class SemaphoreHold(Hold):
         is_held = self.session in self._holders(entry) and self._contender(entries) is not None
         return entry.index if is_held and entry is not None else 0
 
-    def _why_not(self, entries: list[Entry]) -> str:
+    def _describe_loss(self, entries: list[Entry]) -> str:
         return "its session was removed from the list of holders" if self._contender(entries) else "its key was deleted"
 
     def _is_unused(self, entry: Entry) -> bool:
@@ -73,7 +73,7 @@ class SemaphoreHold(Hold):
     def _has_room(self, entries: list[Entry]) -> bool:
         return len(self._holders(self._own_key(entries))) < self._limit
 
-    async def _try(self, entries: list[Entry]) -> bool:
+    async def _try_acquire(self, entries: list[Entry]) -> bool:
         options: Options = {"timeout": self._limit_s()}
         if self._contender(entries) is None and not await self._claim(self.session, options):
             return True
@@ -83,13 +83,13 @@ class SemaphoreHold(Hold):
             holders = [holder for holder in listed if holder in alive or not await self._has_stopped(holder, options)]
             if len(holders) >= self._limit:
                 return not alive.issuperset(holders)
-            began = self._caller.now()
+            started_at = self._caller.now()
             if await self._write(entry, [*holders, self.session], options):
                 break
-            self._contention.note_lost_race(self._caller.now() - began)
-            if self._caller.now() + DELAY_S_MAX < self._end:  # there is time to let others go first
+            self._contention.note_lost_race(self._caller.now() - started_at)
+            if self._caller.now() + DELAY_S_MAX < self._acquire_deadline:  # there is time to let others go first
                 break
-            entries = await self._look(self._caller, 0, self._limit_s())
+            entries = await self._read_keys(self._caller, 0, self._limit_s())
         return True
 
     async def _claim(self, name: str, options: Options) -> bool:
@@ -110,10 +110,10 @@ class SemaphoreHold(Hold):
             self._caller, call
         )  # a duplicate write causes a conflict, after which the list is read again
 
-    async def _let_go(self, limit_s: float) -> None:
+    async def _release_if_held(self, limit_s: float) -> None:
         options: Options = {"timeout": limit_s}
         for _ in range(CONFLICTS_MAX):  # if all attempts fail, others remove this holder once its session is gone
-            entry = self._own_key(await self._last_look(limit_s))
+            entry = self._own_key(await self._read_keys_for_release(limit_s))
             holders = self._holders(entry)
             others = [holder for holder in holders if holder != self.session]
             if others == holders or await self._write(entry, others, options):

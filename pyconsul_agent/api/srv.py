@@ -28,7 +28,9 @@ async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, i
         raise ConsulError(f"DNS at {endpoint(*server)} responded with {RCODE.get(answer.header.rcode)}")
     hosts = {row.rname: row.rdata for row in answer.ar if row.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME)}
     records = [row.rdata for row in answer.rr if row.rtype == QTYPE.SRV]
-    return [((str(hosts.get(each.target, each.target)).rstrip("."), each.port), each.weight) for each in records]
+    return [
+        ((str(hosts.get(record.target, record.target)).rstrip("."), record.port), record.weight) for record in records
+    ]
 
 
 async def _exchange(server: tuple[str, int], question: bytes) -> bytes:

@@ -21,7 +21,7 @@ class StopSignals:
 
     def __init__(self, step: Callable[[], None], *, with_quit: bool = False) -> None:
         """Choose the signals to handle. `with_quit` adds SIGQUIT, which gunicorn uses to stop its workers quickly."""
-        self._numbers = [signal.SIGTERM, signal.SIGINT, *([signal.SIGQUIT] if with_quit and os.name == "posix" else [])]
+        self._signals = [signal.SIGTERM, signal.SIGINT, *([signal.SIGQUIT] if with_quit and os.name == "posix" else [])]
         self._step: Callable[[], None] | None = step
         self._pid = os.getpid()
         self._installed: dict[int, tuple[Any, Any]] = {}
@@ -42,14 +42,14 @@ class StopSignals:
         """Install handlers that chain to the current ones. Call this again if the server has replaced them."""
         if self._step is None or self._pid != os.getpid() or threading.current_thread() is not threading.main_thread():
             return
-        for number in self._numbers:
+        for number in self._signals:
             previous = signal.getsignal(number)
             if previous not in (None, signal.SIG_IGN, self._installed.get(number, (None, None))[0]):
-                own = self._before(previous)
+                own = self._chain_handler(previous)
                 self._installed[number] = (own, previous)
                 signal.signal(number, own)
 
-    def _before(self, previous: Any) -> Callable[[int, FrameType | None], None]:
+    def _chain_handler(self, previous: Any) -> Callable[[int, FrameType | None], None]:
         def handle(number: int, frame: FrameType | None) -> None:
             gevent = sys.modules.get("gevent")
             if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):  # gevent's hub must not block

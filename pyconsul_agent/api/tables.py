@@ -49,20 +49,24 @@ class Table(Generic[T]):
         self._failure: RequestFailed | None = None
         """The error from the last read, or None if it succeeded."""
         self._index = self._stores = self._refreshes = self._seen = self._empty_reads = self._empty_second = 0
-        self._confirmed = self._used = self._reading_until = -math.inf
+        self._confirmed_at = self._used_at = self._reading_until = -math.inf
         self._is_warned = False
 
     def start_from(self, earlier: Table[T]) -> None:
         """Use the parent process's cached result as a fallback in case Consul does not respond."""
         if self._value is None:
-            self._value, self._confirmed, self.is_filtered = earlier._value, earlier._confirmed, earlier.is_filtered
+            self._value, self._confirmed_at, self.is_filtered = (
+                earlier._value,
+                earlier._confirmed_at,
+                earlier.is_filtered,
+            )
 
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def value(self, caller: Caller, end: float) -> T:
         """Return the cached result, refreshing it if necessary before the deadline `end`. Raises ConsulError."""
         now, seen = caller.now(), SEEN_CHANGES.latest
-        self._used = now
+        self._used_at = now
         if self._is_in_doubt(now, seen):
             refreshes = self._refreshes
             while (now := caller.now()) < min(self._reading_until, end):
@@ -70,19 +74,23 @@ class Table(Generic[T]):
             is_settled = self._refreshes != refreshes and (self._seen >= seen or self._failure is not None)
             if now < end and not is_settled:
                 await self._refresh(caller, end)
-        if self._value is None or now - self._confirmed >= OUTAGE_S or (self._failure is not None and not self._value):
+        if (
+            self._value is None
+            or now - self._confirmed_at >= OUTAGE_S
+            or (self._failure is not None and not self._value)
+        ):
             raise self._error()
         return self._value
 
     def _is_in_doubt(self, now: float, seen: int) -> bool:
-        if self._value is None or not self._watcher or now - self._confirmed >= OUTAGE_S:
+        if self._value is None or not self._watcher or now - self._confirmed_at >= OUTAGE_S:
             return True
         if self._seen != seen:
             datacenter, peer = (str(self._call.query.get(name) or "") for name in ("dc", "peer"))
             if SEEN_CHANGES.outdates(self._seen, self._service, datacenter, self._index, peer):
                 return True
             self._seen = seen
-        if self._failure is None and (not self._is_followed or now - self._confirmed > ANSWER_S):
+        if self._failure is None and (not self._is_followed or now - self._confirmed_at > ANSWER_S):
             return True  # a response can be overdue if the process was suspended
         if self._value:
             return False  # during an outage, leave it to the watch to detect recovery
@@ -96,7 +104,7 @@ class Table(Generic[T]):
         now, seen = caller.now(), SEEN_CHANGES.latest
         if not self._index and self._failure is None:
             self._load_shared(now)
-        if self._value is not None and now - self._confirmed < OUTAGE_S:
+        if self._value is not None and now - self._confirmed_at < OUTAGE_S:
             end = min(end, now + 2 * BRIEF_S)
         self._reading_until = min(end, now + CONNECT_S)
         try:
@@ -145,7 +153,7 @@ class Table(Generic[T]):
         """
         failures, index = 0, self._index if self._is_followed else 0
         wait_s = longest_wait_s(caller)
-        while (began := caller.now()) - self._used < UNUSED_S:
+        while (started_at := caller.now()) - self._used_at < UNUSED_S:
             try:
                 found = await self._read(caller, CONNECT_S + (wait_s * JITTER if index else 0), index=index, stale=True)
             except RequestFailed as error:
@@ -156,7 +164,7 @@ class Table(Generic[T]):
                 await caller.pause(backoff_s(failures, PAUSE_S, PAUSE_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
                 failures, index = failures + 1, 0  # Consul may come back with a lower index
                 continue
-            self._is_followed, waited_s = True, caller.now() - began
+            self._is_followed, waited_s = True, caller.now() - started_at
             if index or not found:  # with streaming, plain reads can succeed while every blocking query fails
                 failures = 0
                 self._note_recovery()
@@ -169,7 +177,7 @@ class Table(Generic[T]):
 
     async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
         """Fetch and store the result, and return the response's index. Raises ConsulError."""
-        stores, began = self._stores, caller.now()
+        stores, started_at = self._stores, caller.now()
         target = self._call.target(
             stale=stale, index=index or "", wait=wait_text(longest_wait_s(caller)) if index else ""
         )
@@ -178,7 +186,9 @@ class Table(Generic[T]):
         if self._stores != stores and reply.index <= max(self._index, index):
             self._confirm(caller.now())  # a concurrent read stored the same or a newer result
         elif stale and reply.index < self._index:  # the server is lagging or the index was reset; ask the leader
-            return await self._read(caller, min(CONNECT_S, max(began + (limit_s or math.inf) - caller.now(), BRIEF_S)))
+            return await self._read(
+                caller, min(CONNECT_S, max(started_at + (limit_s or math.inf) - caller.now(), BRIEF_S))
+            )
         else:
             self._store(value, reply, caller.now())
         return reply.index
@@ -203,12 +213,12 @@ class Table(Generic[T]):
         except PARSE_ERRORS as error:
             LOG.warning("the saved instances of %s are damaged: %s", self._service, error)
             return
-        if now - age_s > self._confirmed:
+        if now - age_s > self._confirmed_at:
             found: Any = Destinations(weighted, is_ordered=bool(self._call.query.get("near")))
-            self._value, self._confirmed = found, now - age_s
+            self._value, self._confirmed_at = found, now - age_s
 
     def _confirm(self, now: float) -> None:
-        self._confirmed, self._failure = now, None
+        self._confirmed_at, self._failure = now, None
 
     def _note_recovery(self) -> None:
         if self._is_warned:

@@ -60,9 +60,9 @@ class Watch(Generic[T]):
         end = caller.now() + (math.inf if call.timeout_s is None else call.timeout_s)
         index, failures = 0, 0  # since the last value Consul may have restarted with a lower index
         while True:
-            began = caller.now()
+            started_at = caller.now()
             try:
-                value, found = await self._read(index, end - began)
+                value, found = await self._read(index, end - started_at)
             except RequestFailed as error:
                 if not is_passing(error) or caller.now() >= end:
                     raise
@@ -80,7 +80,7 @@ class Watch(Generic[T]):
                     return value
                 if caller.now() >= end:
                     raise RequestTimeout(f"{call.path} did not change within {call.timeout_s:g} s")
-                waited_s = caller.now() - began if found == index else math.inf
+                waited_s = caller.now() - started_at if found == index else math.inf
                 pause_s, failures = POLL_S if waited_s < POLL_S or not found else 0, 0  # Consul did not wait
                 # A snapshot restore ends the wait early with the old result, and the new index may be lower.
                 index = 0 if found < index or waited_s < self._wait_s - POLL_S else found

@@ -177,7 +177,7 @@ class WebService(Generic[C, R]):
                 consul._directory.shared_prefix = workers.tables_prefix
                 self._running = (consul, registration)
                 try:
-                    with _withdrawal(connection, registration, workers):
+                    with _deregister_on_signal(connection, registration, workers):
                         yield
                     registration.hand_over()
                 finally:
@@ -272,7 +272,7 @@ class WebService(Generic[C, R]):
             registration = consul.registered(self.name, **self._definition)
             workers = Workers(connection.url, registration.id)
             registration.share(workers)
-            with registration, _withdrawal(connection, registration, workers) as signals:
+            with registration, _deregister_on_signal(connection, registration, workers) as signals:
                 consul._directory.shared_prefix = workers.tables_prefix
                 yield consul, registration, signals
 
@@ -285,7 +285,7 @@ def _is_in_event_loop() -> bool:
     return True
 
 
-def _withdrawal(
+def _deregister_on_signal(
     connection: Connection, registration: Registration | BlockingRegistration, workers: Workers
 ) -> StopSignals:
     """Return a context manager that deregisters the service as soon as a stop signal arrives.

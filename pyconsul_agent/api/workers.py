@@ -41,7 +41,7 @@ class Workers:
 
     def __init__(self, url: str, service_id: str) -> None:
         self._id = service_id
-        self._digest = hashlib.sha256(repr((url, service_id, _network())).encode()).hexdigest()[:32]
+        self._digest = hashlib.sha256(repr((url, service_id, _network_namespace())).encode()).hexdigest()[:32]
         self._path = ""
         self._held: int | None = None
         self._file: os.stat_result | None = None
@@ -73,7 +73,7 @@ class Workers:
             self._path = os.path.join(tempfile.gettempdir(), f"pyconsul-{os.geteuid()}-{self._digest}.lock")
             for _ in range(POLLS_MAX):
                 self._clear_if_unused()
-                self._held = self._locked(fcntl.LOCK_SH)
+                self._held = self._open_locked(fcntl.LOCK_SH)
                 if self._held is not None:
                     self._file = os.fstat(self._held)
                     return True
@@ -88,7 +88,7 @@ class Workers:
 
     def _clear_if_unused(self) -> None:
         """Clear the stored status if no worker is running, so that new workers do not inherit it from crashed ones."""
-        alone = self._locked(fcntl.LOCK_EX)
+        alone = self._open_locked(fcntl.LOCK_EX)
         self.is_first = alone is not None
         if alone is not None:
             try:
@@ -99,7 +99,7 @@ class Workers:
     def read(self) -> bytes:
         """Read the shared status record. Returns empty bytes if this process has not joined the group."""
         try:
-            held = self._checked()
+            held = self._checked_descriptor()
             return b"" if held is None else os.pread(held, RECORD_BYTES_MAX, 0)
         except OSError as error:
             LOG.warning("%s cannot read the status of other workers: %s", self._id, error)
@@ -108,13 +108,13 @@ class Workers:
     def write(self, data: bytes) -> None:
         """Write the shared status record to the lock file."""
         try:
-            held = self._checked()
+            held = self._checked_descriptor()
             if held is not None:
                 os.pwrite(held, data, 0)
         except OSError as error:
             LOG.warning("%s cannot share its status with other workers, and they may undo it: %s", self._id, error)
 
-    def _checked(self) -> int | None:
+    def _checked_descriptor(self) -> int | None:
         """Return the lock file's descriptor.
 
         Raises OSError if a forked child has closed it, since the number may now refer to another file.
@@ -138,7 +138,7 @@ class Workers:
             yield True
             return
         try:
-            alone = self._locked(fcntl.LOCK_EX)
+            alone = self._open_locked(fcntl.LOCK_EX)
         except OSError as error:
             LOG.warning(
                 "%s is left to expire with its TTL, because other workers may still serve it: %s", self._id, error
@@ -153,7 +153,7 @@ class Workers:
                         os.unlink(path)
                 _release(alone)
 
-    def _locked(self, kind: int) -> int | None:
+    def _open_locked(self, kind: int) -> int | None:
         """Open and lock the file, and return its descriptor.
 
         Returns None if another process holds a conflicting lock or has just removed the file.
@@ -178,7 +178,7 @@ def _release(descriptor: int) -> None:
     os.close(descriptor)
 
 
-def _network() -> str:
+def _network_namespace() -> str:
     """Return the Linux network namespace, because the same URL refers to a different agent in another namespace."""
     try:
         return os.readlink("/proc/self/ns/net")

@@ -53,7 +53,9 @@ def instance(client, monkeypatch):
     """Adds an instance of `web` and returns the requests that it sees. Instances are tried in the order of adding."""
     ports = []
     monkeypatch.setattr(
-        discovery.Destinations, "_drawn", lambda found: sorted(found._all, key=lambda each: ports.index(each[1]))
+        discovery.Destinations,
+        "_weighted_order",
+        lambda found: sorted(found._all, key=lambda each: ports.index(each[1])),
     )
     with ExitStack() as stack:
 

@@ -343,7 +343,9 @@ async def empty(request):
 @pytest.mark.parametrize("library", ["aiohttp", "async httpx", "httpx", "requests"])
 async def test_an_instance_that_hangs_is_named_and_then_avoided(consul, silent, stack, monkeypatch, library):
     first = port = await serve(stack, empty)
-    monkeypatch.setattr(Destinations, "_drawn", lambda found: sorted(found._all, key=lambda each: each[1] != first))
+    monkeypatch.setattr(
+        Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] != first)
+    )
     await consul.service("stock", id="hangs", address="127.0.0.1", port=silent)
     await consul.service("stock", address="127.0.0.1", port=port)
     get = await getter(library, consul.url, stack)

@@ -316,7 +316,9 @@ async def test_an_instance_that_refuses_is_avoided(consul, calling, port, monkey
     avoided, avoid = [], Destinations.avoid
     monkeypatch.setattr(discovery, "AVOIDED_S", 10 * PATIENCE_S)
     monkeypatch.setattr(Destinations, "avoid", lambda found, place: (avoided.append(place[1]), avoid(found, place)))
-    monkeypatch.setattr(Destinations, "_drawn", lambda found: sorted(found._all, key=lambda each: each[1] == port))
+    monkeypatch.setattr(
+        Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] == port)
+    )
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         await consul.service("web", id="refuses", port=refusing.getsockname()[1])

@@ -30,7 +30,7 @@ class Listeners:
         self._sockets: dict[Address, socket.socket] = {}
         self._connecting: dict[asyncio.Task[None], socket.socket] = {}
         self._relays: set[Relay] = set()
-        self._fewer = asyncio.Event()
+        self._slot_freed = asyncio.Event()
 
     @property
     def connections(self) -> int:
@@ -60,8 +60,8 @@ class Listeners:
     async def drained(self) -> None:
         """Wait until all connections have closed."""
         while self.connections:
-            self._fewer.clear()
-            await self._fewer.wait()
+            self._slot_freed.clear()
+            await self._slot_freed.wait()
 
     async def close(self) -> None:
         """Close all listeners and connections."""
@@ -91,24 +91,24 @@ class Listeners:
         accepted.setblocking(False)
         task = loop.create_task(self._connect(self.routes[address], accepted))
         self._connecting[task] = accepted
-        task.add_done_callback(partial(self._connected, peer or "a local process", address))
+        task.add_done_callback(partial(self._on_connected, peer or "a local process", address))
 
     async def _connect(self, route: Inbound | Outbound, accepted: socket.socket) -> None:
-        relay = Relay(*await route.connect(accepted), self._closed)
+        relay = Relay(*await route.connect(accepted), self._on_closed)
         self._relays.add(relay)
         relay.start()
 
-    def _connected(self, peer: Address, address: Address, task: asyncio.Task[None]) -> None:
+    def _on_connected(self, peer: Address, address: Address, task: asyncio.Task[None]) -> None:
         accepted = self._connecting.pop(task)
-        self._fewer.set()
+        self._slot_freed.set()
         if task.cancelled():
             accepted.close()
         elif (error := task.exception()) is not None:
             accepted.close()
-            why = describe(error) if isinstance(error, OSError | ConsulError) else repr(error)
+            reason = describe(error) if isinstance(error, OSError | ConsulError) else repr(error)
             log = LOG.debug if isinstance(error, NothingSent | PeerRefused) else LOG.error  # the check logs refusals
-            log("connection from %s to %s failed: %s", format_address(peer), format_address(address), why)
+            log("connection from %s to %s failed: %s", format_address(peer), format_address(address), reason)
 
-    def _closed(self, relay: Relay) -> None:
+    def _on_closed(self, relay: Relay) -> None:
         self._relays.discard(relay)
-        self._fewer.set()
+        self._slot_freed.set()

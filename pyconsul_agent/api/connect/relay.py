@@ -63,7 +63,7 @@ class TLSSession:
         data = b""
         while True:
             try:
-                is_done = self._shake(data)
+                is_done = self._step_handshake(data)
             except ssl.SSLError:
                 with contextlib.suppress(OSError):  # send the TLS alert if the peer is still connected
                     self.sock.send(self._unsent)
@@ -81,7 +81,7 @@ class TLSSession:
                 raise closed(CUT_IN_HANDSHAKE)
             closed = ConnectionResetError
 
-    def _shake(self, data: bytes) -> bool:
+    def _step_handshake(self, data: bytes) -> bool:
         try:
             _BUFFERS.incoming.write(self.unread + data)
             self._tls.do_handshake()
@@ -148,9 +148,9 @@ class _Direction:
         self._unsent: memoryview | None = None
         self._is_last = False
         self._next_read: asyncio.Handle | None = None
-        relay.loop.add_reader(source.fileno(), self._readable)
+        relay.loop.add_reader(source.fileno(), self._on_readable)
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         if self._next_read is not None:
             self._next_read.cancel()
             self._next_read = None
@@ -175,20 +175,20 @@ class _Direction:
         self._is_last = is_last or ended
         sent = self._send(data)
         if sent == len(data):
-            self._next_read = self._relay.loop.call_soon(self._readable)
+            self._next_read = self._relay.loop.call_soon(self._on_readable)
         elif sent is not None:
             self._unsent = memoryview(data)[sent:] if isinstance(data, bytes) else memoryview(bytes(data[sent:]))
             self._relay.loop.remove_reader(self._source.fileno())
-            self._relay.loop.add_writer(self._sink.fileno(), self._writable)
+            self._relay.loop.add_writer(self._sink.fileno(), self._on_writable)
 
-    def _writable(self) -> None:
+    def _on_writable(self) -> None:
         assert self._unsent is not None
         if (sent := self._send(self._unsent)) is None:
             return
         self._unsent = self._unsent[sent:] or None
         if self._unsent is None:
             self._relay.loop.remove_writer(self._sink.fileno())
-            self._relay.loop.add_reader(self._source.fileno(), self._readable)
+            self._relay.loop.add_reader(self._source.fileno(), self._on_readable)
 
     def _send(self, data: bytes | memoryview) -> int | None:
         """Send data and return the number of bytes sent, or None if this direction has finished."""

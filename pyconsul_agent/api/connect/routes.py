@@ -74,39 +74,39 @@ class Outbound:
         self._context = context
         self._upstream = upstream
         self._caller = caller
-        self._expected = Identity(own.trust_domain, upstream.datacenter or own.datacenter, upstream.name)
+        self._expected_identity = Identity(own.trust_domain, upstream.datacenter or own.datacenter, upstream.name)
         name = quote_name(upstream.name)
         self._path = f"/v1/query/{name}/execute" if upstream.is_query else f"/v1/health/connect/{name}"
-        self._found: list[tuple[Address, Identity]] = []
-        self._asked_at = -math.inf
+        self._known_instances: list[tuple[Address, Identity]] = []
+        self._refreshed_at = -math.inf
         self._is_outdated = False
         # Serialize lookups so that a burst does not exceed the agent's per-client connection limit.
-        self._asking = asyncio.Lock()
+        self._refresh_lock = asyncio.Lock()
 
     async def connect(self, accepted: socket.socket) -> tuple[socket.socket, TLSSession]:
         """Dial an upstream instance and return both ends of the relay. Raises OSError or ConsulError."""
         now, upstream = asyncio.get_running_loop().time, self._upstream
-        began = now()
-        async with timeout(upstream.connect_timeout_s), self._asking:
-            if self._asked_at <= began - (INSTANCES_KEPT_S if self._found else 0):
-                await self._look_up()
+        started_at = now()
+        async with timeout(upstream.connect_timeout_s), self._refresh_lock:
+            if self._refreshed_at <= started_at - (INSTANCES_KEPT_S if self._known_instances else 0):
+                await self._refresh_instances()
         # compat: Consul tries one instance only.
-        left = random.sample(self._found, min(len(self._found), ATTEMPTS_MAX))
-        why = "no healthy instances found"
+        left = random.sample(self._known_instances, min(len(self._known_instances), ATTEMPTS_MAX))
+        reason = "no healthy instances found"
         while left:
-            share_s = (began + upstream.connect_timeout_s - now()) / len(left)
+            share_s = (started_at + upstream.connect_timeout_s - now()) / len(left)
             address, expected = left.pop()
             try:
                 async with timeout(share_s):
-                    return accepted, await self._secured(address, expected)
+                    return accepted, await self._connect_tls(address, expected)
             except (OSError, NetError) as error:
-                why = str(error) if isinstance(error, NetError) else f"{format_address(address)}: {describe(error)}"
+                reason = str(error) if isinstance(error, NetError) else f"{format_address(address)}: {describe(error)}"
                 if left:
-                    LOG.warning("trying another instance of %s: %s", upstream.name, why)
-        self._asked_at = -math.inf
-        raise NetError(f"failed to dial {upstream.name}: {why}")
+                    LOG.warning("trying another instance of %s: %s", upstream.name, reason)
+        self._refreshed_at = -math.inf
+        raise NetError(f"failed to dial {upstream.name}: {reason}")
 
-    async def _look_up(self) -> None:
+    async def _refresh_instances(self) -> None:
         """Refresh the upstream's instances.
 
         If the servers do not respond within half of the connect timeout, keep the last known instances and leave the
@@ -114,18 +114,18 @@ class Outbound:
         """
         now, upstream = asyncio.get_running_loop().time, self._upstream
         try:
-            async with timeout(upstream.connect_timeout_s / 2 if self._found else None):
-                self._asked_at, self._found, self._is_outdated = now(), await self._instances(), False
+            async with timeout(upstream.connect_timeout_s / 2 if self._known_instances else None):
+                self._refreshed_at, self._known_instances, self._is_outdated = now(), await self._instances(), False
         except (APIError, TimeoutError) as error:
             if isinstance(error, APIError) and not is_passing(error):
-                self._found = []
-            if not self._found:
+                self._known_instances = []
+            if not self._known_instances:
                 raise
             if not self._is_outdated:
                 LOG.warning("using the last known instances of %s: %s", upstream.name, describe(error))
-            self._asked_at, self._is_outdated = now(), True
+            self._refreshed_at, self._is_outdated = now(), True
 
-    async def _secured(self, address: Address, expected: Identity) -> TLSSession:
+    async def _connect_tls(self, address: Address, expected: Identity) -> TLSSession:
         sock = await dial(address)
         try:
             secured = TLSSession(sock, self._context, expected)
@@ -136,7 +136,7 @@ class Outbound:
         return secured
 
     async def _instances(self) -> list[tuple[Address, Identity]]:
-        expected, is_query = self._expected, self._upstream.is_query
+        expected, is_query = self._expected_identity, self._upstream.is_query
         query = {"dc": expected.datacenter, "stale": "", "connect" if is_query else "passing": "true"}
         reply = await self._caller.get(self._path, query)
         if reply.status == NOT_FOUND:

@@ -35,17 +35,17 @@ def describe(error: Exception) -> str:
 async def dial(address: Address) -> socket.socket:
     """Connect to an address. The caller must apply a timeout. Raises NetError."""
     if isinstance(address, str):
-        return await _connected(address)
-    *others, last = await _resolved(address[0])
+        return await _connect_socket(address)
+    *others, last = await _resolve_host(address[0])
     for host in others:
         try:
-            return await _connected((host, address[1]))
+            return await _connect_socket((host, address[1]))
         except NetError:
             continue  # only the last address's error is reported
-    return await _connected((last, address[1]))
+    return await _connect_socket((last, address[1]))
 
 
-async def _connected(address: Address) -> socket.socket:
+async def _connect_socket(address: Address) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else address_family(address[0]))
     try:
         sock.setblocking(False)
@@ -75,7 +75,7 @@ async def listen(address: Address, mode: int | None = None) -> socket.socket:
     if isinstance(address, str):
         sock = socket.socket(socket.AF_UNIX)
     else:
-        sock = bind_socket(socket.SOCK_STREAM, "tcp", address[0] and (await _resolved(address[0]))[0], address[1])
+        sock = bind_socket(socket.SOCK_STREAM, "tcp", address[0] and (await _resolve_host(address[0]))[0], address[1])
     try:
         if isinstance(address, str):
             sock.setblocking(False)
@@ -91,7 +91,7 @@ async def listen(address: Address, mode: int | None = None) -> socket.socket:
     return sock
 
 
-async def _resolved(host: str) -> list[str]:
+async def _resolve_host(host: str) -> list[str]:
     """Resolve a host name to IP addresses, with IPv4 addresses first."""
     try:
         return [str(ipaddress.ip_address(host))]
@@ -101,4 +101,4 @@ async def _resolved(host: str) -> list[str]:
         found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         raise NetError(f"lookup {host}: no such host") from None
-    return [str(each[4][0]) for each in sorted(found, key=lambda each: each[0])]
+    return [str(address_info[4][0]) for address_info in sorted(found, key=lambda each: each[0])]

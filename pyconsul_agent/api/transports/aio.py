@@ -53,7 +53,7 @@ class _Attempt:
 _ATTEMPT: ContextVar[_Attempt] = ContextVar("attempt")
 
 
-class _Once(aiohttp.BaseConnector):
+class _SingleAttemptConnector(aiohttp.BaseConnector):
     """A connector that allows each write only one connection, so that it is never sent twice.
 
     aiohttp retries a PUT or DELETE when its connection breaks, and has no public option to disable this. In Consul
@@ -81,11 +81,11 @@ class _Once(aiohttp.BaseConnector):
         return link
 
 
-class _TCP(_Once, aiohttp.TCPConnector):
+class _TCP(_SingleAttemptConnector, aiohttp.TCPConnector):
     pass
 
 
-class _Unix(_Once, aiohttp.UnixConnector):
+class _Unix(_SingleAttemptConnector, aiohttp.UnixConnector):
     pass
 
 

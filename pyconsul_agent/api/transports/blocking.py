@@ -213,7 +213,7 @@ class HTTPTransport:
         finally:
             lane.turns.remove(turn)
             lane.wake()
-            self._give_back()  # after leaving the lane, so that the last request to finish sees it empty
+            self._close_idle()  # after leaving the lane, so that the last request to finish sees it empty
 
     @contextmanager
     def exchange(
@@ -222,18 +222,18 @@ class HTTPTransport:
         """Send a request and yield the response with its body unread. Raises one of the FAILURES exceptions."""
         self._check_open()
         lane = self._lanes.calls if delivery is None else delivery.lane
-        link = self._kept(lane) or _Link(self._connection, self._connection.context())
+        link = self._reusable_connection(lane) or _Link(self._connection, self._connection.context())
         link.delivery, is_reusable = delivery, False
         try:
             self._busy.add(link)
             was_open = link.sock is not None
             try:
-                answer = self._ask(link, method, target, body)
+                answer = self._send_request(link, method, target, body)
             except ConnectionError:
                 if not was_open or method != "GET":  # a write may have been done
                     raise
                 link.close()  # Consul has just closed the pooled connection
-                answer = self._ask(link, method, target, body)
+                answer = self._send_request(link, method, target, body)
             with answer:
                 yield answer
                 is_reusable = answer.isclosed() and link.sock is not None
@@ -245,7 +245,9 @@ class HTTPTransport:
             else:
                 link.close()
 
-    def _ask(self, link: _Link, method: str, target: str, body: bytes | Readable | None) -> http.client.HTTPResponse:
+    def _send_request(
+        self, link: _Link, method: str, target: str, body: bytes | Readable | None
+    ) -> http.client.HTTPResponse:
         if link.sock is None:
             link.connect()
         self._check_open()
@@ -255,7 +257,7 @@ class HTTPTransport:
             link.request(method, self._prefix + target, body, {name: text.encode() for name, text in headers.items()})
         return link.getresponse()
 
-    def _kept(self, lane: Lane) -> _Link | None:
+    def _reusable_connection(self, lane: Lane) -> _Link | None:
         """Return the most recently used connection that is still usable.
 
         Old connections are discarded, because a proxy may have dropped them silently.
@@ -266,7 +268,7 @@ class HTTPTransport:
             link.close()
         return None
 
-    def _give_back(self) -> None:
+    def _close_idle(self) -> None:
         """Close connections that have been idle for too long or are no longer needed after a burst."""
         now = boot_clock.now()
         for lane, links in list(self._idle.items()):

@@ -67,24 +67,24 @@ class Delivery:
         self.lane = lanes.of(method, target)
         self.was_sent = False
         """Whether the current attempt has connected, meaning that the agent may have received the request."""
-        self._began = boot_clock.now()
-        self._end = None if timeout is None else self._began + max(to_seconds(timeout), TIMEOUT_S_MIN)
+        self._started_at = boot_clock.now()
+        self._deadline = None if timeout is None else self._started_at + max(to_seconds(timeout), TIMEOUT_S_MIN)
         self.silence_s = silence_s(target) if timeout is None else None
         self.connect_s = CONNECT_S if patience_s is None else min(CONNECT_S, patience_s)
-        self._turn_end = self._end or self._began + TURN_S
+        self._turn_end = self._deadline or self._started_at + TURN_S
         if patience_s is not None and method == "GET":
             self.silence_s = blocked_s(target) + patience_s
-            self._turn_end = min(self._turn_end, self._began + patience_s)
-        self._waiting_since = self._began
+            self._turn_end = min(self._turn_end, self._started_at + patience_s)
+        self._waiting_since = self._started_at
         """The time from which the `wait` in `target` counts."""
         self._refusals = 0
         self._handshakes_end = 0.0
 
     def left_s(self) -> float | None:
         """Return the remaining time, or None if there is no timeout. Raises TimeoutError if it has expired."""
-        if self._end is None:
+        if self._deadline is None:
             return None
-        if (left_s := self._end - boot_clock.now()) <= 0:
+        if (left_s := self._deadline - boot_clock.now()) <= 0:
             raise TimeoutError
         return max(left_s, TIMEOUT_S_MIN)
 
@@ -101,17 +101,19 @@ class Delivery:
     def poll_if_crowded(self) -> float:
         """Turn a blocking query into a poll if the watch limit is reached. Returns how long to pause before sending."""
         lanes = self._lanes
-        if self.lane is not lanes.watches or len(self.lane.turns) < (most := lanes.watches_max(self._began)):
+        if self.lane is not lanes.watches or len(self.lane.turns) < (most := lanes.watches_max(self._started_at)):
             return 0
-        if lanes.warned_at is None or self._began >= lanes.warned_at + WARNING_S:
-            lanes.warned_at = self._began
+        if lanes.warned_at is None or self._started_at >= lanes.warned_at + WARNING_S:
+            lanes.warned_at = self._started_at
             _warn(
                 "more than %d watches and locks are waiting at %s: the others poll every second; "
                 "see Limits(watches=...)",
                 most,
                 self._url,
             )
-        pause_s = min(POLL_S, wait_s(self.target), POLL_S if self._end is None else (self._end - self._began) / 2)
+        pause_s = min(
+            POLL_S, wait_s(self.target), POLL_S if self._deadline is None else (self._deadline - self._started_at) / 2
+        )
         self.target, self.lane = with_wait(self.target, 0), lanes.calls
         return pause_s
 
@@ -122,9 +124,9 @@ class Delivery:
             return self._retry_after(0)
         if not _is_limited(reply):
             return None
-        if _reports(reply, ErrorCode.TOO_MANY_CONNECTIONS):
-            self._make_room()
-        return self._pause((self._end or self._began + LIMITED_S) - boot_clock.now())
+        if _has_error_code(reply, ErrorCode.TOO_MANY_CONNECTIONS):
+            self._lower_watch_limit()
+        return self._pause((self._deadline or self._started_at + LIMITED_S) - boot_clock.now())
 
     def pause_after_failure(self, cause: Exception) -> float:
         """Return how long to wait before the next attempt. Raises NoAnswer if the request should not be retried.
@@ -133,14 +135,14 @@ class Delivery:
         handshake.
         """
         if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_ENDED):
-            self._make_room()
+            self._lower_watch_limit()
             now = boot_clock.now()
-            self._handshakes_end = self._handshakes_end or min(now + self.connect_s, self._end or math.inf)
+            self._handshakes_end = self._handshakes_end or min(now + self.connect_s, self._deadline or math.inf)
             if (pause_s := self._pause(self._handshakes_end - now)) is not None:
                 return pause_s
         raise no_response_error(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
 
-    def _make_room(self) -> None:
+    def _lower_watch_limit(self) -> None:
         """Lower the watch limit. Long-lived watches from several processes can use up all of an agent's connections."""
         if self._lanes.halve_watches(now := boot_clock.now()):
             _warn(
@@ -171,14 +173,14 @@ def _warn(text: str, *values: object) -> None:
     LOG.warning(text, *values)
 
 
-def _reports(reply: Reply, code: ErrorCode) -> bool:
+def _has_error_code(reply: Reply, code: ErrorCode) -> bool:
     return find_code(reply.body.decode(errors="replace"), code) is not None
 
 
 def _is_denied(reply: Reply) -> bool:
     """Return whether the token was rejected, in which case the request had no effect."""
     if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-        return _reports(reply, ErrorCode.UNKNOWN_TOKEN)
+        return _has_error_code(reply, ErrorCode.UNKNOWN_TOKEN)
     return reply.status == HTTPStatus.FORBIDDEN
 
 
@@ -187,5 +189,5 @@ def _is_limited(reply: Reply) -> bool:
     return (
         reply.status == HTTPStatus.TOO_MANY_REQUESTS
         and not reply.body.lstrip().startswith((b"{", b"["))
-        and _reports(reply, ErrorCode.RATE_LIMITED)
+        and _has_error_code(reply, ErrorCode.RATE_LIMITED)
     )

@@ -90,7 +90,7 @@ def test_a_term_between_a_candidates_read_and_its_write_is_noticed(consul):
     run_blocking(quick.acquire())
     consul.client.sessions.destroy(quick.session)
     time.sleep(2 * NO_LOCK_DELAY_S)  # until then, the server refuses the lock even without the index check
-    run_blocking(slow._try([]))
+    run_blocking(slow._try_acquire([]))
     assert not consul.kv.entry(KEY).session
 
 
@@ -198,7 +198,7 @@ def test_a_leader_stops_leading_before_its_session_can_end(consul):
     hold = ElectionHold(caller, KEY, b"", LockSettings("old"))
     run_blocking(hold.acquire())
     caller.time = 13.9
-    run_blocking(hold._look(caller, 0, PATIENCE_S))
+    run_blocking(hold._read_keys(caller, 0, PATIENCE_S))
     assert not hold.lost
     caller.time = 14
     assert "renewed" in hold.lost

@@ -140,7 +140,7 @@ consul = sync.Consul(sys.argv[1])
 left = []
 
 def lose(lock):
-    lock._hold._renewed -= 1000
+    lock._hold._renewed_at -= 1000
     return time.monotonic() + 0.6
 
 def for_loop(lock):

@@ -47,7 +47,7 @@ def looks(monkeypatch):
 def lose(*held):
     """As if the host had been suspended. No request is made, which an interrupt could meet."""
     for lock in held:
-        lock._hold._renewed -= 1000
+        lock._hold._renewed_at -= 1000
 
 
 def work():
