@@ -88,4 +88,4 @@ def bucket_settings(options: Options) -> dict[str, object]:
     """Return the settings for `S3Bucket`."""
     s3 = options.backup.s3
     prefix = s3.prefix.strip("/")
-    return {each.name: getattr(s3, each.name) for each in fields(S3Options)} | {"prefix": prefix and f"{prefix}/"}
+    return {field.name: getattr(s3, field.name) for field in fields(S3Options)} | {"prefix": prefix and f"{prefix}/"}

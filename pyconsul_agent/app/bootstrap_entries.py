@@ -24,23 +24,25 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     from pyconsul_agent.server.leader.entries import prepare_entry
 
     entries = []
-    for place, row in enumerate(rows):
+    for position, row in enumerate(rows):
         try:
-            entries.append(prepare_entry(decode_entry(_single(row))))
+            entries.append(prepare_entry(decode_entry(_unwrap_block(row))))
         except (ValueError, RPCError) as error:
-            raise ConfigError(f"{KEY}[{place}]: {error}") from None
+            raise ConfigError(f"{KEY}[{position}]: {error}") from None
     return tuple(entries)
 
 
-def _single(value: Any) -> Any:
+def _unwrap_block(value: Any) -> Any:
     """Unwrap the one-element lists that HCL produces for blocks. Other lists remain lists.
 
     A real list of one block is unwrapped too, but the decoder turns it back into a list.
     """
     if isinstance(value, Mapping):
-        return {key: _single(inner) for key, inner in value.items()}
+        return {key: _unwrap_block(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return (
-            _single(value[0]) if len(value) == 1 and isinstance(value[0], Mapping) else [_single(one) for one in value]
+            _unwrap_block(value[0])
+            if len(value) == 1 and isinstance(value[0], Mapping)
+            else [_unwrap_block(item) for item in value]
         )
     return value

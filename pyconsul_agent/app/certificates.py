@@ -32,26 +32,26 @@ class CertificateInspector:
         self._tls = tls
         self._wall_ns = wall_ns
         self._server_name = server_name
-        self._read: dict[bytes, Certificate] = {}
-        self._judged: tuple[Contexts, list[Lifetime], list[str]] | None = None
+        self._parsed: dict[bytes, Certificate] = {}
+        self._evaluation: tuple[Contexts, list[Lifetime], list[str]] | None = None
 
     def _certificates(self) -> Iterator[Certificate]:
         used = self._tls.now.certificates
-        self._read = {der: self._read.get(der) or read_certificate(der) for der in used}
-        return iter(self._read.values())
+        self._parsed = {der: self._parsed.get(der) or read_certificate(der) for der in used}
+        return iter(self._parsed.values())
 
     def _left_s(self, certificate: Certificate) -> float:
         return certificate.ends - self._wall_ns() / 1e9
 
-    def _warned_s(self, certificate: Certificate) -> float:
-        if certificate is self._read.get(self._tls.now.issued_certificate):
+    def _warning_period_s(self, certificate: Certificate) -> float:
+        if certificate is self._parsed.get(self._tls.now.issued_certificate):
             return OVERDUE_SHARE * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
         return WARNED_DAYS * DAY_S
 
     def issued_expires_at(self) -> int:
         """Return when the cluster-issued certificate expires, in Unix seconds, or 0 if there is none."""
         pairs = zip(self._certificates(), self._tls.now.certificates, strict=True)
-        return next((int(each.ends) for each, der in pairs if der == self._tls.now.issued_certificate), 0)
+        return next((int(certificate.ends) for certificate, der in pairs if der == self._tls.now.issued_certificate), 0)
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield a gauge with the seconds until the first certificate expires."""
@@ -61,7 +61,9 @@ class CertificateInspector:
     def findings(self) -> Iterator[Finding]:
         """Yield the certificates' current and imminent problems."""
         now = self._tls.now
-        materials = {each.chain[0]: each for each in (now.https_material, now.rpc_material) if each.chain}
+        materials = {
+            material.chain[0]: material for material in (now.https_material, now.rpc_material) if material.chain
+        }
         for certificate, der in zip(self._certificates(), now.certificates, strict=True):
             left_s, material = self._left_s(certificate), materials.get(der)
             pairs: dict[str, object] = {"certificate": certificate.subject}
@@ -71,47 +73,57 @@ class CertificateInspector:
                 yield True, "this agent's certificate has expired", pairs
             elif certificate.begins > self._wall_ns() / 1e9:
                 yield True, "this agent's certificate is not valid yet: check the clock", pairs
-            elif left_s < self._warned_s(certificate):
+            elif left_s < self._warning_period_s(certificate):
                 yield False, "this agent's certificate expires soon", {"days": int(left_s / DAY_S), **pairs}
             if material and (names := _forbidden(material)):
                 message = "the CA's name constraints forbid names in this agent's certificate"
                 yield True, message, {"names": ", ".join(names), **pairs}
         if self._server_name and now.rpc_certificate:
-            yield from self._as_server(self._read[now.rpc_certificate])
+            yield from self._check_server_usage(self._parsed[now.rpc_certificate])
 
     def lifetimes(self) -> list[Lifetime]:
         """Return the validity periods of the certificates and of the CAs that they depend on."""
-        return self._of_contexts()[0]
+        return self._evaluate_contexts()[0]
 
     def usage_problems(self) -> list[str]:
         """Return the reasons, other than its validity period, why peers would refuse a certificate."""
-        return self._of_contexts()[1]
+        return self._evaluate_contexts()[1]
 
-    def _of_contexts(self) -> tuple[list[Lifetime], list[str]]:
+    def _evaluate_contexts(self) -> tuple[list[Lifetime], list[str]]:
         """Return the lifetimes and the problems, computing them once per reload."""
         now = self._tls.now
-        if self._judged is None or self._judged[0] is not now:
-            self._judged = now, list(dict.fromkeys(self._lifetimes(now))), list(self._unfit(now))
-        return self._judged[1:]
+        if self._evaluation is None or self._evaluation[0] is not now:
+            self._evaluation = now, list(dict.fromkeys(self._lifetimes(now))), list(self._find_problems(now))
+        return self._evaluation[1:]
 
     def _lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
-        materials = {each.chain[0]: each for each in (now.https_material, now.rpc_material) if each.chain}
+        materials = {
+            material.chain[0]: material for material in (now.https_material, now.rpc_material) if material.chain
+        }
         for own, der in zip(self._certificates(), now.certificates, strict=True):
             issuer = "from enrollment" if now.issued_lifetime_s else "from auto_encrypt"
             name = issuer if der == now.issued_certificate else materials[der].settings.cert_file
-            yield Lifetime("certificate", f"The agent's certificate {name}", own.begins, own.ends, self._warned_s(own))
+            yield Lifetime(
+                "certificate", f"The agent's certificate {name}", own.begins, own.ends, self._warning_period_s(own)
+            )
         for material in (now.rpc_material, now.https_material):
-            for each in _signers(material):
-                yield Lifetime("ca", f'The agent\'s CA "{each.subject}"', each.begins, each.ends, WARNED_DAYS * DAY_S)
+            for certificate in _signers(material):
+                yield Lifetime(
+                    "ca",
+                    f'The agent\'s CA "{certificate.subject}"',
+                    certificate.begins,
+                    certificate.ends,
+                    WARNED_DAYS * DAY_S,
+                )
 
-    def _unfit(self, now: Contexts) -> Iterator[str]:
+    def _find_problems(self, now: Contexts) -> Iterator[str]:
         if now.rpc_material.chain and (names := _forbidden(now.rpc_material)):
             yield f"the name constraints of its CA forbid names in its certificate: {', '.join(names)}"
         if self._server_name and now.rpc_certificate and now.rpc_settings.verify_server_hostname:
-            for _, message, pairs in self._as_server(read_certificate(now.rpc_certificate)):
+            for _, message, pairs in self._check_server_usage(read_certificate(now.rpc_certificate)):
                 yield f"{message} ({pairs['expected']})" if pairs else message
 
-    def _as_server(self, certificate: Certificate) -> Iterator[Finding]:
+    def _check_server_usage(self, certificate: Certificate) -> Iterator[Finding]:
         if not any(dns_name_matches(name, self._server_name) for name in certificate.names):
             message = "this server's certificate lacks the name that other agents expect with verify_server_hostname"
             yield False, message, {"expected": self._server_name, "names": ", ".join(certificate.names) or "none"}

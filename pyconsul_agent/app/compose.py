@@ -87,7 +87,7 @@ class Agent:
         self.options = self._started_with = options
         self._env = env
         self._issued: IssuedCertificate | None = None
-        self._tls = AgentTLS(self._contexts(options), domain=options.domain)
+        self._tls = AgentTLS(self._load_tls_contexts(options), domain=options.domain)
         self.finished = asyncio.Event()
         self.exit_code = 0
         self.failure = ""
@@ -105,12 +105,14 @@ class Agent:
         if options.enrolled is not None:
             from pyconsul_agent.app.enrollment import Enrollment
 
-            self._enrollment = Enrollment(options, env, self._log, self._own_tokens, self._tls, self._take_certificate)
+            self._enrollment = Enrollment(
+                options, env, self._log, self._own_tokens, self._tls, self._install_certificate
+            )
         self._metrics = Metrics(
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
         logs.on_event = self._metrics.count_event
-        listeners = Listeners(self._user_event, self._server_appeared, self._wan_server_appeared)
+        listeners = Listeners(self._user_event, self._on_server_appeared, self._wan_server_appeared)
         self.delegate = factories.make_node(
             options,
             env,
@@ -132,7 +134,7 @@ class Agent:
         )
         self._joins = Joins(options, env, self.delegate, self._log)
         self._make_agent_side()
-        self._config_check = ConfigCheck(options, env, reread, self._contexts) if reread else None
+        self._config_check = ConfigCheck(options, env, reread, self._load_tls_contexts) if reread else None
         self._proxies = xds.Proxies()
         sources = FindingSources(
             certificates=self._certificates,
@@ -156,7 +158,7 @@ class Agent:
         poster = HTTPPoster(self._handler_client)
         self._watches = Watches(local_api_fetcher(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(
-            reread, env.blocking, self._registry, self._log, self._take_over, SystemdNotifier(env.environ)
+            reread, env.blocking, self._registry, self._log, self._apply_reloaded_options, SystemdNotifier(env.environ)
         )
 
     def _make_agent_side(self) -> None:
@@ -175,8 +177,10 @@ class Agent:
         self._containers = factories.make_containers(options, env, self._registry, tokens, node.tokens, log)
         self._external = factories.make_external_checks(options, env, node, self._client, self._tls, tokens, log)
         self._cache = factories.make_cache(options, env, node, log)
-        self._orders = NodeOperationWorker(self._registry, node, lambda: tokens.agent, self._sync.on_server_joined, log)
-        node.reports.on_orders = self._orders.announce
+        self._operation_worker = NodeOperationWorker(
+            self._registry, node, lambda: tokens.agent, self._sync.on_server_joined, log
+        )
+        node.reports.on_orders = self._operation_worker.announce
 
     def _make_interfaces(self) -> None:
         """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""
@@ -219,7 +223,7 @@ class Agent:
         self._ipc = None
         if options.ports.rpc > 0:
             self._ipc = factories.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
-        tokens.watch(self._tokens_changed)
+        tokens.watch(self._on_tokens_changed)
 
     def _ipc_actions(self) -> IPCActions:
         from pyconsul_agent.interfaces.ipc.handlers import IPCActions
@@ -251,7 +255,7 @@ class Agent:
         self._tasks.start(self._registry.kept.run(), "statuses of checks")
         await self._recover()
         if options.auto_encrypt.tls:
-            await self._encrypt()
+            await self._run_auto_encrypt()
         self._notify()
         try:
             await self.delegate.start()
@@ -274,7 +278,7 @@ class Agent:
 
     def _start_background_tasks(self, options: Options) -> None:
         self._tasks.start(self._registry.run(), "check reaper")
-        self._tasks.start(self._orders.run(), "orders")
+        self._tasks.start(self._operation_worker.run(), "orders")
         if self._registry.central is not None:
             self._tasks.start(self._registry.central.run(), "central config")
         if self._containers is not None:
@@ -322,7 +326,7 @@ class Agent:
             self.options = await xds.open_ports(self._grpc, options, self._tls, self._log)
             self._self_endpoints.set_identity(factories.make_identity(self.options, self.node_id, self.state))
 
-    def _contexts(self, options: Options) -> Contexts:
+    def _load_tls_contexts(self, options: Options) -> Contexts:
         """Load the TLS contexts from the current files. Raises ConfigError."""
         is_issued = options.auto_encrypt.tls or options.enrolled is not None
         return load_contexts(
@@ -333,7 +337,7 @@ class Agent:
             grpc=grpc_tls_settings(options),
         )
 
-    async def _encrypt(self) -> None:
+    async def _run_auto_encrypt(self) -> None:
         """Obtain a certificate from the servers, however long that takes, and keep it renewed. Must run first."""
         if problem := missing_servers(self.options):
             raise ConfigError(self.options.origins.add_locations(problem))
@@ -341,7 +345,7 @@ class Agent:
             self.options,
             self._env,
             self._tls,
-            self._take_certificate,
+            self._install_certificate,
             self._own_tokens,
             self.delegate,
             self._log,
@@ -352,9 +356,9 @@ class Agent:
         self._tasks.start(source.run(), "auto encrypt")
         self._tasks.start(source.follow(lambda asked: self.delegate.call(CONNECT_CA_ROOTS, asked)), "CA roots")
 
-    def _take_certificate(self, issued: IssuedCertificate) -> None:
+    def _install_certificate(self, issued: IssuedCertificate) -> None:
         self._issued = issued
-        self._tls.now = self._contexts(self.options)
+        self._tls.now = self._load_tls_contexts(self.options)
 
     def _gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         yield from self.delegate.read_gauges()
@@ -452,13 +456,13 @@ class Agent:
         """Schedule a reload, for SIGHUP and the legacy RPC. Errors are logged."""
         self._reloader.request()
 
-    def _take_over(self, fresh: Options) -> None:
+    def _apply_reloaded_options(self, fresh: Options) -> None:
         """Apply the reloadable options other than services and checks. On ConfigError, nothing is changed."""
         options = merge_reloadable(self.options, fresh)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
         try:
-            contexts = self._contexts(options)
+            contexts = self._load_tls_contexts(options)
         except ConfigError as error:
             raise ConfigError(f"Failed reloading tls configuration: {error}") from None
         level = parse_level(fresh.log_level)
@@ -520,7 +524,7 @@ class Agent:
 
     # --- callbacks --------------------------------------------------------------------------------------------
 
-    def _tokens_changed(self) -> None:
+    def _on_tokens_changed(self) -> None:
         """Refresh everything that depends on the agent's tokens, since a new token may have different permissions."""
         self._pipeline.invalidate_responses()
         self._dns.reload(dns_config(self.options, self._own_tokens))
@@ -532,7 +536,7 @@ class Agent:
     def _start_remote_exec(self, event: Event) -> None:
         self._tasks.start(self._remote_exec().run(event), "remote exec")
 
-    def _server_appeared(self) -> None:
+    def _on_server_appeared(self) -> None:
         """On a client, resync and refresh the cache when a server appears. A server already has the state."""
         if not self.options.server:
             self._sync.on_server_joined()

@@ -57,18 +57,18 @@ JWT_CONFIG = {
 def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
     """Return the effective configuration under Consul's names, without secrets."""
     shown = {
-        **dict(_declared(options)),
-        **_identity(options, node_id),
-        **_network(options),
-        **_joining(options),
-        **_security(options),
-        **_gossip("LAN", options.gossip_lan),
-        **_gossip("WAN", options.gossip_wan),
-        **_raft(options),
-        **_dns(options),
-        **_http(options),
-        **_checks(options),
-        **_elsewhere(options),
+        **dict(_declared_fields(options)),
+        **_identity_fields(options, node_id),
+        **_network_fields(options),
+        **_join_fields(options),
+        **_security_fields(options),
+        **_gossip_fields("LAN", options.gossip_lan),
+        **_gossip_fields("WAN", options.gossip_wan),
+        **_raft_fields(options),
+        **_dns_fields(options),
+        **_http_fields(options),
+        **_check_fields(options),
+        **_other_fields(options),
     }
     if options.presented.extended_debug_config:
         from pyconsul_agent.app.debug_config_layout import to_grouped_layout
@@ -77,13 +77,13 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
     return dict(sorted(shown.items()))
 
 
-def _declared(section: Any) -> Iterator[tuple[str, Any]]:
+def _declared_fields(section: Any) -> Iterator[tuple[str, Any]]:
     """Yield the options that declare their own debug key. The functions below add computed and constant values."""
     forms: dict[str, Any] = {"duration": _time, "texts": list, "text_map": dict}
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         if kind == "section":
-            yield from _declared(value)
+            yield from _declared_fields(value)
         elif name := option.metadata.get("debug"):
             yield name, forms[kind](value) if kind in forms else value
 
@@ -97,7 +97,7 @@ def _tcp(hosts: Sequence[str], port: int, scheme: str = "tcp") -> list[str]:
     return urls if port > 0 else []
 
 
-def _identity(options: Options, node_id: str) -> dict[str, Any]:
+def _identity_fields(options: Options, node_id: str) -> dict[str, Any]:
     return {
         "DevMode": options.dev_mode,
         "NodeID": node_id,
@@ -127,7 +127,7 @@ def _grpc_port(options: Options) -> int:
     )
 
 
-def _network(options: Options) -> dict[str, Any]:
+def _network_fields(options: Options) -> dict[str, Any]:
     at, ports = options.resolved, options.ports
     lan, wan = at.advertise, at.advertise_wan or at.advertise
     lan_family, wan_family = (6 if ":" in text else 4 for text in (lan, wan))
@@ -155,7 +155,7 @@ def _network(options: Options) -> dict[str, Any]:
     }
 
 
-def _joining(options: Options) -> dict[str, Any]:
+def _join_fields(options: Options) -> dict[str, Any]:
     return {
         "LeaveOnTerm": bool(options.leave_on_terminate),
         "RetryJoinLAN": list(map(without_secrets, options.retry_join)),
@@ -164,7 +164,7 @@ def _joining(options: Options) -> dict[str, Any]:
     }
 
 
-def _security(options: Options) -> dict[str, Any]:
+def _security_fields(options: Options) -> dict[str, Any]:
     acl, tls, https = options.acl, options.tls.internal_rpc, options.tls.https
     incoming = bool(options.tls.defaults.verify_incoming)
     return {
@@ -221,7 +221,7 @@ def _auto_config() -> dict[str, Any]:
     }
 
 
-def _gossip(pool: str, gossip: Gossip) -> dict[str, Any]:
+def _gossip_fields(pool: str, gossip: Gossip) -> dict[str, Any]:
     return {
         f"Gossip{pool}GossipInterval": _time(gossip.gossip_interval),
         f"Gossip{pool}GossipNodes": gossip.gossip_nodes,
@@ -232,7 +232,7 @@ def _gossip(pool: str, gossip: Gossip) -> dict[str, Any]:
     }
 
 
-def _raft(options: Options) -> dict[str, Any]:
+def _raft_fields(options: Options) -> dict[str, Any]:
     performance = options.performance
     return {
         "AutopilotDisableUpgradeMigration": False,
@@ -247,7 +247,7 @@ def _raft(options: Options) -> dict[str, Any]:
     }
 
 
-def _dns(options: Options) -> dict[str, Any]:
+def _dns_fields(options: Options) -> dict[str, Any]:
     dns, hosts, port = options.dns_config, options.resolved.dns, options.ports.dns
     return {
         "DNSAddrs": _tcp(hosts, port) + _tcp(hosts, port, "udp"),
@@ -261,7 +261,7 @@ def _dns(options: Options) -> dict[str, Any]:
     }
 
 
-def _http(options: Options) -> dict[str, Any]:
+def _http_fields(options: Options) -> dict[str, Any]:
     ports, at, ui = options.ports, options.resolved, options.ui_config
     return {
         "HTTPAddrs": _tcp(at.http, ports.http),
@@ -279,7 +279,7 @@ def _http(options: Options) -> dict[str, Any]:
     }
 
 
-def _checks(options: Options) -> dict[str, Any]:
+def _check_fields(options: Options) -> dict[str, Any]:
     return {
         "CheckDeregisterIntervalMin": "1m0s",
         "CheckReapInterval": "30s",
@@ -304,7 +304,7 @@ def _without_secrets(value: Any, key: str = "") -> Any:
     return value
 
 
-def _elsewhere(options: Options) -> dict[str, Any]:
+def _other_fields(options: Options) -> dict[str, Any]:
     return {
         "AEInterval": "1m0s",
         "Cache": {"EntryFetchMaxBurst": 2, "EntryFetchRate": sys.float_info.max, "Logger": None},
@@ -329,11 +329,11 @@ def _elsewhere(options: Options) -> dict[str, Any]:
         },
         "SyncCoordinateIntervalMin": "15s",
         "SyncCoordinateRateTarget": 64,
-        "Telemetry": _telemetry(options),
+        "Telemetry": _telemetry_fields(options),
     }
 
 
-def _telemetry(options: Options) -> dict[str, Any]:
+def _telemetry_fields(options: Options) -> dict[str, Any]:
     telemetry = options.telemetry
     rules = telemetry.prefix_filter
     return {

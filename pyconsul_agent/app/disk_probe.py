@@ -51,7 +51,7 @@ class DiskProbe:
         self._write_due = -math.inf
         self._write_error = ""
         self._inspect_error = "timed out waiting for the disk"
-        self._found = Inspection()
+        self._inspection = Inspection()
 
     async def observe(self, seen: Observations) -> Observations:
         """Return the observations in `seen` with the disk's state added. Waits at most `WAIT_TIMEOUT_S`."""
@@ -64,14 +64,14 @@ class DiskProbe:
         unseen = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
         return replace(
             seen,
-            disk=self._found.space,
+            disk=self._inspection.space,
             disk_stalled_s=max(self._inspecting.stalled_s(now), self._writing.stalled_s(now)),
             disk_slow_s=max(self._inspecting.slow_s(now), self._writing.slow_s(now)),
             disk_error=self._write_error,
-            unused_raft=self._found.unused_raft,
-            set_aside=self._found.set_aside,
-            damaged_logs=self._found.damaged_logs,
-            diverged_logs=self._found.diverged_logs,
+            unused_raft=self._inspection.unused_raft,
+            set_aside=self._inspection.set_aside,
+            damaged_logs=self._inspection.damaged_logs,
+            diverged_logs=self._inspection.diverged_logs,
             unseen=seen.unseen + unseen,
         )
 
@@ -82,9 +82,9 @@ class DiskProbe:
     async def _inspect(self) -> None:
         self._inspecting.start(self._now())
         try:
-            self._found = await self._worker(self._read_directory)
+            self._inspection = await self._worker(self._read_directory)
         except OSError as error:
-            self._found = replace(self._found, space=None)
+            self._inspection = replace(self._inspection, space=None)
             self._inspect_error = error.strerror or str(error)
         else:
             self._inspect_error = ""

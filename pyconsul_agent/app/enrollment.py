@@ -81,18 +81,18 @@ class Enrollment:
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
         self._backups: Backups | None = None
-        self._reunion: RestoreRejoin | None = None
+        self._restore_rejoin: RestoreRejoin | None = None
         self._recovery: RecoveryService | None = None
         self._fatal: Callable[[BaseException], None] | None = None
         self._renewal: Renewal | None = None
         self._survivor: SurvivingNode | None = None
         key, path = own_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
-        self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._use)
+        self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._apply_grant)
         self.is_founding = identity.founding
         if options.server:
             self._identity_store.sign_own(trust, self._lifetime_s, options.enrollment.https_names)
         else:
-            self._use(identity.grant)
+            self._apply_grant(identity.grant)
 
     @property
     def keyring(self) -> Keyring:
@@ -108,7 +108,7 @@ class Enrollment:
             is_ready,
             self._identity_store,
             self._lifetime_s,
-            self._earlier,
+            self._require_restore_rejoin,
             self._backups,
             https_names=self._options.enrollment.https_names,
             keys_changed=self._peers.close_rejected,
@@ -128,8 +128,8 @@ class Enrollment:
     def takeover_status(self) -> TakeoverStatus:
         """Return the status of an incomplete takeover, for reporting as findings."""
         status = TakeoverStatus()
-        if self._reunion is not None and self._service is not None:
-            status = self._reunion.status(self._service.is_client_name)
+        if self._restore_rejoin is not None and self._service is not None:
+            status = self._restore_rejoin.status(self._service.is_client_name)
             status = replace(status, machines_ahead=self._service.confirmation.machines_ahead())
         return replace(status, waits_for=self._survivor.waits_for if self._survivor else "")
 
@@ -163,12 +163,12 @@ class Enrollment:
             tasks.start(renewal.follow(), "enrollment")
             tasks.start(self._complete_promotion(fatal), "interrupted promotion")
         else:
-            self._reunion = RestoreRejoin(options, env, log, identity_store, census, lan, record, fatal=fatal)
+            self._restore_rejoin = RestoreRejoin(options, env, log, identity_store, census, lan, record, fatal=fatal)
             tasks.start(self._service.follow(), "enrollment")
             tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
             tasks.start(yield_to_older_cluster(identity_store, census, fatal), "search for an earlier cluster")
-            tasks.start(self._reunion.call(self._service.hosts), "call after a restore")
-            tasks.start(self._reunion.watch_for_rivals(), "search for earlier servers")
+            tasks.start(self._restore_rejoin.call(self._service.hosts), "call after a restore")
+            tasks.start(self._restore_rejoin.watch_for_rivals(), "search for earlier servers")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
 
@@ -206,15 +206,15 @@ class Enrollment:
         return self._service is not None and self._service.lacks_log
 
     def _awaited_names(self) -> tuple[str, ...]:
-        return () if self._reunion is None else self._reunion.awaited_names()
+        return () if self._restore_rejoin is None else self._restore_rejoin.awaited_names()
 
-    def _earlier(self) -> RestoreRejoin:
-        if self._reunion is None:
+    def _require_restore_rejoin(self) -> RestoreRejoin:
+        if self._restore_rejoin is None:
             raise RPCError("this server is starting")
-        return self._reunion
+        return self._restore_rejoin
 
-    def _use(self, grant: Grant) -> None:
-        authorities = certificates("".join(each.certificate for each in grant.trust.authorities))
+    def _apply_grant(self, grant: Grant) -> None:
+        authorities = certificates("".join(authority.certificate for authority in grant.trust.authorities))
         key = issuing.key_pem(self._identity_store.key)
         self._show(
             IssuedCertificate(certificates(grant.certificate), key, authorities, False, lifetime_s=grant.lifetime_s)
@@ -238,7 +238,7 @@ async def keep_ca_copy(path: str, identity_store: IdentityStore, env: Env, log: 
     while True:
         # Take the version before reading the CAs, so that a rotation during the write causes another write.
         seen = identity_store.changed.version
-        wanted = "".join(each.certificate for each in identity_store.trust.authorities).encode()
+        wanted = "".join(authority.certificate for authority in identity_store.trust.authorities).encode()
         try:
             if wanted != written:
                 await env.blocking(partial(env.files.write_atomic, path, wanted, mode=0o644))

@@ -32,7 +32,7 @@ def log_sinks(options: Options, logs: LogStream, wall_ns: Callable[[], int]) -> 
                     files_max=options.log_rotate_max_files,
                 )
             except OSError as error:
-                raise ConfigError(f"Failed to setup logging: {_text('open', error, options.log_file)}") from error
+                raise ConfigError(f"Failed to setup logging: {_error_text('open', error, options.log_file)}") from error
             opened.callback(file.close)
             logs.add_sink(file)
         if options.enable_syslog:
@@ -58,14 +58,16 @@ def pid_file(path: str, log: Log) -> Iterator[None]:
         with open(path, "w", encoding="ascii") as file:
             file.write(str(os.getpid()))
     except OSError as error:
-        raise ConfigError(f"Could not open pid file: {_text('open', error, path)}") from error
+        raise ConfigError(f"Could not open pid file: {_error_text('open', error, path)}") from error
     try:
         yield
     finally:
         try:
             os.remove(path)
         except OSError as error:
-            log.error("could not delete pid file", error=f"Could not remove pid file: {_text('remove', error, path)}")
+            log.error(
+                "could not delete pid file", error=f"Could not remove pid file: {_error_text('remove', error, path)}"
+            )
 
 
 def http_url(options: Options) -> str:
@@ -86,7 +88,7 @@ def write_address_file(options: Options, environ: Mapping[str, str]) -> None:
     try:
         address_file.write(environ, http_url(options))
     except OSError as error:
-        raise ConfigError(f"{address_file.ENV_VAR}: {_text('open', error, error.filename or '')}") from error
+        raise ConfigError(f"{address_file.ENV_VAR}: {_error_text('open', error, error.filename or '')}") from error
 
 
 def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
@@ -103,10 +105,10 @@ def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
         raise ConfigError(f"unix_sockets.mode: invalid mode specified: {given.mode}") from None
     if given.group and not given.group.isdecimal():
         raise ConfigError(f"unix_sockets.group: invalid group specified: {given.group}")
-    return mode, (_user(given.user), int(given.group) if given.group else -1)
+    return mode, (_user_id(given.user), int(given.group) if given.group else -1)
 
 
-def _user(text: str) -> int:
+def _user_id(text: str) -> int:
     """Return the user ID for a number or a name, or -1 for an empty string."""
     if not text:
         return -1
@@ -118,5 +120,5 @@ def _user(text: str) -> int:
         raise ConfigError(f"unix_sockets.user: invalid user specified: {text}") from None
 
 
-def _text(operation: str, error: OSError, path: str) -> str:
+def _error_text(operation: str, error: OSError, path: str) -> str:
     return f"{operation} {path}: {(error.strerror or str(error)).lower()}"

@@ -123,8 +123,8 @@ class Findings:
         self._sync = sources.sync
         self._backups = sources.enrollment.backup_status if sources.enrollment else BackupStatus
         self._disk = DiskProbe(options, env, log) if options.data_dir else None
-        self._ledger = FindingTracker()
-        self._turn = asyncio.Lock()
+        self._tracker = FindingTracker()
+        self._poll_lock = asyncio.Lock()
         self._scale = 1
         self._reused_until = self._wide_until = self._retry_due = self._requested_at = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
@@ -136,9 +136,9 @@ class Findings:
         """Run the checks until cancelled."""
         try:
             while True:
-                async with self._turn:
-                    await self._look()
-                await sleep((QUICK_INTERVAL_S if self._ledger.is_settling else INTERVAL_S) * self._scale)
+                async with self._poll_lock:
+                    await self._poll()
+                await sleep((QUICK_INTERVAL_S if self._tracker.is_settling else INTERVAL_S) * self._scale)
         finally:
             disk, self._disk = self._disk, None  # a request during the shutdown must not start another job
             if disk is not None:
@@ -150,22 +150,22 @@ class Findings:
         if clock() >= self._retry_due and self._sync.refusals():  # the operator may have just fixed the problem
             self._retry_due = clock() + RECHECK_S
             self._sync.tokens_changed()
-        async with self._turn:
+        async with self._poll_lock:
             self._wide_until = clock() + WIDE_S
             if clock() >= self._reused_until:
-                await self._look(is_requested=True)
+                await self._poll(is_requested=True)
                 self._reused_until = clock() + REUSED_S * self._scale
-        return self._ledger.visible(may_read)
+        return self._tracker.visible(may_read)
 
     def latest(self) -> tuple[Finding, ...]:
         """Return the findings of the last check, unfiltered."""
-        return self._ledger.findings
+        return self._tracker.findings
 
     def note_node_write(self, secret: str, is_allowed: bool) -> None:
         """Record whether the servers accepted or denied a write of this node with `secret`."""
         self._denied_secret = None if is_allowed else secret
 
-    async def _look(self, *, is_requested: bool = False) -> None:
+    async def _poll(self, *, is_requested: bool = False) -> None:
         options, node, clock = self._options, self._node, self._env.clock
         others = [member for member in node.lan_members() if member.name != options.node_name]
         self._scale = 1 + len(others) // MEMBERS_PER_INTERVAL
@@ -174,10 +174,14 @@ class Findings:
             others = [member for member in others if _is_server(member)]
         asked_at = clock.monotonic()
         await node.reports.ask(
-            [each for each in others if each.status is MemberStatus.ALIVE and supports(each, Capability.REPORTS)]
+            [
+                member
+                for member in others
+                if member.status is MemberStatus.ALIVE and supports(member, Capability.REPORTS)
+            ]
         )
         if is_requested:
-            await self._ask_again(others, asked_at)
+            await self._retry_silent_members(others, asked_at)
         seen = Observations(node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None)
         seen = await self._with_tokens(await self._with_leader(seen))
         if self._disk is not None:
@@ -206,20 +210,20 @@ class Findings:
             takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
-        self._ledger.evaluate(seen, clock.monotonic())
+        self._tracker.evaluate(seen, clock.monotonic())
         node.reports.publish(
-            self._ledger.told,
+            self._tracker.told,
             leads=seen.server.leads,
             acls=seen.acls,
             notifications=seen.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
             valid_s=VALID_INTERVALS * INTERVAL_S * self._scale,
         )
-        self._measure()
+        self._update_gauges()
         if seen.backups.age_s is not None:
             self._registry.gauge("backup.age_seconds", seen.backups.age_s)
 
-    async def _ask_again(self, members: Sequence[Member], asked_at: float) -> None:
+    async def _retry_silent_members(self, members: Sequence[Member], asked_at: float) -> None:
         """Repeat the request to members that have just stopped responding, so that one lost packet is no finding."""
         late = [
             member
@@ -257,9 +261,9 @@ class Findings:
             lapses=self._node.reports.lapses(member.name),
         )
 
-    def _measure(self) -> None:
+    def _update_gauges(self) -> None:
         counts = Counter(
-            (each.kind if each.kind in KINDS else "other", each.severity) for each in self._ledger.findings
+            (finding.kind if finding.kind in KINDS else "other", finding.severity) for finding in self._tracker.findings
         )
         self._counted.update(counts)
         for kind, severity in sorted(self._counted):
@@ -275,7 +279,7 @@ class Findings:
         """
         node = self._node
         servers = node.servers_to_call()
-        doubted = self._doubted_servers()
+        doubted = self._unreachable_servers()
         in_use = node.servers_in_use() if isinstance(node, ClientNode) else servers[:1]
         at_once = [server for server in servers if server in in_use or server.name in doubted]
         leaders: dict[str, str] = {}
@@ -284,8 +288,8 @@ class Findings:
         async def call(server: ServerAddress) -> None:
             try:
                 async with timeout(WAIT_TIMEOUT_S):
-                    asked = DCSpecificRequest(datacenter=self._options.datacenter)
-                    leaders[server.name] = await self._node.call_server(server, STATUS_LEADER, asked)
+                    request = DCSpecificRequest(datacenter=self._options.datacenter)
+                    leaders[server.name] = await self._node.call_server(server, STATUS_LEADER, request)
             except (ConsulError, TimeoutError) as error:
                 errors[server.name] = _reason(error)
 
@@ -302,7 +306,7 @@ class Findings:
             seen = replace(seen, broken_client_links=links)
         return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
 
-    def _doubted_servers(self) -> set[str]:
+    def _unreachable_servers(self) -> set[str]:
         """Return the names of the servers that a client or the leader could not reach recently.
 
         Any failed call can make such a server the client's preferred server, so the client checks it before that
@@ -310,18 +314,20 @@ class Findings:
         """
         if not isinstance(self._node, ClientNode):
             return set()
-        reported = {each.node for each in self._ledger.findings if each.kind in ("server-silent", "link-broken")}
+        reported = {
+            finding.node for finding in self._tracker.findings if finding.kind in ("server-silent", "link-broken")
+        }
         return reported | {server.name for server in self._node.unreachable_servers()}
 
     async def _with_tokens(self, seen: Observations) -> Observations:
         if not self._options.acl.enabled or seen.leaderless or seen.call_errors:
             return seen
         used, now = self._used_tokens(), self._env.clock.monotonic()
-        known = self._known_tokens = {key: each for key, each in self._known_tokens.items() if key in used.values()}
+        known = self._known_tokens = {key: known for key, known in self._known_tokens.items() if key in used.values()}
 
         async def check(secret: str) -> None:
             known.pop(secret, None)
-            if (exists := await _exists(self._node.look_up_token(secret))) is not None:
+            if (exists := await _token_exists(self._node.look_up_token(secret))) is not None:
                 known[secret] = exists, now + RECHECK_S * self._scale
 
         due = [secret for secret in dict.fromkeys(used.values()) if secret not in known or known[secret][1] <= now]
@@ -356,7 +362,7 @@ class Findings:
         )
 
 
-async def _exists(look_up: Awaitable[object]) -> bool | None:
+async def _token_exists(look_up: Awaitable[object]) -> bool | None:
     """Return whether the servers know a token, or None if they did not respond."""
     try:
         async with timeout(WAIT_TIMEOUT_S):

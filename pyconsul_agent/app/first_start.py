@@ -45,7 +45,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     if options.enrolled is None:
         return
     if env.files.exists(path):
-        await _later_start(options, env, log, storage)
+        await _start_enrolled(options, env, log, storage)
         return
     token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
     if not NODE_NAME.fullmatch(options.node_name):
@@ -60,7 +60,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         restore.clear_unfinished(env.files, options.data_dir)
         census = _census_of(options, env, log, key)
         if token is not None:
-            identity = await _joined(options, env, log, key, token)
+            identity = await _join_cluster(options, env, log, key, token)
         elif options.enrolled.restore:
             identity = await restore.restore_from_archive(
                 options,
@@ -76,7 +76,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
             identity = await _founded_as_prepared(options, env, log, key, options.enrolled.init_file, census)
         else:
             await check_no_running_servers(census, options.node_name)
-            identity = _founded(options, env, key)
+            identity = _create_cluster(options, env, key)
         try:
             reenrollment.keep_token(env.files, options.data_dir, identity, options.enrolled.join_token)
             write_identity(env.files, path, identity)
@@ -96,7 +96,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         log.info("Enrolled", role=identity.grant.role)
 
 
-async def _later_start(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
+async def _start_enrolled(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
     """Run the steps needed before Raft starts on an already enrolled machine. Raises ConfigError or Removed."""
     refuse_if_stopped(env.files, options.data_dir)
     if not reenrollment.is_due(options, env.files):
@@ -104,7 +104,7 @@ async def _later_start(options: Options, env: Env, log: Log, storage: Callable[[
     if options.enrolled is not None and options.enrolled.is_trial:
         log.warn(TRIAL_NOTICE)
     elif env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
-        _begin_anew(options.data_dir, env, log)
+        _reset_for_restored_cluster(options.data_dir, env, log)
     elif reenrollment.is_due(options, env.files):
         seeds = configured_seeds(options, env, cloud_resolver(options, env, log))
         await reenrollment.reenroll(options, env, log, seeds, partial(create_enrollment_client, options, env))
@@ -153,7 +153,7 @@ def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> Server
     )
 
 
-def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
+def _reset_for_restored_cluster(data_dir: str, env: Env, log: Log) -> None:
     unlock = lock_data_dir(env.files, data_dir)
     try:
         folder = restore.set_aside(env.files, data_dir)
@@ -179,7 +179,7 @@ def configured_seeds(options: Options, env: Env, find: ResolveAddresses) -> Seed
     return Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
 
 
-def _founded(options: Options, env: Env, key: issuing.Key) -> Identity:
+def _create_cluster(options: Options, env: Env, key: issuing.Key) -> Identity:
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
     trust = grants.initial_trust(
         options.datacenter, options.domain.strip("."), certificates.fingerprint(public), now, env.token_bytes
@@ -213,12 +213,12 @@ async def _founded_as_prepared(
         log.warn(
             "Without -retry-join, this server cannot tell whether the cluster described by -init-file already exists"
         )
-    plain = _founded(options, env, key)
+    plain = _create_cluster(options, env, key)
     grant = replace(plain.grant, trust=with_prepared_ca(plain.grant.trust, prepared))
     return replace(plain, grant=grant, join_tokens=token_rows(prepared))
 
 
-async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
+async def _join_cluster(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
     """Enroll with a join token, retrying as `retry_join` does, until a server responds or all prove unusable."""
     seeds, exchange = (
         configured_seeds(options, env, cloud_resolver(options, env, log)),

@@ -46,7 +46,7 @@ async def send_request(
         return _answer(refusal or body_too_large(len(body), limit, setting, pipeline.presented))
     headers = {"x-consul-token": token} if token else {}
     query = target.query if target.query is not None else Query("")
-    stream = _whole(body) if target.route is not None and target.route.body_bytes_max is None else None
+    stream = _single_chunk(body) if target.route is not None and target.route.body_bytes_max is None else None
     request = Request(method, target.path, query, headers, body, REMOTE_ADDRESS, len(body), stream)
     response = await pipeline.answer(target, request)
     if response.stream is not None:
@@ -57,7 +57,7 @@ async def send_request(
     return _answer(response)
 
 
-async def _whole(body: bytes) -> AsyncIterator[bytes]:
+async def _single_chunk(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 

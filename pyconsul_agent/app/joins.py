@@ -42,9 +42,9 @@ class Joins:
         self._random = env.random
         self._log = log
         self.find = cloud_resolver(options, env, log)
-        self.lan = LastJoin(self._finding(node.join_lan))
+        self.lan = LastJoin(self._with_discovery(node.join_lan))
 
-    def _finding(self, join: Join) -> Join:
+    def _with_discovery(self, join: Join) -> Join:
         async def found_and_joined(addresses: Sequence[str]) -> int:
             return await join(await self.find(addresses))
 
@@ -62,7 +62,7 @@ class Joins:
             tasks.start(self._retry_join(self.retry_wan, gave_up), "retry join wan")
         if options.start_join and delegate.is_seeking_servers:
             # This is a restart, so the configured members may have moved. The search for known servers will find them.
-            tasks.start(self._join_again(options.start_join), "join")
+            tasks.start(self._rejoin(options.start_join), "join")
         elif options.start_join:
             await join_with_own_name(
                 self.lan, options.start_join, lambda: delegate.name_taken_by, log, name=options.node_name
@@ -70,7 +70,7 @@ class Joins:
         if options.start_join_wan:
             await join_once(delegate.join_wan, options.start_join_wan, log, pool="wan")
 
-    async def _join_again(self, addresses: tuple[str, ...]) -> None:
+    async def _rejoin(self, addresses: tuple[str, ...]) -> None:
         try:
             await join_once(self._node.join_lan, addresses, self._log, pool="lan")
         except JoinFailed as error:
@@ -101,7 +101,9 @@ class Joins:
         """Join the WAN pool, with retries. Raises JoinFailed."""
         options = self._options
         rules = RetryRules(options.retry_interval_wan, options.retry_max_wan)
-        await join_until_done(self._finding(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan")
+        await join_until_done(
+            self._with_discovery(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan"
+        )
 
     def _is_stranded(self) -> bool:
         """Return whether this server knows no leader, or this client knows no server."""
@@ -124,10 +126,10 @@ def cloud_warnings(options: Options) -> list[str]:
                 f"{key} does not accept provider= or exec=: "
                 f"cloud auto-join works only in {key.replace('start', 'retry')}"
             )
-    return [f"{key}: {doubt}" for key in ("retry_join", "retry_join_wan") for doubt in _doubts(options, key)]
+    return [f"{key}: {doubt}" for key in ("retry_join", "retry_join_wan") for doubt in _join_warnings(options, key)]
 
 
-def _doubts(options: Options, key: str) -> Iterator[str]:
+def _join_warnings(options: Options, key: str) -> Iterator[str]:
     for text in filter(is_cloud, getattr(options, key)):
         from pyconsul_agent.agent.cloud.settings import ignored_settings, parse_settings
 

@@ -58,21 +58,23 @@ def preflight_warnings(options: Options, env: Env) -> list[str]:
     with add_error_locations(options.origins):
         if env.files.is_file(options.data_dir):
             raise ConfigError(f'data_dir "{options.data_dir}" is not a directory')
-        return [*filter(None, warnings), *_of_folders(options, env.files), *_of_certificates(options, env)]
+        return [*filter(None, warnings), *_directory_warnings(options, env.files), *_certificate_warnings(options, env)]
 
 
-def _of_folders(options: Options, files: Files) -> Iterator[str]:
+def _directory_warnings(options: Options, files: Files) -> Iterator[str]:
     """Yield a warning for each missing directory that the agent does not create at startup."""
     paths = [("log_file", options.log_file), ("pid_file", options.pid_file)]
     for name in ("http", "https", "grpc", "grpc_tls", "rpc"):
         used = getattr(options.resolved, name) if getattr(options.ports, name) > 0 else ()
-        paths += [(f"addresses.{name}", each.removeprefix("unix://")) for each in used if each.startswith("unix://")]
+        paths += [
+            (f"addresses.{name}", address.removeprefix("unix://")) for address in used if address.startswith("unix://")
+        ]
     for key, path in paths:
         if (folder := posixpath.dirname(path)) and not files.is_dir(folder):
             yield f"{key}: there is no directory {folder}: {NO_START}"
 
 
-def _of_certificates(options: Options, env: Env) -> list[str]:
+def _certificate_warnings(options: Options, env: Env) -> list[str]:
     rpc, https, _ = tls_settings(options)
     grpc = grpc_tls_settings(options)
     if problems := unreadable_files(env.files, rpc, https, grpc):

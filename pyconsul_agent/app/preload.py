@@ -86,7 +86,7 @@ def needed_modules(options: Options) -> Iterator[str]:
     }
     if not options.server and options.enrolled is None:
         skipped.update(NOT_IN_PLAIN_CLIENTS)
-    yield from _below(ROOT, skipped)
+    yield from _submodules(ROOT, skipped)
     yield from LIBRARIES
     if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
         from importlib.util import find_spec
@@ -95,11 +95,11 @@ def needed_modules(options: Options) -> Iterator[str]:
             yield "yaml"
 
 
-def _below(package: str, skipped: set[str]) -> Iterator[str]:
+def _submodules(package: str, skipped: set[str]) -> Iterator[str]:
     from pkgutil import iter_modules
 
     for found in iter_modules(importlib.import_module(package).__path__, f"{package}."):
         if found.name.removeprefix(f"{ROOT}.") not in skipped:
             yield found.name
             if found.ispkg:
-                yield from _below(found.name, skipped)
+                yield from _submodules(found.name, skipped)

@@ -127,7 +127,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
     try:
         opened.enter_context(log_sinks(options, logs, env.clock.wall_ns))
         write_address_file(options, env.environ)
-        _warnings(options, log, env.clock.wall_ns())
+        _log_warnings(options, log, env.clock.wall_ns())
         check_options(options, env.environ)
         check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
@@ -156,13 +156,13 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             if address := ui_address(options):
                 log.event("web_interface", address=address)
             notices.ready()
-            code = await _until_told(agent, signals, logs, notices, stopped)
+            code = await _run_until_stopped(agent, signals, logs, notices, stopped)
             if agent.failure and logs.format == "classic":
                 _warn(f"==> Error: {agent.failure}\n")
         else:
             code = stopped
     except Exception as error:  # top-level handler: report any error in one line and shut down cleanly
-        code = _failed(logs, error, started=agent is not None)
+        code = _report_failure(logs, error, started=agent is not None)
     finally:
         if agent is not None:
             logs.release()
@@ -184,7 +184,7 @@ async def _stop(agent: Agent, logs: LogStream) -> None:
         logs.logger().error("Error while stopping", error=f"{type(error).__name__}: {error}")
 
 
-def _failed(logs: LogStream, error: Exception, *, started: bool) -> int:
+def _report_failure(logs: LogStream, error: Exception, *, started: bool) -> int:
     """Report in one line why the agent cannot run, and return the exit code.
 
     If `started`, the startup output has been printed, so the line goes to the log.
@@ -204,7 +204,7 @@ def _failed(logs: LogStream, error: Exception, *, started: bool) -> int:
     return EXIT_REMOVED if isinstance(error, Removed) else 1
 
 
-def _warnings(options: Options, log: Any, wall_ns: int) -> None:
+def _log_warnings(options: Options, log: Any, wall_ns: int) -> None:
     if wall_ns < OLDEST_NS:
         log.warn(
             "this host's clock is set in the past: certificates will not be valid yet", seconds_since_1970=wall_ns // NS
@@ -229,7 +229,10 @@ async def _wait_for_network(
     from pyconsul_agent.app.network import wait_for_network
 
     logs.release()
-    return await _first(_ending(signals), wait_for_network(options, reread, env, logs.logger())) is None
+    return (
+        await _race_with_signal(_wait_for_termination(signals), wait_for_network(options, reread, env, logs.logger()))
+        is None
+    )
 
 
 async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs: LogStream) -> bool:
@@ -238,12 +241,17 @@ async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs:
 
     if options.enrolled is not None and options.enrolled.join_token:
         logs.release()  # enrollment can take a long time, and the log explains why
-    return await _first(_ending(signals), enroll(options, env, logs.logger(), storage_factory(env, logs, ""))) is None
+    return (
+        await _race_with_signal(
+            _wait_for_termination(signals), enroll(options, env, logs.logger(), storage_factory(env, logs, ""))
+        )
+        is None
+    )
 
 
 async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> bool:
     """Start the agent, and then print the classic banner. Return False if a signal interrupted it."""
-    if (word := await _first(_ending(signals), agent.start())) is not None:
+    if (word := await _race_with_signal(_wait_for_termination(signals), agent.start())) is not None:
         logs.release()
         logs.logger().event("signal", name=word)
         return False
@@ -253,14 +261,14 @@ async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
     return True
 
 
-async def _ending(signals: asyncio.Queue[str]) -> str:
+async def _wait_for_termination(signals: asyncio.Queue[str]) -> str:
     """Wait for a terminating signal, ignoring SIGHUP because there is nothing to reload yet."""
     while (word := await signals.get()) == HANGUP:
         continue
     return word
 
 
-async def _until_told(
+async def _run_until_stopped(
     agent: Agent, signals: asyncio.Queue[str], logs: LogStream, notices: SystemdNotifier, stopped: int = 1
 ) -> int:
     """Wait until the agent finishes or a signal stops it, and return the exit code.
@@ -269,7 +277,7 @@ async def _until_told(
     """
     log = logs.logger()
     while True:
-        word = await _first(signals.get(), agent.finished.wait())
+        word = await _race_with_signal(signals.get(), agent.finished.wait())
         if word is None:
             if agent.exit_code != START_AGAIN:
                 notices.stopping()
@@ -295,7 +303,7 @@ async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
     log.event("graceful_shutdown")
     try:
         async with timeout(LEAVE_TIMEOUT_S):
-            word = await _first(signals.get(), agent.leave())
+            word = await _race_with_signal(signals.get(), agent.leave())
     except TimeoutError:
         log.error("Timeout on graceful leave. Exiting")
         return 1
@@ -309,7 +317,7 @@ async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
     return 0
 
 
-async def _first(signal: Coroutine[Any, Any, str], other: Coroutine[Any, Any, Any]) -> str | None:
+async def _race_with_signal(signal: Coroutine[Any, Any, str], other: Coroutine[Any, Any, Any]) -> str | None:
     """Return the signal's name if it arrives first, or None if `other` finishes first. Errors of `other` propagate."""
     a, b = asyncio.ensure_future(signal), asyncio.ensure_future(other)
     try:

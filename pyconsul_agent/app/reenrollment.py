@@ -67,7 +67,7 @@ async def reenroll(
             voucher=identity.grant.voucher,
             promotes=options.server,
         )
-        reply = await _ask_until_answered(options, log, seeds, exchange_of(key), identity, request)
+        reply = await _retry_until_response(options, log, seeds, exchange_of(key), identity, request)
         if reply.grant is None:
             raise ConfigError(_failure(options, reply.refusal))
         if options.server and reply.grant.role != SERVER:
@@ -118,7 +118,7 @@ def _failure(options: Options, cause: str) -> str:
     return f"this ephemeral machine was retired, and cannot enroll again: {cause}"
 
 
-async def _ask_until_answered(
+async def _retry_until_response(
     options: Options, log: Log, seeds: Seeds, exchange: EnrollmentClient, identity: Identity, request: GrantRequest
 ) -> GrantReply:
     """Send the request to the last known servers and the `retry_join` servers, until one accepts or rejects it."""
@@ -127,15 +127,15 @@ async def _ask_until_answered(
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
         async with aclosing(seeds.addresses(failures.__setitem__)) as configured:
-            addresses = [*map(parse_address, identity.servers), *[each async for each in configured]]
+            addresses = [*map(parse_address, identity.servers), *[address async for address in configured]]
         for host, port in dict.fromkeys(addresses):
             try:
                 return await exchange.ask(
                     host,
                     port,
                     request,
-                    authorities=[certificates.ca_fingerprint(each) for each in trust.authorities],
-                    wrong_clock=_pass_over,
+                    authorities=[certificates.ca_fingerprint(authority) for authority in trust.authorities],
+                    wrong_clock=_skip_server,
                     accepts=partial(accepts_server, trust),
                 )
             except ConsulError as error:
@@ -148,5 +148,5 @@ async def _ask_until_answered(
     return GrantReply(refusal=causes)
 
 
-def _pass_over(cause: str) -> None:
+def _skip_server(cause: str) -> None:
     raise ConsulError(cause)

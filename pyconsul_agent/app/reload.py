@@ -65,16 +65,16 @@ class Reloader:
         self._blocking = blocking
         self._registry = registry
         self._log = log
-        self._take_over = take_over
+        self._apply_reloaded_options = take_over
         self._notices = notices
         self._lock = asyncio.Lock()
-        self._wanted = asyncio.Event()
+        self._reload_requested = asyncio.Event()
         self.error = ""
         """The error from the last reload, or "" if it succeeded."""
 
     def request(self) -> None:
         """Schedule a reload. Requests that arrive before it starts are merged."""
-        self._wanted.set()
+        self._reload_requested.set()
 
     async def on_disk(self) -> object:
         """Return the current contents of the configuration files for comparison, or None if there are none."""
@@ -88,8 +88,8 @@ class Reloader:
     async def run(self) -> None:
         """Reload on request, until cancelled. Errors are ignored here because `reload` logs them."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
+            await self._reload_requested.wait()
+            self._reload_requested.clear()
             try:
                 await self.reload()
             except ConfigError:
@@ -119,5 +119,5 @@ class Reloader:
             definitions = validate_definitions(self._registry, Definitions(fresh.services, fresh.checks))
             for text in fresh.warnings:
                 self._log.warn(text)
-            self._take_over(fresh)
+            self._apply_reloaded_options(fresh)
         reload_definitions(self._registry, definitions)

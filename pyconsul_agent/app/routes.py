@@ -105,8 +105,8 @@ def routes(
         Connect(delegate, defaults),
         Intentions(delegate, defaults),
         VirtualIPs(delegate, defaults),
-        *_acls(options, delegate, defaults, token_file),
-        *_enrollment(options, delegate, defaults),
+        *_acl_endpoints(options, delegate, defaults, token_file),
+        *_enrollment_endpoints(options, delegate, defaults),
         *(_enrolled_ui(delegate, defaults, findings, uuid, monotonic) if options.enrolled else ()),
     )
     absent = () if defaults.presented.operator_usage else (USAGE,)
@@ -142,7 +142,7 @@ def _enrolled_ui(
     return (EnrolledUI(delegate, defaults, uuid, monotonic, certificate_ends),)
 
 
-def _acls(
+def _acl_endpoints(
     options: Options, delegate: ServerNode | ClientNode, defaults: Defaults, token_file: TokenFile
 ) -> Sequence[RouteGroup]:
     if not options.acl.enabled:
@@ -153,7 +153,9 @@ def _acls(
     return acl_route_groups(delegate, defaults, token_file)
 
 
-def _enrollment(options: Options, delegate: ServerNode | ClientNode, defaults: Defaults) -> Sequence[RouteGroup]:
+def _enrollment_endpoints(
+    options: Options, delegate: ServerNode | ClientNode, defaults: Defaults
+) -> Sequence[RouteGroup]:
     if options.enrolled is None:
         return ()
     from pyconsul_agent.interfaces.http.enrollment import EnrollmentEndpoints

@@ -61,7 +61,7 @@ def swim_config(base: SwimConfig, gossip: Gossip) -> SwimConfig:
     )
 
 
-def _serf(options: Options, pool: str) -> SerfConfig:
+def _serf_config(options: Options, pool: str) -> SerfConfig:
     gossip = options.gossip_lan if pool == "lan" else options.gossip_wan
     reconnect = options.reconnect_timeout if pool == "lan" else options.reconnect_timeout_wan
     networks = options.serf_lan_allowed_cidrs if pool == "lan" else options.serf_wan_allowed_cidrs
@@ -183,7 +183,7 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
         "verify_incoming": options.encrypt_verify_incoming,
         "verify_outgoing": options.encrypt_verify_outgoing,
         "lan": swim_config(LAN, options.gossip_lan),
-        "lan_serf": _serf(options, "lan"),
+        "lan_serf": _serf_config(options, "lan"),
         "joins": _plain_joins(options),
         "search_network": options.search_network,
         "hold_timeout_s": options.performance.rpc_hold_timeout,
@@ -223,7 +223,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
             server_stabilization_time=duration(pilot.server_stabilization_time),
         ),
         wan=swim_config(WAN, options.gossip_wan),
-        wan_serf=_serf(options, "wan"),
+        wan_serf=_serf_config(options, "wan"),
         leave_drain_s=options.performance.leave_drain_time,
         rpc_handshake_timeout_s=options.limits.rpc_handshake_timeout,
         rpc_connections_per_client=options.limits.rpc_max_conns_per_client,
@@ -243,11 +243,11 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         bootstrap_entries=bootstrap_entries(options.config_entries),
         query_default_s=options.default_query_time,
         query_max_s=options.max_query_time,
-        history=_history(options),
+        history=_history_config(options),
     )
 
 
-def _history(options: Options) -> HistoryConfig | None:
+def _history_config(options: Options) -> HistoryConfig | None:
     history = options.history
     prefixes = tuple(prefix.encode("utf-8", "surrogateescape") for prefix in history.kv_prefixes or ())
     config = HistoryConfig(
@@ -332,7 +332,7 @@ def http_defaults(options: Options, tokens: OwnTokens, servers: Callable[[], Ite
 
 def servers_among(members: Iterable[Member]) -> list[ServerInfo]:
     """Return the servers that have not left, including failed ones, which are expected to return."""
-    return [info for each in members if each.status is not MemberStatus.LEFT and (info := parse_server(each))]
+    return [info for member in members if member.status is not MemberStatus.LEFT and (info := parse_server(member))]
 
 
 def http_timeouts(options: Options) -> Timeouts:

@@ -32,11 +32,11 @@ class UserEventHandler:
             return
         # Servers authorize the event's outer name, not the one in its payload.
         if taken.name == REMOTE_EXEC and event.name == USER_EVENT_PREFIX + REMOTE_EXEC:
-            self._asked_to_execute(taken)
+            self._on_remote_exec(taken)
         else:
             self._log.debug("new event", event_name=taken.name, event_id=taken.id)
 
-    def _asked_to_execute(self, event: Event) -> None:
+    def _on_remote_exec(self, event: Event) -> None:
         if self._execute is None:
             self._log.info("ignoring remote exec event, disabled.", event_id=event.id)
         else:

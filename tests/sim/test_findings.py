@@ -445,7 +445,7 @@ def test_a_healthy_cluster_has_no_finding_but_for_its_restarts(calm_s, monkeypat
         for name in 2 * list(site.nodes):
             await site.restart(name)
             await asyncio.sleep(30)
-            ledgers[:] = [node.agent._findings._ledger for node in site.nodes.values()]
+            ledgers[:] = [node.agent._findings._tracker for node in site.nodes.values()]
             await calm(calm_s)
 
     simulate(

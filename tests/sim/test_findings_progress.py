@@ -41,7 +41,7 @@ class Idle:
         expected = kind, severity, node.name if node else ""
 
         def summaries():
-            findings = self.witness.agent._findings._ledger.findings
+            findings = self.witness.agent._findings._tracker.findings
             return [each.summary for each in findings if (each.kind, each.severity, each.node) == expected]
 
         await self.site.cluster.until(f"the finding {expected}", summaries, within_s)
@@ -393,7 +393,7 @@ def test_one_failed_round_of_renewal_is_no_finding():
 
 def test_an_agent_that_stops_examining_itself_does_not_stay_healthy():
     async def scenario(idle):
-        async with idle.client.agent._findings._turn:
+        async with idle.client.agent._findings._poll_lock:
             await idle.found("agent-silent", "unknown", idle.client, within_s=45)
         await idle.until_well()
 

@@ -30,7 +30,7 @@ def test_requests_over_an_enforced_limit_are_refused_until_time_passes_or_a_relo
         await asyncio.sleep(1)
         assert await statuses(run, node, limited, "/v1/kv/k", 2) == [200, refusal]
         server = run.nodes["server1"].agent
-        server._take_over(replace(server.options, limits=Limits()))
+        server._apply_reloaded_options(replace(server.options, limits=Limits()))
         assert set(await statuses(run, node, limited, "/v1/kv/k")) == {200}
 
     with_agents(scenario, disable_coordinates=True, limits={"request_limits": {"mode": "enforcing", rate: 1}})

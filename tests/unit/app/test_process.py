@@ -2,16 +2,16 @@
 
 import tempfile
 
-from pyconsul_agent.app.process import OLDEST_NS, _first, _scratch_parent, _warnings
+from pyconsul_agent.app.process import OLDEST_NS, _log_warnings, _race_with_signal, _scratch_parent
 from pyconsul_agent.config.options import Options
 from tests.support.raft_cluster import Recorder
 
 
 def test_a_clock_in_the_past_is_named():
     log = Recorder()
-    _warnings(Options(), log, OLDEST_NS)
+    _log_warnings(Options(), log, OLDEST_NS)
     assert log.lines == []
-    _warnings(Options(), log, 0)
+    _log_warnings(Options(), log, 0)
     ((level, text, _),) = log.lines
     assert level == "warn"
     assert text.startswith("this host's clock is set in the past")
@@ -31,4 +31,4 @@ async def test_a_signal_that_comes_in_the_turn_in_which_the_start_ends_is_not_lo
     async def started():
         return None
 
-    assert await _first(signalled(), started()) == "interrupt"
+    assert await _race_with_signal(signalled(), started()) == "interrupt"

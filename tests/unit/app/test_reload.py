@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.agent.local import LocalState, NodeInfo
-from pyconsul_agent.app.process import HANGUP, TERMINATED, _until_told
+from pyconsul_agent.app.process import HANGUP, TERMINATED, _run_until_stopped
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
@@ -256,7 +256,7 @@ def test_an_agent_can_be_left_by_the_legacy_rpc():
 def test_a_hangup_reloads_and_the_agent_goes_on():
     async def scenario(it):
         signals = asyncio.Queue()
-        waiting = asyncio.ensure_future(_until_told(it.agent, signals, it.logs, SystemdNotifier({})))
+        waiting = asyncio.ensure_future(_run_until_stopped(it.agent, signals, it.logs, SystemdNotifier({})))
         for broken in (True, False):
             it.write("{" if broken else configured(services=[]))
             signals.put_nowait(HANGUP)

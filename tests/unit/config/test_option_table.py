@@ -23,7 +23,7 @@ from pyconsul_agent.app import factories, files
 from pyconsul_agent.app import settings as made
 from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.compose import Agent
-from pyconsul_agent.app.process import INTERRUPT, TERMINATED, _until_told, log_stream
+from pyconsul_agent.app.process import INTERRUPT, TERMINATED, _run_until_stopped, log_stream
 from pyconsul_agent.config import build
 from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.env import issuing
@@ -153,7 +153,7 @@ def process(options):
             return None
 
         agent = SimpleNamespace(options=options, finished=asyncio.Event(), exit_code=7, leave=leave)
-        return await _until_told(agent, signals, log_stream(options, env), SystemdNotifier({}))
+        return await _run_until_stopped(agent, signals, log_stream(options, env), SystemdNotifier({}))
 
     sinks = []
 
