@@ -56,7 +56,9 @@ class ActorNames:
         deleted = self._consul.changes(kind="acl", type="token", op="delete", newest=True, limit=DELETED_TOKENS_MAX)
         known |= {change.id: change.name for change in deleted}
         is_id = len(text) >= SHORT_ID_CHARACTERS
-        found = sorted(each for each, name in known.items() if name == text or (is_id and each.startswith(text)))
+        found = sorted(
+            accessor for accessor, name in known.items() if name == text or (is_id and accessor.startswith(text))
+        )
         if not found:
             raise ValueError(f"no token has this description or AccessorID: {text}")
         if len(found) > 1:

@@ -107,8 +107,8 @@ def _names(kind: str, name: str, own: Sequence[str], dns: Sequence[str], address
     try:
         given = [ipaddress.ip_address(text.strip()) for text in addresses if text]
         return [
-            *(x509.DNSName(each) for each in [*further, *own, name, "localhost"]),
-            *(x509.IPAddress(each) for each in [*given, ipaddress.ip_address("127.0.0.1")]),
+            *(x509.DNSName(dns_name) for dns_name in [*further, *own, name, "localhost"]),
+            *(x509.IPAddress(ip) for ip in [*given, ipaddress.ip_address("127.0.0.1")]),
         ]
     except ValueError:
         raise Refused("failed to parse certificate") from None

@@ -36,7 +36,7 @@ def completions_for(line: str, commands: Sequence[str], flags_of: Flags) -> list
         return sorted(word for flag in flags_of(name) if (word := f"{dashes}{flag}").startswith(begun))
     if len(done) > 1 + len(name.split()):
         return []  # no subcommand can follow flags or arguments
-    below = (each.removeprefix(prefix) for each in commands if each.startswith(prefix) and each != name)
+    below = (command.removeprefix(prefix) for command in commands if command.startswith(prefix) and command != name)
     return sorted(word for word in below if " " not in word and word.startswith(begun))
 
 

@@ -12,7 +12,11 @@ DIFF_LINES_MAX = 5000
 
 def printable(text: str) -> str:
     """Return the text with terminal control characters escaped."""
-    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return (
+        text
+        if text.isprintable()
+        else "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+    )
 
 
 def _text(value: bytes) -> str | None:

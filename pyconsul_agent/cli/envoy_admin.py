@@ -83,11 +83,11 @@ class EnvoyConfig:
         """Parse a configuration dump. Raises Failure for any other document."""
         if not isinstance(dump.get("configs"), list):
             raise Failure("The response to GET /config_dump is not Envoy's configuration.")
-        sections = {key: value for each in dump["configs"] for key, value in each.items()}
+        sections = {key: value for config in dump["configs"] for key, value in config.items()}
         states = sections.get("dynamic_listeners", ())
-        self.listeners: list[Json] = [each["active_state"]["listener"] for each in states if "active_state" in each]
+        self.listeners: list[Json] = [state["active_state"]["listener"] for state in states if "active_state" in state]
         self.listener_errors: dict[str, str] = {
-            each.get("name", ""): each["error_state"].get("details", "") for each in states if "error_state" in each
+            state.get("name", ""): state["error_state"].get("details", "") for state in states if "error_state" in state
         }
         self.routes = _by_name(sections.get("dynamic_route_configs", ()), "route_config")
         clusters = (*sections.get("static_clusters", ()), *sections.get("dynamic_active_clusters", ()))
@@ -96,8 +96,8 @@ class EnvoyConfig:
 
     def uses_tls(self) -> bool:
         """Return whether any listener or cluster uses TLS. A pure pass-through mesh gateway does not."""
-        chains = [chain for each in self.listeners for chain in _forwarding_chains(each)]
-        return any("transport_socket" in each for each in (*chains, *self.clusters.values()))
+        chains = [chain for listener in self.listeners for chain in _forwarding_chains(listener)]
+        return any("transport_socket" in resource for resource in (*chains, *self.clusters.values()))
 
     def inline_certificates(self) -> set[str]:
         """Return the PEM text of the certificates that Envoy presents on new connections, except those in files."""
@@ -115,13 +115,13 @@ class EnvoyConfig:
 
     def paths_of(self, identifier: str) -> list[TrafficPath]:
         """Return the traffic paths of the listeners with this ID."""
-        return self._paths([each for each in self.listeners if _identifier(each) == identifier])
+        return self._paths([listener for listener in self.listeners if _identifier(listener) == identifier])
 
     def gateway_paths(self, service: str) -> list[TrafficPath]:
         """Return the gateway's traffic paths to a service, each reduced to that service's clusters."""
         found = []
-        for path in self._paths([each for each in self.listeners if _is_of_gateway(each)]):
-            clusters = [each for each in path.clusters if f".{_service_of(each)}".endswith(f".{service}")]
+        for path in self._paths([listener for listener in self.listeners if _is_of_gateway(listener)]):
+            clusters = [cluster for cluster in path.clusters if f".{_service_of(cluster)}".endswith(f".{service}")]
             if clusters:
                 found.append(replace(path, clusters=clusters))
         return found
@@ -131,11 +131,11 @@ class EnvoyConfig:
         return [path for path in self.paths_of(TRANSPARENT_LISTENER) if path.addresses]
 
     def _paths(self, listeners: Sequence[Json]) -> list[TrafficPath]:
-        return [self._path(chain) for each in listeners for chain in _forwarding_chains(each)]
+        return [self._path(chain) for listener in listeners for chain in _forwarding_chains(listener)]
 
     def _path(self, chain: Json) -> TrafficPath:
         ranges = chain.get("filter_chain_match", {}).get("prefix_ranges", ())
-        addresses = [each["address_prefix"] for each in ranges]
+        addresses = [address_range["address_prefix"] for address_range in ranges]
         config = chain["filters"][-1].get("typed_config", {})
         if config.get("cluster", "").startswith("*."):  # a mesh gateway selects the cluster by the server name
             suffix = config["cluster"].removeprefix("*")
@@ -163,8 +163,8 @@ def _certificate_chains(value: object) -> Iterator[str]:
             yield text
         value = list(value.values())
     if isinstance(value, list):
-        for each in value:
-            yield from _certificate_chains(each)
+        for item in value:
+            yield from _certificate_chains(item)
 
 
 def _forwarding_chains(listener: Json) -> list[Json]:
@@ -200,5 +200,5 @@ def _clusters(action: Json) -> Iterator[str]:
     """Yield the clusters of a route's action or of a TCP filter."""
     if "cluster" in action:
         yield action["cluster"]
-    for each in action.get("weighted_clusters", {}).get("clusters", ()):
-        yield each["name"]
+    for cluster in action.get("weighted_clusters", {}).get("clusters", ()):
+        yield cluster["name"]

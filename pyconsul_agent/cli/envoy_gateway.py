@@ -37,7 +37,11 @@ def find_only_gateway(api: API, kind: str, name: str) -> str:
         services = api.json(call(LocalAgent.services))
     except APIError as error:
         raise ValueError(f"Failed looking up {kind} instances: {error}") from None
-    found = [each["ID"] for each in services.values() if each.get("Kind") == kind and name in ("", each["Service"])]
+    found = [
+        service["ID"]
+        for service in services.values()
+        if service.get("Kind") == kind and name in ("", service["Service"])
+    ]
     if not found:
         raise ValueError(f"No {kind} services registered with this agent")
     if len(found) > 1:
@@ -62,7 +66,7 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
         "Interval": "2s" if kind == "mesh-gateway" else "10s",
         "DeregisterCriticalServiceAfter": context.text("deregister-after-critical"),
     }
-    tagged = {tag: each for tag, each in (("lan", lan), ("wan", wan)) if each["Address"]}
+    tagged = {tag: address for tag, address in (("lan", lan), ("wan", wan)) if address["Address"]}
     service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged}
     if kind != "api-gateway":
         service["Check"] = check
@@ -94,7 +98,7 @@ def _is_local(host: str) -> bool:
         ip = ipaddress.ip_address(host)
     except ValueError:
         return False
-    return ip.is_loopback or any(each.ip == str(ip) for each in RealInterfaces().addresses())
+    return ip.is_loopback or any(address.ip == str(ip) for address in RealInterfaces().addresses())
 
 
 def _address(flag: str, text: str) -> dict[str, Any]:

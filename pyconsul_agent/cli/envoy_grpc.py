@@ -31,7 +31,7 @@ def agent_grpc_target(context: Context, api: API) -> tuple[dict[str, Any], dict[
     if url := _setting(context, "grpc-addr", "CONSUL_GRPC_ADDR"):
         with_tls = _speaks_tls(context, api, url)
     else:
-        url, with_tls = _discovered(context, api)
+        url, with_tls = _discover_address(context, api)
     at = resolve_address("grpc-addr", url if url.startswith("unix://") else url.rpartition("://")[2])
     return at, _tls(context, api, at) if with_tls else None
 
@@ -75,11 +75,11 @@ def _speaks_tls(context: Context, api: API, url: str) -> bool:
         ports = _ports(api)
     except APIError:  # without agent:read, assume that gRPC is set up like HTTP
         return True
-    is_secure = any(each.rpartition(":")[2] == url.rpartition(":")[2] for each in ports.secure)
+    is_secure = any(address.rpartition(":")[2] == url.rpartition(":")[2] for address in ports.secure)
     return is_secure or not (ports.plain and ports.is_separate)
 
 
-def _discovered(context: Context, api: API) -> tuple[str, bool]:
+def _discover_address(context: Context, api: API) -> tuple[str, bool]:
     """Return the gRPC address that the agent reports, and whether it uses TLS."""
     is_https = api.scheme == "https"
     try:

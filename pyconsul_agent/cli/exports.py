@@ -26,7 +26,7 @@ def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None
     for _ in range(ATTEMPTS_MAX):
         with fail_on_error(f"Error reading config entry {KIND}/{NAME}", APIError):
             entry = api.json(call(ConfigEntries.get, KIND, NAME), absent=404) or {}
-        exported = [dict(each) for each in entry.get("Services") or ()]
+        exported = [dict(export) for export in entry.get("Services") or ()]
         for service in services:
             _add(exported, service, peers)
         changed = {"Kind": KIND, "Name": NAME, "Services": exported, "Meta": entry.get("Meta")}
@@ -36,7 +36,7 @@ def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None
 
 
 def _add(exported: list[dict[str, Any]], service: str, peers: Sequence[str]) -> None:
-    row = next((each for each in exported if each["Name"] == service), None)
+    row = next((export for export in exported if export["Name"] == service), None)
     if row is None:
         row = {"Name": service}
         exported.append(row)

@@ -72,14 +72,14 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
                 raise HelpRequested
             raise UsageError(f"flag provided but not defined: -{name}", name)
         if flag.kind == "bool":
-            given[flag.store or name] = _boolean(name, text) if equals else True
+            given[flag.store or name] = _parse_boolean(name, text) if equals else True
             continue
         if not equals:
             if not rest:
                 raise UsageError(f"flag needs an argument: -{name}", name)
             text = rest.pop(0)
         kept = flag.store or name
-        given[kept] = _value(flag, text, given.get(kept))
+        given[kept] = _parse_value(flag, text, given.get(kept))
     return given, rest
 
 
@@ -94,16 +94,16 @@ def default_value(flag: Flag) -> Value:
     return flag.default if flag.default != "" else empty.get(flag.kind, "")
 
 
-def _boolean(name: str, text: str) -> bool:
+def _parse_boolean(name: str, text: str) -> bool:
     try:
         return parse_bool(text)
     except ValueError:
         raise UsageError(f'invalid boolean value "{text}" for -{name}: parse error', name) from None
 
 
-def _value(flag: Flag, text: str, before: Value | None) -> Value:
+def _parse_value(flag: Flag, text: str, before: Value | None) -> Value:
     if flag.kind in ("int", "uint"):
-        return _number(flag, text)
+        return _parse_number(flag, text)
     if flag.kind == "duration":
         try:
             parse_duration(text)
@@ -122,7 +122,7 @@ def _value(flag: Flag, text: str, before: Value | None) -> Value:
     return text
 
 
-def _number(flag: Flag, text: str) -> int:
+def _parse_number(flag: Flag, text: str) -> int:
     digits = text[1:] if text[:1] in ("+", "-") and flag.kind == "int" else text
     call = "Atoi" if flag.kind == "int" else "ParseUint"
     if not (digits.isascii() and digits.isdigit()):
@@ -166,7 +166,7 @@ def usage_hint(command: str, flags: Sequence[Flag], name: str) -> str:
     known = next((flag for flag in flags if flag.name == name), None)
     told = f"\n{_flag_text(known)}\n" if known else f"\n  {command} [options]\n"
     similar = () if known else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])
-    hint = f" Did you mean {' or '.join(f'-{each}' for each in similar)}?" if similar else ""
+    hint = f" Did you mean {' or '.join(f'-{candidate}' for candidate in similar)}?" if similar else ""
     wrong = f"The usage of -{name} is shown above." if known else f"There is no flag -{name}.{hint}"
     return f"Usage:\n{told}\n{wrong} All flags: {command} -help\n"
 

@@ -91,7 +91,7 @@ class API:
 
     def with_token(self, token: str) -> API:
         """Return a copy of the client with another token. Raises SetupError."""
-        with _setting_up():
+        with _translate_setup_errors():
             return replace(self, connection=replace(self.connection, token=token))
 
     def url(self, call: Call[Any]) -> str:
@@ -100,9 +100,9 @@ class API:
 
     def reply(self, call: Call[Any], file: Readable | None = None) -> Reply:
         """Return the response, whatever its status. `file` supplies a body of any size. Raises APIError."""
-        return self._from_agent(call, self._receive(call, file))
+        return self._require_agent_reply(call, self._receive(call, file))
 
-    def _from_agent(self, call: Call[Any], reply: Reply) -> Reply:
+    def _require_agent_reply(self, call: Call[Any], reply: Reply) -> Reply:
         """Return the reply, or raise APIError for another server's 404, which would read as "there are no keys"."""
         has_consul_headers = reply.index or reply.default_policy
         if reply.status != 404 or has_consul_headers:
@@ -162,7 +162,7 @@ class API:
 
     def lines(self, call: Call[Any]) -> Iterator[bytes]:
         """Yield the lines of a streaming response. Raises APIError."""
-        with self._opened(call) as answer:
+        with self._open_response(call) as answer:
             yield from answer
 
     def counted_reply(self, call: Call[Any], count: Callable[[int], None]) -> Reply:
@@ -170,7 +170,7 @@ class API:
         with self._exchange(call) as answer:
             if answer.status != 200:
                 body = answer.read(ERROR_BODY_BYTES_MAX)
-                return self._from_agent(call, build_reply(answer.status, answer.getheader, body))
+                return self._require_agent_reply(call, build_reply(answer.status, answer.getheader, body))
             received = bytearray()
             while piece := answer.read(PIECE_BYTES):
                 count(len(piece))
@@ -181,7 +181,7 @@ class API:
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
         """Provide a response's header lookup and its body chunks, which raise APIError if the body ends early."""
         with ExitStack() as stack:  # an OSError from the caller's block must not be reported as a connection error
-            answer = stack.enter_context(self._opened(call))
+            answer = stack.enter_context(self._open_response(call))
             done = stack.pop_all()
         with closing(done):
             yield answer.getheader, _pieces(answer)
@@ -201,7 +201,7 @@ class API:
         if isinstance(error, errors.NoAnswer) and isinstance(error.__cause__, Exception):
             return self._describe(error.method, error.target, error.__cause__)
         if isinstance(error, errors.APIError) and error.method:
-            return _unexpected(error.status, error.body)
+            return _unexpected_status(error.status, error.body)
         return str(error)
 
     def target(self, call: Call[Any]) -> str:
@@ -226,7 +226,7 @@ class API:
             raise APIError(self._describe(call.method, target, error)) from None
 
     @contextmanager
-    def _opened(self, call: Call[Any]) -> Iterator[http.client.HTTPResponse]:
+    def _open_response(self, call: Call[Any]) -> Iterator[http.client.HTTPResponse]:
         with self._exchange(call) as answer:
             if answer.status != 200:
                 expect_ok(Reply(answer.status, 0, answer.read(ERROR_BODY_BYTES_MAX)))
@@ -252,15 +252,15 @@ class API:
             if self.connection.unix_path:
                 return f"dial unix {self.host}: connect: {text}"
             dialing = error.errno in _DIAL_ERRORS
-            return f"dial tcp {self._dialed()}: connect: {text}" if dialing else f"read tcp: {text}"
+            return f"dial tcp {self._dial_address()}: connect: {text}" if dialing else f"read tcp: {text}"
         return str(error)
 
-    def _dialed(self) -> str:
+    def _dial_address(self) -> str:
         has_port = self.host.rpartition("]")[2].count(":") == 1
         return self.host if has_port else f"{self.host}:{443 if self.scheme == 'https' else 80}"
 
 
-def _unexpected(status: int, body: bytes) -> str:
+def _unexpected_status(status: int, body: bytes) -> str:
     # compat: Go's client follows the redirect, and so reads another key or reports a write that it has not made.
     text = REDIRECT_ERROR if status == 301 else body.decode("utf-8", "replace")
     shortened = "" if text.endswith("\n\n") else text.rstrip("\n")
@@ -270,7 +270,7 @@ def _unexpected(status: int, body: bytes) -> str:
 def expect_ok(reply: Reply) -> Reply:
     """Return the reply, or raise APIError if its status is not 200."""
     if reply.status != 200:
-        raise APIError(_unexpected(reply.status, reply.body), reply.status, reply.error_code)
+        raise APIError(_unexpected_status(reply.status, reply.body), reply.status, reply.error_code)
     return reply
 
 
@@ -343,7 +343,7 @@ def build_api(
     if separator and scheme not in ("http", "https", "unix"):
         raise SetupError(f"Unknown protocol scheme: {scheme}")
     is_half_a_pair = bool(settings.get("CONSUL_CLIENT_CERT")) != bool(settings.get("CONSUL_CLIENT_KEY"))
-    with _setting_up():
+    with _translate_setup_errors():
         connection = from_environment({**settings, "CONSUL_CLIENT_CERT": ""} if is_half_a_pair else settings)
     if is_half_a_pair and connection.tls is not None:
         raise SetupError("both client cert and client key must be provided")
@@ -351,7 +351,7 @@ def build_api(
 
 
 @contextmanager
-def _setting_up() -> Iterator[None]:
+def _translate_setup_errors() -> Iterator[None]:
     try:
         yield
     except BadVariable as error:

@@ -70,14 +70,14 @@ class IPCClient:
     def call(self, command: str, body: object | None = None) -> None:
         """Send a command whose response has no body. Raises IPCError."""
         self._send(command, body)
-        self._header()
+        self._read_header()
 
     def ask(self, command: str, form: type[T], body: object | None = None) -> T:
         """Send a command and return its response body. Raises IPCError."""
         self._send(command, body)
         error = self._error_of_header()
         try:
-            answer = decode_body(form, self._value())
+            answer = decode_body(form, self._read_value())
         except DecodeError as problem:
             raise IPCError(str(problem)) from None
         if error:
@@ -87,22 +87,22 @@ class IPCClient:
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the agent's statistics. Raises IPCError."""
         self._send("stats", None)
-        self._header()
+        self._read_header()
         try:
-            return build(dict[str, dict[str, str]], self._value())
+            return build(dict[str, dict[str, str]], self._read_value())
         except DecodeError as problem:
             raise IPCError(str(problem)) from None
 
     def monitor(self, level: str) -> Iterator[str]:
         """Stream the agent's log, backlog first, until it disconnects. Raises IPCError only before the first line."""
         self.call("monitor", Monitor(log_level=level))
-        return self._lines()
+        return self._read_lines()
 
-    def _lines(self) -> Iterator[str]:
+    def _read_lines(self) -> Iterator[str]:
         while True:
             try:
-                self._header()
-                yield decode_body(LogRecord, self._value()).log
+                self._read_header()
+                yield decode_body(LogRecord, self._read_value()).log
             except (IPCError, DecodeError):
                 return
 
@@ -118,17 +118,17 @@ class IPCClient:
         except OSError as error:
             raise IPCError(f"write: {_reason(error)}") from None
 
-    def _header(self) -> None:
+    def _read_header(self) -> None:
         if error := self._error_of_header():
             raise IPCError(error)
 
     def _error_of_header(self) -> str:
         try:
-            return decode_body(ResponseHeader, self._value()).error
+            return decode_body(ResponseHeader, self._read_value()).error
         except DecodeError as error:
             raise IPCError(str(error)) from None
 
-    def _value(self) -> Any:
+    def _read_value(self) -> Any:
         try:
             while (value := self._messages.next_value()) is None:
                 data = self._socket.recv(READ_BYTES)

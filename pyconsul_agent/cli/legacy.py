@@ -23,7 +23,7 @@ KINDS = {"consul": "server", "node": "client"}
 More = ParamSpec("More")
 
 
-def _connected(
+def _with_connection(
     failed: str,
 ) -> Callable[[Callable[Concatenate[Context, IPCClient, More], int]], Callable[Concatenate[Context, str, More], int]]:
     """Wrap a command that takes a connection so that it takes an address. Errors become one line and exit code 1."""
@@ -46,7 +46,7 @@ def _connected(
     return decorate
 
 
-@_connected("Error retrieving members")
+@_with_connection("Error retrieving members")
 def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) -> int:
     """Print the Consul 0.7 member table, sorted by name and without segments. Return 2 if no member matches."""
     command = "members-wan" if context.on("wan") else "members-lan"
@@ -54,7 +54,7 @@ def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) 
     shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
     if not shown:
         return NOTHING_TO_SHOW
-    context.print_line(columnize(_detailed(shown) if context.on("detailed") else _standard(shown)))
+    context.print_line(columnize(_detailed_rows(shown) if context.on("detailed") else _standard_rows(shown)))
     return 0
 
 
@@ -66,7 +66,7 @@ def _address(row: MemberRow) -> str:
     return endpoint(str(ip), row.port)
 
 
-def _standard(rows: Sequence[MemberRow]) -> list[list[str]]:
+def _standard_rows(rows: Sequence[MemberRow]) -> list[list[str]]:
     table = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC"]]
     for row in rows:
         tags = row.tags or {}
@@ -78,7 +78,7 @@ def _standard(rows: Sequence[MemberRow]) -> list[list[str]]:
     return table
 
 
-def _detailed(rows: Sequence[MemberRow]) -> list[list[str]]:
+def _detailed_rows(rows: Sequence[MemberRow]) -> list[list[str]]:
     table = [["Node", "Address", "Status", "Tags"]]
     for row in rows:
         tags = ",".join(f"{key}={value}" for key, value in sorted((row.tags or {}).items()))
@@ -86,7 +86,7 @@ def _detailed(rows: Sequence[MemberRow]) -> list[list[str]]:
     return table
 
 
-@_connected("Error joining the cluster")
+@_with_connection("Error joining the cluster")
 def join(context: Context, client: IPCClient, addresses: Sequence[str]) -> int:
     """Join with all addresses in one request."""
     joined = client.ask("join", Joined, Join(existing=tuple(addresses), wan=context.on("wan")))
@@ -94,7 +94,7 @@ def join(context: Context, client: IPCClient, addresses: Sequence[str]) -> int:
     return 0
 
 
-@_connected("Error leaving")
+@_with_connection("Error leaving")
 def leave(context: Context, client: IPCClient) -> int:
     """Make the agent leave and stop."""
     client.call("leave")
@@ -102,14 +102,14 @@ def leave(context: Context, client: IPCClient) -> int:
     return 0
 
 
-@_connected("Error force leaving")
+@_with_connection("Error force leaving")
 def force_leave(context: Context, client: IPCClient, node: str) -> int:
     """Mark a failed member as left, printing nothing."""
     client.call("force-leave", ForceLeave(node=node))
     return 0
 
 
-@_connected("Error reloading")
+@_with_connection("Error reloading")
 def reload(context: Context, client: IPCClient) -> int:
     """Ask the agent to reload its configuration, without waiting for the result."""
     client.call("reload")
@@ -117,7 +117,7 @@ def reload(context: Context, client: IPCClient) -> int:
     return 0
 
 
-@_connected("Error querying agent")
+@_with_connection("Error querying agent")
 def info(context: Context, client: IPCClient) -> int:
     """Print the statistics, sorted by group and key."""
     for group, values in sorted(client.stats().items()):
@@ -127,7 +127,7 @@ def info(context: Context, client: IPCClient) -> int:
     return 0
 
 
-@_connected("error")
+@_with_connection("error")
 def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
     """List, install, use or remove a key. Errors are reported by pool and by node."""
     command = "list-keys" if action == "list" else f"{action}-key"
@@ -163,7 +163,7 @@ def _pool_name(datacenter: str, pool: str) -> str:
     return "WAN" if pool == "WAN" else f"{datacenter} (LAN)"
 
 
-@_connected("Error starting monitor")
+@_with_connection("Error starting monitor")
 def monitor(context: Context, client: IPCClient) -> int:
     """Print log lines until the agent disconnects (exit 1) or the user interrupts (exit 0)."""
     lines = client.monitor(context.text("log-level"))

@@ -397,7 +397,7 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
         words = [*about.split(), "-help"]
     name, rest = _find(words)
     if not name:
-        context.err.write(_top_usage(program).removesuffix("\n") + _unknown(program, "", words))
+        context.err.write(_top_usage(program).removesuffix("\n") + _unknown_command_message(program, "", words))
         return 127
     entry = COMMANDS[name]
     if entry.old_form and rest and rest[0].replace("--", "-", 1).startswith(entry.old_form[1]):
@@ -405,7 +405,9 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
     if not entry.target:
         asked = bool(rest) and rest[0] in HELP_FLAGS
         text = _group_usage(program, name, entry)
-        (context.out if asked else context.err).write(text if asked else text + _unknown(program, name, rest))
+        (context.out if asked else context.err).write(
+            text if asked else text + _unknown_command_message(program, name, rest)
+        )
         return 0 if asked else 1
     command = load(entry)
     if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
@@ -482,26 +484,26 @@ def _listing(names: Sequence[str], aligned_with: Sequence[str] = ()) -> str:
     return "".join(f"    {name.split()[-1]:<{width}}    {COMMANDS[name].synopsis}\n" for name in names)
 
 
-def _below(group: str) -> list[str]:
+def _subcommands(group: str) -> list[str]:
     """Return the commands in a group, or the top-level commands if `group` is empty."""
     prefix = f"{group} " if group else ""
     return sorted(name for name in COMMANDS if name.startswith(prefix) and " " not in name.removeprefix(prefix))
 
 
-def _unknown(program: str, group: str, words: Sequence[str]) -> str:
+def _unknown_command_message(program: str, group: str, words: Sequence[str]) -> str:
     """Return the message about an unknown command, which is printed after the command list."""
     if not words:
         return ""
     from difflib import get_close_matches
 
-    similar = get_close_matches(words[0], [name.split()[-1] for name in _below(group)])
+    similar = get_close_matches(words[0], [name.split()[-1] for name in _subcommands(group)])
     hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
     named = without_join_tokens(" ".join([program, *group.split(), words[0]]))
     return f"\nThere is no command {quote(named)}.{hint}\n"
 
 
 def _top_usage(program: str) -> str:
-    names = _below("")
+    names = _subcommands("")
     sections = {task: commands.split() for task, commands in TASKS.items()}
     sections["Other commands"] = sorted(set(names).difference(*sections.values()))
     return (
@@ -512,7 +514,7 @@ def _top_usage(program: str) -> str:
 
 
 def _group_usage(program: str, name: str, entry: Entry) -> str:
-    names = _below(name)
+    names = _subcommands(name)
     return f"Usage: {program} {name} {entry.group_usage}\n\n  {entry.help}\n\nSubcommands:\n{_listing(names)}"
 
 

@@ -28,9 +28,9 @@ def overview(api: API, service: str) -> Document:
     diagnosis = _diagnosis(api)
     leader = diagnosis.get("Leader") or _leader(api)
     nodes, catalog_error, is_partial = _nodes(api, is_stale=not leader)
-    instances = [(node, each) for node in nodes for each in node["Services"] or ()]
+    instances = [(node, instance) for node in nodes for instance in node["Services"] or ()]
     if service:
-        instances = [(node, each) for node, each in instances if each["Service"].lower() == service.lower()]
+        instances = [(node, instance) for node, instance in instances if instance["Service"].lower() == service.lower()]
     problems = [] if catalog_error else read_problems(api)
     doubts = [problem for problem in problems if problem["Severity"] == "unknown"]
     if service:
@@ -38,9 +38,9 @@ def overview(api: API, service: str) -> Document:
     if service and not instances and not catalog_error and not problems:
         hidden = ", or ACLs hide it from this token" if is_partial is not False else ""
         raise Failure(f"The service {quote(service)} has no instances{hidden}")
-    failing = [row for node, instance in instances if (row := _failing(node, instance))]
+    failing = [row for node, instance in instances if (row := _failing_row(node, instance))]
     if not service:
-        failing += [row for node in nodes if not node["Services"] and (row := _failing(node, None))]
+        failing += [row for node in nodes if not node["Services"] and (row := _failing_row(node, None))]
     failing.sort(key=lambda row: (ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
     _add_start_times(api, failing, is_stale=not leader)
     names = {server["Address"]: server["Name"] for server in diagnosis.get("Servers") or ()}
@@ -54,7 +54,7 @@ def overview(api: API, service: str) -> Document:
         "Findings": diagnosis.get("Findings") or [],
         "Problems": [*problems, *doubts] if service else problems,
         "Failing": failing,
-        **({"Passing": _passing(instances)} if service else {}),
+        **({"Passing": _passing_rows(instances)} if service else {}),
     }
 
 
@@ -88,7 +88,7 @@ def _unknown_problem(summary: str, action: str) -> Row:
     return {**texts, "Details": [], "Services": [], "Down": [], "Missing": [], "HasChecks": False}
 
 
-def _passing(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
+def _passing_rows(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
     return [
         {
             "ID": instance["ID"],
@@ -97,7 +97,7 @@ def _passing(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
             "Port": instance.get("Port", 0),
         }
         for node, instance in instances
-        if not _failing(node, instance)
+        if not _failing_row(node, instance)
     ]
 
 
@@ -147,7 +147,7 @@ def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None
     return nodes, "", reply.is_filtered
 
 
-def _failing(node: Row, instance: Row | None) -> Document | None:
+def _failing_row(node: Row, instance: Row | None) -> Document | None:
     """Return the status row for a failing instance, or for a failing node that has no instances.
 
     No row is returned if all of its checks pass.

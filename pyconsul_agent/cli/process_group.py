@@ -64,14 +64,14 @@ class ProcessGroup:
         """Have the guard kill the group at `deadline` on `env.boot_clock`, unless it is extended first."""
         if deadline != self._deadline:
             self._deadline = deadline
-            self._tell_guard(repr(deadline))
+            self._notify_guard(repr(deadline))
 
     def poll(self) -> int | None:
         """Return the program's exit code in `subprocess` form, or None while it runs."""
         if self._leader.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG | os.WUNTRACED)
             if pid and os.WIFSTOPPED(status):
-                self._stopped(os.WSTOPSIG(status))
+                self._on_stopped(os.WSTOPSIG(status))
             elif pid:
                 self._leader.returncode = os.waitstatus_to_exitcode(status)
         return self._leader.returncode
@@ -102,12 +102,12 @@ class ProcessGroup:
         if self._has_terminal:
             self._has_terminal = False
             _move_terminal(self.pid, os.getpgrp())
-        self._tell_guard("done")
+        self._notify_guard("done")
         assert self._guard.stdin is not None, "a pipe"
         self._guard.stdin.close()
         self._guard.wait()
 
-    def _tell_guard(self, line: str) -> None:
+    def _notify_guard(self, line: str) -> None:
         assert self._guard.stdin is not None, "a pipe"
         with suppress(BrokenPipeError):  # the guard has already exited
             if self._guard.poll() is None:
@@ -118,7 +118,7 @@ class ProcessGroup:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
-    def _stopped(self, by: int) -> None:
+    def _on_stopped(self, by: int) -> None:
         """Handle a stopped program as a shell does: give it the terminal if it needs it, and suspend the
         job on Ctrl-Z.
         """

@@ -51,11 +51,19 @@ def iptables_script(wanted: Redirection, saved: str) -> str:
         for line in saved.splitlines()
         if line.startswith(("-A OUTPUT ", "-A PREROUTING ")) and line.split()[-1] in CHAINS
     ]
-    lines = ["*nat", *declarations, *old_jumps, *_dns(wanted), *_outbound(wanted), *_inbound(wanted), "COMMIT"]
+    lines = [
+        "*nat",
+        *declarations,
+        *old_jumps,
+        *_dns_rules(wanted),
+        *_outbound_rules(wanted),
+        *_inbound_rules(wanted),
+        "COMMIT",
+    ]
     return "".join(f"{line}\n" for line in lines)
 
 
-def _dns(wanted: Redirection) -> Iterator[str]:
+def _dns_rules(wanted: Redirection) -> Iterator[str]:
     """Yield the rules that redirect DNS.
 
     If a port is set, only queries to the DNS IP address are redirected. Otherwise, all queries are.
@@ -70,7 +78,7 @@ def _dns(wanted: Redirection) -> Iterator[str]:
         yield f"-A OUTPUT -p {protocol} {match} -j {DNS}"
 
 
-def _outbound(wanted: Redirection) -> Iterator[str]:
+def _outbound_rules(wanted: Redirection) -> Iterator[str]:
     yield f"-A OUTPUT -p tcp -j {OUTBOUND}"
     yield f"-A {OUTBOUND} {SKIP_OPEN_CONNECTIONS}"
     yield from (f"-A {OUTBOUND} -m owner --uid-owner {user} -j RETURN" for user in wanted.excluded_users)
@@ -80,7 +88,7 @@ def _outbound(wanted: Redirection) -> Iterator[str]:
     yield f"-A {OUTBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {wanted.outbound_port}"
 
 
-def _inbound(wanted: Redirection) -> Iterator[str]:
+def _inbound_rules(wanted: Redirection) -> Iterator[str]:
     yield f"-A PREROUTING -p tcp -j {INBOUND}"
     yield f"-A {INBOUND} {SKIP_OPEN_CONNECTIONS}"
     yield from (f"-A {INBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_inbound_ports)

@@ -102,7 +102,11 @@ def _distributions(environment: Path) -> dict[str, metadata.Distribution]:
     if not (environment / "pyvenv.cfg").exists():
         return {}
     paths = [str(path) for path in environment.glob("lib/python*/site-packages")]
-    return {re.sub(r"[-_.]+", "-", each.name).lower(): each for each in metadata.distributions(path=paths) if each.name}
+    return {
+        re.sub(r"[-_.]+", "-", distribution.name).lower(): distribution
+        for distribution in metadata.distributions(path=paths)
+        if distribution.name
+    }
 
 
 def _added_packages(active: Path | None, release: Path) -> list[str]:
@@ -114,9 +118,9 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
         return []
     present = {*TOOLS, *_distributions(release)}
     return [
-        f"{name}=={each.version}"
-        for name, each in sorted(_distributions(active).items())
-        if name not in present and (name in EXTRA_PACKAGES or each.read_text("REQUESTED") is not None)
+        f"{name}=={distribution.version}"
+        for name, distribution in sorted(_distributions(active).items())
+        if name not in present and (name in EXTRA_PACKAGES or distribution.read_text("REQUESTED") is not None)
     ]
 
 
@@ -135,11 +139,11 @@ def is_same(one: Path, other: Path) -> bool:
 def _contents(environment: Path) -> set[str]:
     contents = {str((environment / "bin" / "python").resolve())}
     contents.update(path.name for path in environment.glob("lib/python*"))
-    for name, each in _distributions(environment).items():
+    for name, distribution in _distributions(environment).items():
         if name not in TOOLS:
-            contents.add(f"{name}=={each.version}")
+            contents.add(f"{name}=={distribution.version}")
         if name == DISTRIBUTION:
-            own_files = [file for file in each.files or () if file.parts[0] == "pyconsul_agent"]
+            own_files = [file for file in distribution.files or () if file.parts[0] == "pyconsul_agent"]
             contents.update(f"{file} {file.hash.value}" for file in own_files if file.hash)
     return contents
 
@@ -175,7 +179,7 @@ def link_commands(environment: Path, earlier: Path | None) -> None:
     ours = [HOME.resolve(), *([earlier / "bin"] if earlier else [])]
     for link in (COMMAND, *OTHER_COMMANDS):
         target = environment / "bin" / link.name
-        is_ours = link.is_symlink() and any(link.resolve().is_relative_to(each) for each in ours)
+        is_ours = link.is_symlink() and any(link.resolve().is_relative_to(directory) for directory in ours)
         is_missing = link == COMMAND and not os.path.lexists(link)
         if (is_ours or is_missing) and target.exists():
             temporary = link.with_name(f".{link.name}.new")

@@ -14,10 +14,10 @@ def find_sidecar_id(api: API, service_id: str) -> str:
     except APIError as error:
         raise ConfigError(f"Failed looking up sidecar proxy info for {service_id}: {error}") from None
     found = sorted(
-        each["ID"]
-        for each in services.values()
-        if each.get("Kind") == "connect-proxy"
-        and each["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
+        service["ID"]
+        for service in services.values()
+        if service.get("Kind") == "connect-proxy"
+        and service["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
     )
     if not found:
         raise ConfigError(f"No sidecar proxy registered for {service_id}")

@@ -34,7 +34,7 @@ ERROR_LINE_PATTERNS = (
 )
 """The patterns of log lines that explain why the agent is not running, most informative first."""
 
-_TEXT = """\
+_UNIT_TEMPLATE = """\
 [Unit]
 Description=pyconsul agent
 Wants=network-online.target
@@ -93,8 +93,8 @@ class Unit:
 
     def text(self) -> str:
         """Return the contents of the unit file."""
-        return GENERATED_MARKER + _TEXT.format(
-            command=_line(self.command),
+        return GENERATED_MARKER + _UNIT_TEMPLATE.format(
+            command=_quote_command(self.command),
             assertion=_ASSERTION.format(self.identity_file) if self.identity_file else "",
             group=_GROUP.format(self.docker_group) if self.docker_group else "",
             pinned=f"{_PINNED}{' '.join(self.pinned_flags)}\n" if self.pinned_flags else "",
@@ -107,7 +107,7 @@ def parse_unit(text: str) -> Unit:
     def value(prefix: str) -> str:
         return next((line.removeprefix(prefix) for line in text.splitlines() if line.startswith(prefix)), "")
 
-    words = _words(value("ExecStart="))
+    words = _split_command(value("ExecStart="))
     if "agent" not in words[1:]:
         raise Failure(
             f"Error: ExecStart in {UNIT_FILE} does not start an agent: run `pyconsul install` with your flags again"
@@ -146,13 +146,13 @@ def installed_unit() -> Unit | None:
 
 def first_start_text(command: Sequence[str]) -> str:
     """Return the drop-in for the start that enrolls the machine, which may wait a long time for a server."""
-    return _FIRST_START.format(_line(command))
+    return _FIRST_START.format(_quote_command(command))
 
 
-def _line(command: Sequence[str]) -> str:
+def _quote_command(command: Sequence[str]) -> str:
     """Quote a command line for systemd.service(5). `$` is not expanded in the program's path, so it is not escaped."""
     program, *arguments = command
-    return " ".join(map(_quoted, [program, *(each.replace("$", "$$") for each in arguments)]))
+    return " ".join(map(_quoted, [program, *(argument.replace("$", "$$") for argument in arguments)]))
 
 
 def _quoted(word: str) -> str:
@@ -162,8 +162,8 @@ def _quoted(word: str) -> str:
     return '"{}"'.format(escaped.decode().replace("\\x22", '\\"').replace("%", "%%"))
 
 
-def _words(line: str) -> list[str]:
-    """Split a command line that was quoted by `_line` back into words."""
+def _split_command(line: str) -> list[str]:
+    """Split a command line that was quoted by `_quote_command` back into words."""
     words = []
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
         if word.startswith('"'):

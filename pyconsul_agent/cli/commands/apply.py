@@ -72,7 +72,7 @@ def _apply(context: Context, root: Path) -> int:
     context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
-        return _perform(context, plan, scope, changes)
+        return _apply_plan(context, plan, scope, changes)
     if context.wants_json():
         context.print_json(_summary(changes, plan, applied=0))
     else:
@@ -142,13 +142,13 @@ def _show_diff(context: Context, changes: Sequence[Change], plan: Plan) -> None:
 
 def _summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[str, object]:
     listed = [
-        {"Action": change.action, "Kind": change.kind, "Name": change.name, "Applied": place < applied}
-        for place, change in enumerate(changes)
+        {"Action": change.action, "Kind": change.kind, "Name": change.name, "Applied": position < applied}
+        for position, change in enumerate(changes)
     ]
     return {"Changes": listed, "Unchanged": plan.unchanged}
 
 
-def _perform(context: Context, plan: Plan, scope: Scope, changes: Sequence[Change]) -> int:
+def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Change]) -> int:
     index_before = history.current_index(context.api()) if changes else None
     applied, failure = 0, None
     # On a terminal, the list of changes already shows the progress.

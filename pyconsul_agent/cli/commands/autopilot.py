@@ -103,13 +103,13 @@ def run_state(context: Context, arguments: Sequence[str]) -> int:
     if form == "json":
         context.print_line(json.dumps(state, indent=4, ensure_ascii=False))
         return 0
-    context.print_line(_pretty(state))
+    context.print_line(_format_state(state))
     return 0
 
 
-def _pretty(state: Mapping[str, Any]) -> str:
+def _format_state(state: Mapping[str, Any]) -> str:
     head = (
-        ("Healthy", _word(state["Healthy"])),
+        ("Healthy", _format_value(state["Healthy"])),
         ("Failure Tolerance", state["FailureTolerance"]),
         ("Optimistic Failure Tolerance", state.get("OptimisticFailureTolerance", state["FailureTolerance"])),
         ("Leader", state["Leader"]),
@@ -118,7 +118,7 @@ def _pretty(state: Mapping[str, Any]) -> str:
     lines += ["Voters:", *(f"   {voter}" for voter in state["Voters"] or ()), "Servers:"]
     for server_id, server in sorted((state["Servers"] or {}).items()):
         lines.append(f"   {server_id}")
-        lines += [f"      {name + ':':<17}{_word(server.get(key, ''))}" for name, key in SERVER_ROWS]
+        lines += [f"      {name + ':':<17}{_format_value(server.get(key, ''))}" for name, key in SERVER_ROWS]
         meta = server.get("Meta") or {}
         if meta:
             lines += ["      Meta", *(f'         "{key}": "{value}"' for key, value in sorted(meta.items()))]
@@ -139,7 +139,7 @@ SERVER_ROWS = (
 )
 
 
-def _word(value: object) -> object:
+def _format_value(value: object) -> object:
     return str(value).lower() if isinstance(value, bool) else value
 
 

@@ -58,7 +58,7 @@ def enrollment_request(context: Context, method: str, name: str, body: Mapping[s
     """Send an enrollment request and return the JSON response. Raises APIError."""
     problems: list[str] = []
     for api in candidate_clients(context, problems, ADMIN_FILE):
-        with _noting_delay(context, changes=method != "GET" and name != "removal-plan"):
+        with _notice_if_slow(context, changes=method != "GET" and name != "removal-plan"):
             answer = api.reply(command_calls.enrollment(method, name, body))
         if answer.status != 403:
             break
@@ -79,7 +79,7 @@ def enrollment_request(context: Context, method: str, name: str, body: Mapping[s
 
 
 @contextmanager
-def _noting_delay(context: Context, *, changes: bool) -> Iterator[None]:
+def _notice_if_slow(context: Context, *, changes: bool) -> Iterator[None]:
     """Print a notice if the block takes a long time, for example because a server's disk is unresponsive."""
     notice = (
         f"No response after {SLOW_S:g}s, still waiting. `troubleshoot` shows whether a server's disk is unresponsive."
@@ -105,7 +105,7 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_error("Error", APIError):
         if as_json:
             context.print_json(
-                [_described(each) for each in enrollment_request(context, "GET", "tokens")["Tokens"] or ()]
+                [_token_json(each) for each in enrollment_request(context, "GET", "tokens")["Tokens"] or ()]
             )
         elif context.on("list"):
             context.print_line(_table(enrollment_request(context, "GET", "tokens")["Tokens"]))
@@ -134,7 +134,7 @@ def wants_json_list(context: Context) -> bool:
     return context.wants_json()
 
 
-def _described(token: Mapping[str, Any]) -> dict[str, Any]:
+def _token_json(token: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a join token to its `-format=json` representation. Fields that do not apply are None."""
     return {
         "ID": token["ID"],
@@ -214,12 +214,12 @@ def describe_credentials(holder: Mapping[str, Any]) -> str:
 
 def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
     rows = [["ID", "Role", "Expires", "Uses"]]
-    for each in tokens:
-        most = f" of {each['UsesMax']}" if each["UsesMax"] else ""
-        role = each["Role"]
-        if each.get("RetireAfter"):
-            role += f" (ephemeral, {format_short_duration(each['RetireAfter'])})"
-        rows.append([each["ID"], role, format_utc(each["Ends"]), f"{each['Uses']}{most}"])
+    for token in tokens:
+        most = f" of {token['UsesMax']}" if token["UsesMax"] else ""
+        role = token["Role"]
+        if token.get("RetireAfter"):
+            role += f" (ephemeral, {format_short_duration(token['RetireAfter'])})"
+        rows.append([token["ID"], role, format_utc(token["Ends"]), f"{token['Uses']}{most}"])
     return columnize(rows)
 
 
@@ -251,7 +251,7 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
             "`cluster token`."
         )
     try:
-        _follow(context, begun)
+        _follow_rotation(context, begun)
     except TokenReplaced:
         context.print_line(
             f"The removal replaced the token that this command used: copy the new {ADMIN_FILE} from a server."
@@ -286,7 +286,7 @@ def _removal_plan(context: Context, name: str) -> str:
         effects.append(f"revoke these join tokens: {', '.join(revoked)}")
     if ended := plan["EndedCredentials"]:
         effects.append(f"invalidate the credentials issued by `cluster credentials` for: {', '.join(ended)}")
-    lines = [f"Removing {plan['Name']} ({plan['Role']}) will:", *(f"  - {each}" for each in effects)]
+    lines = [f"Removing {plan['Name']} ({plan['Role']}) will:", *(f"  - {effect}" for effect in effects)]
     lines.append(
         f"If the machine is gone and was not stolen, `cluster retire {plan['Name']}` frees its name without these "
         "steps."
@@ -325,7 +325,7 @@ def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
     check_max_arguments(arguments, 0)
     with fail_on_error("Error", APIError):
         begun = enrollment_request(context, "POST", "rotation", {"Subject": subject})
-    _follow(context, begun)
+    _follow_rotation(context, begun)
     context.print_line(f"Rotated {'the CA' if subject == 'ca' else 'the gossip key'}")
     return 0
 
@@ -344,16 +344,20 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
     with suppress(TokenReplaced):  # this command was given the old token, not the file that the server rewrites
         for _ in range(ADMIN_POLLS_MAX):
             progress = _next_progress(context, generation)
-            if all(each["Current"] for each in progress["Machines"] if each["Role"] == "server" and each["Alive"]):
+            if all(
+                machine["Current"]
+                for machine in progress["Machines"]
+                if machine["Role"] == "server" and machine["Alive"]
+            ):
                 break
     context.print_line(f"Replaced {ADMIN_FILE}. The old token no longer works.")
     context.print_line("The new token is in the data directory of each server. Update your own copies.")
     return 0
 
 
-def _follow(context: Context, progress: Any) -> None:
+def _follow_rotation(context: Context, progress: Any) -> None:
     """Print each rotation stage and the machines that reach it, until the rotation is complete. Raises Failure."""
-    if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
+    if ended := [machine["Name"] for machine in progress["Machines"] if machine.get("Ends") and not machine["Current"]]:
         context.print_line(
             "Rotation does not update these credential holders, so they need new files from `cluster credentials`: "
             f"{', '.join(ended)}"
@@ -364,9 +368,9 @@ def _follow(context: Context, progress: Any) -> None:
     except KeyboardInterrupt:
         context.print_error("Interrupted. The operation continues on the servers.")
         raise
-    for each in progress["Machines"]:
-        state = "up" if each["Alive"] else "offline, will catch up when it returns"
-        context.print_line(f"{each['Name']}: {describe_credentials(each) if each.get('Ends') else state}")
+    for machine in progress["Machines"]:
+        state = "up" if machine["Alive"] else "offline, will catch up when it returns"
+        context.print_line(f"{machine['Name']}: {describe_credentials(machine) if machine.get('Ends') else state}")
 
 
 def _follow_stage(context: Context, progress: Any) -> Any:
@@ -374,12 +378,12 @@ def _follow_stage(context: Context, progress: Any) -> Any:
     context.print_line(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
     generation, shown, polls = progress["Generation"], set[str](), 0
     while progress["Stage"] and progress["Generation"] == generation:
-        agents = [each for each in progress["Machines"] if not each.get("Ends")]
-        for name in (each["Name"] for each in agents if each["Current"] and each["Name"] not in shown):
+        agents = [machine for machine in progress["Machines"] if not machine.get("Ends")]
+        for name in (agent["Name"] for agent in agents if agent["Current"] and agent["Name"] not in shown):
             shown.add(name)
             context.print_line(f"    {name}")
         polls += 1
-        late = [each["Name"] for each in agents if each["Alive"] and not each["Current"]]
+        late = [agent["Name"] for agent in agents if agent["Alive"] and not agent["Current"]]
         if late and polls == QUIET_POLLS:
             context.print_line(f"    (waiting for {', '.join(late)})")
         progress = _next_progress(context, generation)

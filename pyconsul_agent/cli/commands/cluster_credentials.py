@@ -68,12 +68,17 @@ def _list_holders(context: Context, *, as_json: bool) -> None:
         holders = [each for each in enrollment_request(context, "GET", "machines")["Machines"] if each.get("Ends")]
     if as_json:
         described = [
-            {"Name": each["Name"], "Role": each["Role"], "Expires": format_utc(each["Ends"]), "Valid": each["Current"]}
-            for each in holders
+            {
+                "Name": holder["Name"],
+                "Role": holder["Role"],
+                "Expires": format_utc(holder["Ends"]),
+                "Valid": holder["Current"],
+            }
+            for holder in holders
         ]
         context.print_json(described)
     else:
-        rows = [[each["Name"], each["Role"], describe_credentials(each)] for each in holders]
+        rows = [[holder["Name"], holder["Role"], describe_credentials(holder)] for holder in holders]
         context.print_line(columnize([["Name", "Role", "State"], *rows]))
 
 
@@ -87,7 +92,7 @@ def _request(context: Context, folder: Path) -> str:
         key = issuing.load_key(plain_text(source.read_bytes())) if earlier or own.exists() else issuing.make_key()
         pem = issuing.key_pem(key).encode()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if any(each != own or each.read_bytes() != pem for each in folder.iterdir()):
+        if any(path != own or path.read_bytes() != pem for path in folder.iterdir()):
             raise Failure(
                 f"{folder} is not empty, and this command never overwrites files: pass a new directory to -out"
             )

@@ -24,7 +24,7 @@ def run_machines(context: Context, arguments: Sequence[str]) -> int:
     check_max_arguments(arguments, 0)
     as_json = context.wants_json()
     with fail_on_error("Error", APIError):
-        machines = [_described(each) for each in enrollment_request(context, "GET", "machines")["Machines"]]
+        machines = [_machine_json(each) for each in enrollment_request(context, "GET", "machines")["Machines"]]
     if as_json:
         context.print_json(machines)
     else:
@@ -32,7 +32,7 @@ def run_machines(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _described(machine: Mapping[str, Any]) -> dict[str, Any]:
+def _machine_json(machine: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a machine to its `-format=json` representation. Unknown or inapplicable fields are None."""
     status = "alive" if machine["Alive"] else "absent"
     return {
@@ -49,10 +49,14 @@ def _described(machine: Mapping[str, Any]) -> dict[str, Any]:
 
 def _table(machines: Sequence[Mapping[str, Any]]) -> str:
     rows = [["Name", "Role", "Status", "Release", "Last contact", "Join token"]]
-    for each in machines:
-        last_contact = "now" if each["Status"] == "alive" else each["LastContact"]
-        token = f"{each['JoinToken']} (ephemeral, {each['RetireAfter']})" if each["Ephemeral"] else each["JoinToken"]
-        cells = (each["Name"], each["Role"], each["Status"], each["Release"], last_contact, token)
+    for machine in machines:
+        last_contact = "now" if machine["Status"] == "alive" else machine["LastContact"]
+        token = (
+            f"{machine['JoinToken']} (ephemeral, {machine['RetireAfter']})"
+            if machine["Ephemeral"]
+            else machine["JoinToken"]
+        )
+        cells = (machine["Name"], machine["Role"], machine["Status"], machine["Release"], last_contact, token)
         rows.append([cell or "-" for cell in cells])
     return columnize(rows)
 

@@ -44,7 +44,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
             made = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
             _create(folder / SECRET_FILE, gojson.encode(made, pretty=True))
-        prepared = _completed(folder, datacenter, domain)
+        prepared = _complete_directory(folder, datacenter, domain)
     ends = format_utc(prepared.ends)
     if not is_new:
         context.print_line(
@@ -52,7 +52,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         )
         return 0
     names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
-    more = "".join(each for each in names if each not in (" -datacenter dc1", " -domain consul"))
+    more = "".join(name for name in names if name not in (" -datacenter dc1", " -domain consul"))
     context.print_line(f"""\
 Prepared a cluster. Until {ends}, start each agent with -retry-join for every server, and:
   the first server:  -init -init-file {folder / SECRET_FILE}{more}
@@ -61,7 +61,7 @@ Prepared a cluster. Until {ends}, start each agent with -retry-join for every se
     return 0
 
 
-def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
+def _complete_directory(folder: Path, datacenter: str, domain: str) -> Prepared:
     """Read the directory's prepared secret, and write any missing token files. Raises Failure, OSError."""
     cure = "this command never overwrites files, so choose another directory"
     if not (folder / SECRET_FILE).exists():

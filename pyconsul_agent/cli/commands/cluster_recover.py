@@ -100,7 +100,13 @@ async def _recover(context: Context, env: Env, data_dir: str) -> None:
 def _show_servers(context: Context, plan: Plan) -> None:
     rows = [["Server", "Address", "State", "Log up to", "Newest backup"]]
     rows += [
-        [report.name, report.address or "-", _state(report), _extent(report.log), _extent(report.backup)]
+        [
+            report.name,
+            report.address or "-",
+            _describe_state(report),
+            _describe_extent(report.log),
+            _describe_extent(report.backup),
+        ]
         for report in plan.reports
     ]
     rows += [["-", address, "not reached", "-", "-"] for address in plan.missing]
@@ -114,14 +120,14 @@ def _show_servers(context: Context, plan: Plan) -> None:
             context.print_line(f"The backups on {report.name} were not compared, because its agent is not running.")
 
 
-def _state(report: ServerReport) -> str:
+def _describe_state(report: ServerReport) -> str:
     if report.has_leader:
         return "has a leader"
     log = "intact log" if report.is_complete else "damaged log" if report.reached else "no log"
     return f"stopped, {log}" if report.is_stopped else log
 
 
-def _extent(copy: DataCopy) -> str:
+def _describe_extent(copy: DataCopy) -> str:
     if not copy.index:
         return "-"
     if not copy.written_s:
@@ -144,8 +150,8 @@ def _show_plan(context: Context, plan: Plan) -> None:
         context.print_line("Lost: all writes that only the earlier servers have.")
     else:
         context.print_line(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
-        context.print_line(f"Kept: all writes up to {_extent(plan.source)}.")
-        context.print_line(_loss(plan))
+        context.print_line(f"Kept: all writes up to {_describe_extent(plan.source)}.")
+        context.print_line(_describe_loss(plan))
     context.print_line(f"The other servers set their data aside and join {name}, and so do the clients.")
     context.print_line("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
     if plan.missing:
@@ -155,7 +161,7 @@ def _show_plan(context: Context, plan: Plan) -> None:
         )
 
 
-def _loss(plan: Plan) -> str:
+def _describe_loss(plan: Plan) -> str:
     if not plan.lost_entries:
         return "Lost: no write that a reachable server is known to have had."
     entries = "entry" if plan.lost_entries == 1 else "entries"

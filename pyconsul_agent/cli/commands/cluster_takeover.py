@@ -29,10 +29,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         time.sleep(SPREAD_S)
         progress = enrollment_request(context, "GET", "machines")
         deadline = time.monotonic() + seconds(parse_duration(context.text("wait")))
-        while _absent(progress, "client") and time.monotonic() < deadline:
+        while _absent_machines(progress, "client") and time.monotonic() < deadline:
             time.sleep(POLL_S)
             progress = enrollment_request(context, "GET", "machines")
-    if clients := _absent(progress, "client"):
+    if clients := _absent_machines(progress, "client"):
         context.print_line(f"Clients that have not returned yet: {', '.join(clients)}")
         context.print_line(
             "Start them, or read their logs. A client that followed a CA rotation, restore or recovery after the "
@@ -41,7 +41,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         )
     else:
         context.print_line("No client is known to be missing. Run `troubleshoot` to confirm.")
-    if servers := _absent(progress, "server"):
+    if servers := _absent_machines(progress, "server"):
         context.print_line(
             f"Servers that have not returned: {', '.join(servers)}. "
             "Run `cluster retire` for those whose disks are gone, and `cluster remove` for the others."
@@ -49,10 +49,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _absent(progress: Any, role: str) -> list[str]:
+def _absent_machines(progress: Any, role: str) -> list[str]:
     """Return the machines with this role that have not reported the cluster's current trust record."""
-    machines = [each for each in progress["Machines"] if each["Role"] == role]
-    return [each["Name"] for each in machines if not each["Current"]]
+    machines = [machine for machine in progress["Machines"] if machine["Role"] == role]
+    return [machine["Name"] for machine in machines if not machine["Current"]]
 
 
 TAKEOVER = Command(

@@ -90,7 +90,7 @@ def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
     except DecodeError as error:
         raise BadEntry(str(error)) from None
     if language == "hcl":
-        raw = _single(raw)
+        raw = _unwrap_block(raw)
     kind = raw.get("Kind", raw.get("kind"))
     if kind is None:
         raise BadEntry("Payload does not contain a kind/Kind key at the top level")
@@ -104,11 +104,11 @@ def parse_entry(text: str, doubts: list[str]) -> dict[str, Any]:
     return {"Kind": kind, "Name": name, **rest}
 
 
-def _single(value: Any) -> Any:
+def _unwrap_block(value: Any) -> Any:
     """Convert HCL's single-block lists to the objects that they represent."""
     if isinstance(value, Mapping):
-        return {key: _unpacked(key, _single(each)) for key, each in value.items()}
-    return [_single(each) for each in value] if isinstance(value, list) else value
+        return {key: _unpacked(key, _unwrap_block(item)) for key, item in value.items()}
+    return [_unwrap_block(item) for item in value] if isinstance(value, list) else value
 
 
 def _unpacked(key: str, value: Any) -> Any:

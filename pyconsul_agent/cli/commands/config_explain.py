@@ -43,7 +43,7 @@ def find_description(name: str) -> str:
     raise KeyError(f"{name} has no description in config/descriptions.toml")
 
 
-def _explained(key: Key) -> str:
+def _explain_key(key: Key) -> str:
     default = f"default {key.default}" if key.default else "not set by default"
     change = "changes apply on reload" if key.reloads else "changes require a restart"
     text = textwrap.fill(
@@ -63,12 +63,12 @@ def _as_document(key: Key) -> dict[str, object]:
     }
 
 
-def _of_consul(name: str) -> str:
+def _explain_unused_key(name: str) -> str:
     """Explain how this agent treats a Consul key that it does not use. Return "" for any other name."""
     if name in build.REJECTED_KEYS:
         return f"{name} prevents the agent from starting if it is set: {build.REJECTED_KEYS[name]}."
     unused = build.ENTERPRISE_KEYS | build.REMOVED_KEYS | build.WITHOUT_EFFECT | build.SILENTLY_IGNORED_KEYS
-    if name.startswith(build.CIRCONUS) or any(f"{name}.".startswith(f"{each}.") for each in unused):
+    if name.startswith(build.CIRCONUS) or any(f"{name}.".startswith(f"{key}.") for key in unused):
         return f"{name} is accepted but has no effect in this agent."
     return ""
 
@@ -84,9 +84,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             context.print_json([_as_document(key) for key in found])
             return 0
         note = [f"{asked} is an alias for {name}."] if name != asked else []
-        context.print_line("\n\n".join([*note, *map(_explained, found)]))
+        context.print_line("\n\n".join([*note, *map(_explain_key, found)]))
         return 0
-    if fate := _of_consul(name):
+    if fate := _explain_unused_key(name):
         if as_json:
             context.print_json([{"Key": name, "Description": fate}])
         else:

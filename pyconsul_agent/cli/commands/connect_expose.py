@@ -37,15 +37,18 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.flag_values("host")
     with fail_on_error("Error fetching existing ingress gateway configuration", APIError):
         entry = api.json(call(ConfigEntries.get, KIND, gateway), absent=404) or {"Kind": KIND, "Name": gateway}
-    listener = _member(entry, "Listeners", "Port", port)
+    listener = _find_or_add(entry, "Listeners", "Port", port)
     if listener.setdefault("Protocol", protocol) != protocol:
         return context.print_error(
             f'Listener on port {port} already configured with conflicting protocol "{listener["Protocol"]}"'
         )
-    if any((each["Name"], each.get("Hosts") or []) == (service, hosts) for each in listener.get("Services") or ()):
+    if any(
+        (other_service["Name"], other_service.get("Hosts") or []) == (service, hosts)
+        for other_service in listener.get("Services") or ()
+    ):
         context.print_line(f'Service "{service}" already exposed through listener with port {port}')
         return 0
-    _member(listener, "Services", "Name", service)["Hosts"] = hosts or None
+    _find_or_add(listener, "Services", "Name", service)["Hosts"] = hosts or None
     if not api.read(
         "Error writing ingress config entry", call(ConfigEntries.put, entry, cas=entry.get("ModifyIndex", 0))
     ):
@@ -54,12 +57,12 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     return 0
 
 
-def _member(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
+def _find_or_add(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
     """Return the list element that has this value, adding one if there is none."""
     members = parent[field] = parent.get(field) or []
-    if all(each[key] != value for each in members):
+    if all(member[key] != value for member in members):
         members.append({key: value})
-    return next(each for each in members if each[key] == value)
+    return next(member for member in members if member[key] == value)
 
 
 def _allow(context: Context, api: API, gateway: str, service: str) -> int:

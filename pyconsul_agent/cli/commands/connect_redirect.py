@@ -23,14 +23,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Validate the flags, read the proxy's ports, and replace the rules."""
     if arguments:
         raise Failure("Should have no non-flag arguments.")
-    wanted = _wanted(context)
+    wanted = _build_redirection(context)
     has_replaced = Firewall(context.text("netns"), context.environ.get("PATH", "")).apply(wanted)
     note = ", replacing the previous rules" if has_replaced else ""
     context.print_line(f"    Successfully applied traffic redirection rules{note}")
     return 0
 
 
-def _wanted(context: Context) -> Redirection:
+def _build_redirection(context: Context) -> Redirection:
     proxy_id = context.text("proxy-id")
     inbound, outbound = context.number("proxy-inbound-port"), context.number("proxy-outbound-port") or OUTBOUND_PORT
     if not context.text("proxy-uid"):
@@ -74,7 +74,7 @@ def _port(what: str, given: object) -> int:
 
 def _ports(flag: str, text: str) -> str:
     """Return a port, or a range in the form FIRST:LAST."""
-    ends = [_port(flag, each) for each in text.split(":", 1)]
+    ends = [_port(flag, port) for port in text.split(":", 1)]
     if ends != sorted(ends):
         raise Failure(f"{flag}: the range {text} ends before it starts")
     return ":".join(map(str, ends))
@@ -125,7 +125,7 @@ def _registration(api: API, proxy_id: str, node: str) -> Any:
     if node:
         listing = call(Catalog.node, node)
         reply = api.json(listing.with_query({"merge-central-config": True})) or {}
-        service = next((each for each in reply.get("Services") or () if each["ID"] == proxy_id), None)
+        service = next((service for service in reply.get("Services") or () if service["ID"] == proxy_id), None)
     else:
         service = api.json(call(LocalAgent.service, proxy_id), absent=404)
     if service is None:

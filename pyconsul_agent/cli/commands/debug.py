@@ -61,8 +61,8 @@ class _Capture:
         self._duration = int(parse_duration(context.text("duration")))
         targets = context.values["capture"]
         self._targets = list(targets) if isinstance(targets, list) and targets else list(TARGETS)
-        self._folder = Path(context.text("output") or f"consul-debug-{int(time.time())}")
-        self._over = threading.Event()
+        self._directory = Path(context.text("output") or f"consul-debug-{int(time.time())}")
+        self._finished = threading.Event()
         self._version = self._prepare()
 
     def _prepare(self) -> str:
@@ -96,10 +96,10 @@ class _Capture:
         for target in self._targets:
             if target not in TARGETS:
                 raise _CannotCapture(f"target not found: {target}")
-        if self._folder.exists():
-            raise _CannotCapture(f"output directory already exists: {self._folder}")
+        if self._directory.exists():
+            raise _CannotCapture(f"output directory already exists: {self._directory}")
         try:
-            self._folder.mkdir(parents=True, mode=0o700)
+            self._directory.mkdir(parents=True, mode=0o700)
         except OSError as error:
             raise _CannotCapture(f"could not create output directory: {error}") from None
         return version
@@ -110,7 +110,7 @@ class _Capture:
     def run(self) -> int:
         """Run the capture and return the exit code."""
         context, archive = self._context, self._context.on("archive")
-        output = f"{self._folder}.tar.gz" if archive else str(self._folder)
+        output = f"{self._directory}.tar.gz" if archive else str(self._directory)
         context.print_line("==> Starting debugger and capturing static information...")
         for name, value in (
             ("Agent Version", self._version),
@@ -121,12 +121,12 @@ class _Capture:
         ):
             context.print_line(f"    {name:>14}: '{value}'")
         context.out.flush()
-        self._static()
+        self._capture_static()
         try:
-            self._over_time()
+            self._capture_intervals()
         except _Stopped:
             self._warn("Error encountered during collection: stopping collection due to shutdown signal")
-        self._over.set()
+        self._finished.set()
         self._write(
             "index.json",
             {
@@ -146,7 +146,7 @@ class _Capture:
         context.print_line(f"    Saved debug archive: {output}")
         return 0
 
-    def _static(self) -> None:
+    def _capture_static(self) -> None:
         for target, read in STATIC.items():
             if target not in self._targets:
                 continue
@@ -158,12 +158,12 @@ class _Capture:
             self._write(f"{target}.json", value)
 
     def _write(self, name: str, value: Any) -> None:
-        with _private(self._folder / name) as file:
+        with _create_private_file(self._directory / name) as file:
             file.write(redacted(json.dumps(value, indent="\t", ensure_ascii=False)).encode())
 
     # --- over time -------------------------------------------------------------------------------------------------
 
-    def _over_time(self) -> None:
+    def _capture_intervals(self) -> None:
         moving = [target for target in ("metrics", "logs", "pprof") if target in self._targets]
         if not moving:
             return
@@ -177,47 +177,47 @@ class _Capture:
         while (left := end - time.monotonic()) > 0:
             self._context.print_line(f"==> Beginning capture interval {_now()} ({count})")
             self._context.out.flush()
-            self._interval_of(min(left, self._interval / 1e9), moving)
+            self._capture_interval(min(left, self._interval / 1e9), moving)
             count += 1
 
-    def _interval_of(self, length_s: float, moving: Sequence[str]) -> None:
+    def _capture_interval(self, length_s: float, moving: Sequence[str]) -> None:
         folder = str(int(time.time()))
         takes: dict[str, Callable[[str, float], None]] = {
-            "metrics": self._metrics,
-            "logs": self._logs,
-            "pprof": self._profiles,
+            "metrics": self._capture_metrics,
+            "logs": self._capture_logs,
+            "pprof": self._capture_profiles,
         }
         threads = [threading.Thread(target=takes[name], args=(folder, length_s), daemon=True) for name in moving]
         for thread in threads:
             thread.start()
         time.sleep(length_s)
 
-    def _metrics(self, folder: str, length_s: float) -> None:
+    def _capture_metrics(self, folder: str, length_s: float) -> None:
         try:
             self._write(f"{folder}/metrics.json", self._api.json(call(LocalAgent.metrics)))
         except APIError as error:
             self._warn(f"failed to collect metrics: {error}")
 
-    def _logs(self, folder: str, length_s: float) -> None:
-        path, end, written = self._folder / folder / "consul.log", time.monotonic() + length_s, 0
+    def _capture_logs(self, folder: str, length_s: float) -> None:
+        path, end, written = self._directory / folder / "consul.log", time.monotonic() + length_s, 0
         try:
-            with _private(path) as file:
+            with _create_private_file(path) as file:
                 for line in self._api.lines(command_calls.monitor("DEBUG")):
                     written += file.write(redacted(line.decode("utf-8", "replace")).encode())
                     file.flush()
-                    if time.monotonic() >= end or self._over.is_set() or written > LOG_BYTES_MAX:
+                    if time.monotonic() >= end or self._finished.is_set() or written > LOG_BYTES_MAX:
                         return
         except APIError as error:
             self._warn(f"failed to collect logs: {error}")
 
-    def _profiles(self, folder: str, length_s: float) -> None:
+    def _capture_profiles(self, folder: str, length_s: float) -> None:
         for name, path in (("heap.prof", "heap"), ("goroutine.prof", "goroutine")):
             try:
                 data = self._api.body(command_calls.profile(path))
             except APIError as error:
                 self._warn(f"failed to collect {path} profile: {error}")
                 continue
-            with _private(self._folder / folder / name) as file:
+            with _create_private_file(self._directory / folder / name) as file:
                 file.write(data)
 
     def _pack(self, output: Path) -> None:
@@ -226,13 +226,13 @@ class _Capture:
 
         unfinished = output.with_name(output.name + ".tmp")
         unfinished.unlink(missing_ok=True)
-        with _private(unfinished) as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
-            archive.add(self._folder, arcname=self._folder.name)
+        with _create_private_file(unfinished) as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
+            archive.add(self._directory, arcname=self._directory.name)
         os.replace(unfinished, output)
-        shutil.rmtree(self._folder)
+        shutil.rmtree(self._directory)
 
 
-def _private(path: Path) -> BinaryIO:
+def _create_private_file(path: Path) -> BinaryIO:
     """Create a file that only its owner may read."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "wb")

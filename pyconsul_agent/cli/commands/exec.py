@@ -87,15 +87,15 @@ class _Job:
         self._prefix = context.text("prefix").strip("/")
         self._wait_s = parse_duration(context.text("wait")) / 1e9
         self._messages: queue.SimpleQueue[_Message] = queue.SimpleQueue()
-        self._over = threading.Event()
+        self._finished = threading.Event()
         self._session = ""
 
-    def _tell(self, text: str) -> None:
+    def _print_verbose(self, text: str) -> None:
         if self._context.on("verbose"):
             self._context.print_line(text)
 
     @property
-    def _folder(self) -> str:
+    def _job_prefix(self) -> str:
         return f"{self._prefix}/{self._session}/"
 
     def run(self, spec: bytes) -> int:
@@ -111,18 +111,18 @@ class _Job:
         except APIError as error:
             return self._context.print_error(f"Failed to create session: {error}")
         threading.Thread(target=self._renew, daemon=True).start()
-        self._tell(f"Created remote execution session: {self._session}")
+        self._print_verbose(f"Created remote execution session: {self._session}")
         try:
             return self._with_session(spec)
         except _Stopped:
             return 1
         finally:
             # Destroy the session first, so that nodes can no longer write.
-            self._over.set()
-            self._quietly(call(Sessions.destroy, self._session))
-            self._quietly(call(delete_tree, self._folder, {}))
+            self._finished.set()
+            self._send_cleanup(call(Sessions.destroy, self._session))
+            self._send_cleanup(call(delete_tree, self._job_prefix, {}))
 
-    def _quietly(self, removal: Call[Any]) -> None:
+    def _send_cleanup(self, removal: Call[Any]) -> None:
         """Send a cleanup request and ignore errors, since the session's expiry also cleans up."""
         try:
             self._api.reply(removal)
@@ -132,42 +132,42 @@ class _Job:
     def _with_session(self, spec: bytes) -> int:
         context = self._context
         try:
-            write = call(write_key, f"{self._folder}job", spec, 0, {}, acquire=self._session)
+            write = call(write_key, f"{self._job_prefix}job", spec, 0, {}, acquire=self._session)
             if self._api.body(write).strip() != b"true":
-                raise APIError(f"failed to acquire key {self._folder}job")
+                raise APIError(f"failed to acquire key {self._job_prefix}job")
         except APIError as error:
             return context.print_error(f"Failed to create job file: {error}")
-        self._tell("Uploaded remote execution spec")
+        self._print_verbose("Uploaded remote execution spec")
         # Nodes read the job from any server, so let it replicate before they receive the event.
         time.sleep(parse_duration(context.text("wait-repl")) / 1e9)
         try:
             fired = self._fire()
         except APIError as error:
             return context.print_error(f"Failed to fire event: {error}")
-        self._tell(f"Fired remote execution event: {fired}")
-        threading.Thread(target=self._follow, daemon=True).start()
+        self._print_verbose(f"Fired remote execution event: {fired}")
+        threading.Thread(target=self._watch_results, daemon=True).start()
         return self._report()
 
     def _new_session(self) -> str:
         body: dict[str, Any] = {"Name": "Remote Exec", "Behavior": "delete", "TTL": SESSION_TTL}
         datacenter = self._context.text("datacenter")
         if datacenter and datacenter != self._config["Datacenter"]:
-            self._tell("Remote exec in foreign datacenter, using Session TTL")
+            self._print_verbose("Remote exec in foreign datacenter, using Session TTL")
             servers = self._api.json(call(Health.instances, "consul"))
             if not servers:
                 raise APIError("Failed to find Consul server in remote datacenter")
             node = servers[0]["Node"]["Node"]
-            self._tell(f"Binding session to remote node {node}@{datacenter}")
+            self._print_verbose(f"Binding session to remote node {node}@{datacenter}")
             name = f"Remote Exec via {self._config['NodeName']}@{self._config['Datacenter']}"
             body = {**body, "Name": name, "Node": node, "Checks": []}
         return str(self._api.json(call(Sessions.create).with_body(body))["ID"])
 
     def _renew(self) -> None:
-        while not self._over.wait(RENEW_S):
+        while not self._finished.wait(RENEW_S):
             try:
                 self._api.body(call(Sessions.renew, self._session))
             except APIError as error:
-                if not self._over.is_set():
+                if not self._finished.is_set():
                     self._context.print_error(f"Session renew failed: {error}")
                 return
 
@@ -178,13 +178,13 @@ class _Job:
 
     # --- what the nodes say ----------------------------------------------------------------------------------------
 
-    def _follow(self) -> None:
+    def _watch_results(self) -> None:
         """Read new keys under the job's prefix as they appear, in key order."""
-        seen, index = {f"{self._folder}job"}, 0
+        seen, index = {f"{self._job_prefix}job"}, 0
         try:
-            while not self._over.is_set():
+            while not self._finished.is_set():
                 waiting = {"wait": self._context.text("wait"), "index": str(index or "")}
-                answer = self._api.reply(call(read_names, self._folder, "", {}).with_query(waiting))
+                answer = self._api.reply(call(read_names, self._job_prefix, "", {}).with_query(waiting))
                 keys = [] if answer.status == 404 else decode_body(expect_ok(answer).body)
                 index = answer.index
                 for key in keys:
@@ -192,12 +192,12 @@ class _Job:
                         seen.add(key)
                         self._read(key)
         except APIError as error:
-            if not self._over.is_set():
+            if not self._finished.is_set():
                 self._context.print_error(f"Failed to read results: {error}")
                 self._messages.put(_Message("failed"))
 
     def _read(self, key: str) -> None:
-        name = key.removeprefix(self._folder)
+        name = key.removeprefix(self._job_prefix)
         if name.endswith("/ack"):
             self._messages.put(_Message("ack", name.removesuffix("/ack")))
             return
@@ -224,7 +224,7 @@ class _Job:
 
     def _report(self) -> int:
         """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
-        say, began = self._context.print_line, time.monotonic()
+        say, started_at = self._context.print_line, time.monotonic()
         acknowledged = finished = bad = 0
         while True:
             try:
@@ -235,9 +235,9 @@ class _Job:
                 return 1
             if message.kind == "ack":
                 acknowledged += 1
-                self._tell(f"==> {message.node}: acknowledged")
+                self._print_verbose(f"==> {message.node}: acknowledged")
             elif message.kind == "heart":
-                self._tell(f"==> {message.node}: heartbeat received")
+                self._print_verbose(f"==> {message.node}: heartbeat received")
             elif message.kind == "out":
                 for line in message.output.split("\n"):
                     say(f"    {message.node}: {line}" if line else f"    {message.node}:")
@@ -247,7 +247,7 @@ class _Job:
                 say(f"==> {message.node}: finished with exit code {message.code}")
             self._context.out.flush()
         say(f"{finished} / {acknowledged} node(s) completed / acknowledged")
-        self._tell(f"Completed in {time.monotonic() - began:.2f} seconds")
+        self._print_verbose(f"Completed in {time.monotonic() - started_at:.2f} seconds")
         return SOMETHING_FAILED if bad or finished < acknowledged else 0
 
 

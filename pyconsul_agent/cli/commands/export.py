@@ -94,7 +94,7 @@ def _export(context: Context, root: Path) -> int:
     export.notes += contents.exclusion_notes(scope)
     export.spared |= contents.paths_outside(scope)
     with reading_cluster(api):
-        hidden = _hidden(api, scope)
+        hidden = _unreadable_parts(api, scope)
         gaps = [f"The token may not read all {what}" for what in hidden]
         if hidden and not context.on("partial"):
             narrow = f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
@@ -106,12 +106,14 @@ def _export(context: Context, root: Path) -> int:
         if (scope.policies or scope.roles) and "policies and roles" not in hidden:
             _add_access(api, contents.access, scope, export)
     context.err.writelines(f"{printable(note)}\n" for note in export.notes + gaps)
-    outdated = _outdated(context, contents, export, is_partial=bool(hidden))
+    outdated = _outdated_files(context, contents, export, is_partial=bool(hidden))
     try:
         _write(context, directory, export, manifest, outdated, is_partial=bool(hidden))
     except OSError as error:
         raise Failure(f"Error! The export is incomplete: {printable(format_os_error(error))}") from None
-    counts = ", ".join(f"{sum(name.startswith(f'{each}/') for name in export.files)} in {each}/" for each in SECTIONS)
+    counts = ", ".join(
+        f"{sum(name.startswith(f'{section}/') for name in export.files)} in {section}/" for section in SECTIONS
+    )
     skipped = f"; {export.skipped} skipped" if export.skipped else ""
     report(context, [f"{'Partial export' if hidden else 'Exported'} to {root}: {counts}{skipped}."])
     return 0
@@ -131,7 +133,7 @@ def _manifest(context: Context, existing: Scope | None) -> Scope | None:
     return given.union(existing or Scope())
 
 
-def _hidden(api: API, scope: Scope) -> list[str]:
+def _unreadable_parts(api: API, scope: Scope) -> list[str]:
     """Return the parts of the scope that the token cannot read in full."""
     sees = {f"keys under {root}" if root else "keys": may_read_all(api, "key", root) for root in scope.roots}
     sees |= {
@@ -211,7 +213,7 @@ def _add_access(api: API, existing: access.AccessFiles, scope: Scope, export: Ex
     export.add(ROLES, "role", files)
 
 
-def _outdated(context: Context, contents: Contents, export: Export, *, is_partial: bool) -> list[str]:
+def _outdated_files(context: Context, contents: Contents, export: Export, *, is_partial: bool) -> list[str]:
     """Return the files of settings that the cluster does not have. Raises Failure if it is unsafe to remove them."""
     root = contents.directory.root
     present = contents.directory.paths().keys() - export.spared

@@ -51,7 +51,7 @@ _WORDS = {
 Run = Callable[[Context, Sequence[str]], int]
 
 
-def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *names: str) -> Run:
+def _client_command(work: Callable[[Context, Sequence[str], BlockingClient], int], *names: str) -> Run:
     """Build a command that takes the named arguments and uses the typed client."""
 
     def run(context: Context, arguments: Sequence[str]) -> int:
@@ -73,7 +73,7 @@ def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *name
     return run
 
 
-def _when(moment: datetime | None) -> str:
+def _time_text(moment: datetime | None) -> str:
     return "-" if moment is None else moment.astimezone().isoformat(timespec="seconds")
 
 
@@ -101,7 +101,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
     elif found:
         context.print_line(columnize(rows))
     elif not context.on("follow"):
-        context.err.write(f"No changes since {_when(found.since_time)}, or none that the token can read\n")
+        context.err.write(f"No changes since {_time_text(found.since_time)}, or none that the token can read\n")
     context.err.writelines(_gaps(found, options))
     if context.on("follow"):
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -132,7 +132,7 @@ def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOpt
 def _selectors(context: Context) -> ChangeOptions:
     """Return the change selectors from the flags. Raises ValueError."""
     texts = {name: context.text(name) for name in ("service", "node", "prefix", "type", "name", "op", "actor")}
-    times = {name: _moment(name, context.text(name)) for name in ("since", "until") if context.text(name)}
+    times = {name: _parse_time(name, context.text(name)) for name in ("since", "until") if context.text(name)}
     if context.on("follow") and "until" in times:
         raise ValueError("-follow and -until are mutually exclusive")
     usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG
@@ -141,7 +141,7 @@ def _selectors(context: Context) -> ChangeOptions:
     return cast("ChangeOptions", options)
 
 
-def _moment(flag: str, text: str) -> datetime:
+def _parse_time(flag: str, text: str) -> datetime:
     """Parse a date and time, a time of day (its latest occurrence), or a duration before now. Raises ValueError."""
     now = datetime.now()
     try:
@@ -168,7 +168,7 @@ def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
     if found.more:
         lines.append(f"Only the last {len(found)} changes are shown; see -limit\n")
     elif found and found.since_index and (since is None or since < found.since_time):
-        lines.append(f"The journal may be incomplete before {_when(found.since_time)}\n")
+        lines.append(f"The journal may be incomplete before {_time_text(found.since_time)}\n")
     return lines
 
 
@@ -182,14 +182,14 @@ def _fields(change: Change, actors: ActorNames | None) -> tuple[str, ...]:
         name += f" ({change.service_name})"
     if change.type:
         name = f"{change.type}/{change.id or change.name}" + (f" ({change.name})" if change.id and change.name else "")
-    head = (str(change.index), _when(change.time), change.kind, change.node or "-", name)
-    details = [*map(_field, change.fields), *([_short(change.output)] if change.output.strip() else [])]
-    what = _what(change) + (f": {'; '.join(details)}" if details else "")
+    head = (str(change.index), _time_text(change.time), change.kind, change.node or "-", name)
+    details = [*map(_field, change.fields), *([_truncate(change.output)] if change.output.strip() else [])]
+    what = _describe_change(change) + (f": {'; '.join(details)}" if details else "")
     actor = () if actors is None else (actors.name_for_change(change),)
     return tuple(map(printable, (*head, *actor, what)))
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     line = " ".join(text.split())
     return line if len(line) <= TEXT_CHARACTERS else f"{line[:TEXT_CHARACTERS]}..."
 
@@ -198,13 +198,13 @@ def _field(field: ChangedField) -> str:
     if not field.has_values:
         return field.name
     old, new = (
-        "-" if each is None else _short(each if isinstance(each, str) else json.dumps(each))
-        for each in (field.old, field.new)
+        "-" if value is None else _truncate(value if isinstance(value, str) else json.dumps(value))
+        for value in (field.old, field.new)
     )
     return f"{field.name} {old} -> {new}"
 
 
-def _what(change: Change) -> str:
+def _describe_change(change: Change) -> str:
     if change.kind == "kv":
         session = change.session if change.action == "lock" else change.previous_session
         word = "deleted" if change.op == "delete" else _KEY_WORDS.get(change.action, "set")
@@ -240,11 +240,11 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
     for change in _newest_event(context, consul, {"kind": "restore"}):
         if change.index > versions[-1].index:
             context.print_line(
-                f"A snapshot was restored at {_when(change.time)}, so the last version may not be the current one"
+                f"A snapshot was restored at {_time_text(change.time)}, so the last version may not be the current one"
             )
     for change in _newest_event(context, consul, {"kind": "forget", "key": key}):
         by = f" by {printable(names.name_for(change.actor))}" if _is_known(change.actor) else ""
-        context.print_line(f"Values before index {change.index} were forgotten at {_when(change.time)}{by}")
+        context.print_line(f"Values before index {change.index} were forgotten at {_time_text(change.time)}{by}")
     return 0
 
 
@@ -256,10 +256,16 @@ def _show_table(context: Context, versions: Sequence[Version], names: ActorNames
     """Print one line per version. The actor column is omitted if no actor is known."""
     rows = [["Index", "Time", "Actor", "Flags", "Value"]]
     rows += (
-        [str(each.index), _when(each.time), printable(names.name_for(each.actor)), str(each.flags), _value(each)]
-        for each in versions
+        [
+            str(version.index),
+            _time_text(version.time),
+            printable(names.name_for(version.actor)),
+            str(version.flags),
+            _value(version),
+        ]
+        for version in versions
     )
-    if not any(_is_known(each.actor) for each in versions):
+    if not any(_is_known(version.actor) for version in versions):
         rows = [row[:2] + row[3:] for row in rows]
     context.print_line(columnize(rows))
 
@@ -283,12 +289,12 @@ def _show_differences(context: Context, versions: Sequence[Version], names: Acto
     for version in versions:
         note = f"  {_value(version)}" if version.value is None else ""
         actor = f"  {printable(names.name_for(version.actor))}" if _is_known(version.actor) else ""
-        context.print_line(f"=== {version.index}  {_when(version.time)}{actor}  flags {version.flags}{note}")
+        context.print_line(f"=== {version.index}  {_time_text(version.time)}{actor}  flags {version.flags}{note}")
         context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, version.value or b"")))
         before = version.value or b""
 
 
-def _index(text: str, command: str) -> int:
+def _parse_index(text: str, command: str) -> int:
     """Parse an INDEX argument. Raises ValueError."""
     if not (text.isascii() and text.isdigit()):
         raise ValueError(f"INDEX must be a number from the first column of `{command}`, not: {text}")
@@ -297,7 +303,7 @@ def _index(text: str, command: str) -> int:
 
 def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """Restore an earlier version of a key, or of all keys under a prefix."""
-    key, index = arguments[0].removeprefix("/"), _index(arguments[1], "kv history")
+    key, index = arguments[0].removeprefix("/"), _parse_index(arguments[1], "kv history")
     cas = context.number("modify-index") if "modify-index" in context.given else None
     if context.on("recurse"):
         return _show_plan(context, key, consul.kv.rollback_tree(key, index, dry_run=context.on("dry-run"), cas=cas))
@@ -376,7 +382,7 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
             continue
         note = "  (deleted)" if version.deleted else "  (not kept)" if version.entry is None else ""
         context.print_line(
-            f"=== {version.index}  {_when(version.time)}  {printable(names.name_for(version.actor))}{note}"
+            f"=== {version.index}  {_time_text(version.time)}  {printable(names.name_for(version.actor))}{note}"
         )
         shown = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
         text = f"{json.dumps(shown, indent=2)}\n".encode() if shown else b""
@@ -387,7 +393,7 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
 
 def roll_back_entry(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """Restore an earlier version of a config entry."""
-    (kind, name), index = _entry_name(context), _index(arguments[0], "config history")
+    (kind, name), index = _entry_name(context), _parse_index(arguments[0], "config history")
     if not consul.config.rollback(kind, name, index):
         return context.print_error(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")
     context.print_line(f"Success! Rolled back {kind}/{name} to version {index}")
@@ -401,7 +407,7 @@ HISTORY = Command(
     "consul history [options]",
     "Shows the latest changes, oldest first. By default, it shows changes to nodes, services and checks. "
     "With -actor or a time, it shows all kinds.",
-    _asking(show_changes),
+    _client_command(show_changes),
     (
         Flag(
             "actor",
@@ -437,7 +443,7 @@ HISTORY = Command(
 KV_HISTORY = Command(
     "consul kv history [options] KEY",
     "Shows the versions of a key, oldest first. `kv keep` sets which earlier values the servers keep.",
-    _asking(show_versions, "KEY"),
+    _client_command(show_versions, "KEY"),
     (
         Flag("diff", "bool", "Show what each version changed."),
         _FORMAT,
@@ -450,7 +456,7 @@ KV_ROLLBACK = Command(
     "Restores the value and flags of a key from version INDEX, using check-and-set. If that version was a deletion, "
     "the key is deleted. With -recurse, restores all keys with the prefix to their state at INDEX, in one "
     "transaction. It skips locks and expiring keys, and the state of Vault, Patroni or Terraform unless KEY names it.",
-    _asking(roll_back, "KEY", "INDEX"),
+    _client_command(roll_back, "KEY", "INDEX"),
     (
         Flag("dry-run", "bool", "With -recurse: show the plan, and write nothing."),
         Flag(
@@ -468,14 +474,14 @@ KV_FORGET = Command(
     "consul kv forget [options] KEY",
     "Erases the earlier values of a key from the journals of all servers. Overwrite or delete the key first. "
     "Exits with 2 if a server has not confirmed it.",
-    _asking(forget, "KEY"),
+    _client_command(forget, "KEY"),
     (Flag("recurse", "bool", "Treat KEY as a prefix."),),
     shared_flags=(CONNECTION, SERVERS),
 )
 CONFIG_HISTORY = Command(
     "consul config history [options]",
     "Shows the versions of a config entry, oldest first, and who wrote them.",
-    _asking(show_entry_versions),
+    _client_command(show_entry_versions),
     (_FORMAT, _ENTRY[0], Flag("limit", "uint", "Maximum number of versions to show.", 100), _ENTRY[1]),
     shared_flags=(CONNECTION, SERVERS),
 )
@@ -483,7 +489,7 @@ CONFIG_ROLLBACK = Command(
     "consul config rollback [options] INDEX",
     "Restores version INDEX of a config entry, using check-and-set. "
     "If that version was a deletion, the entry is deleted.",
-    _asking(roll_back_entry, "INDEX"),
+    _client_command(roll_back_entry, "INDEX"),
     _ENTRY,
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -59,7 +59,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Install the service, or remove it."""
     if arguments:  # do not echo the arguments, because they may include a join token
         raise Failure("Error: install takes only flags; pass a join token with -join-token")
-    given = {name: value for name, value in context.given.items() if name not in (each.name for each in OWN_FLAGS)}
+    given = {name: value for name, value in context.given.items() if name not in (flag.name for flag in OWN_FLAGS)}
     if context.on("remove") and given:
         raise Failure("Error: -remove cannot be combined with agent flags")
     if not context.on("dry-run") and os.geteuid() != 0:
@@ -78,7 +78,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         )
     unit = systemd.Unit(
         program=tuple(_program()),
-        flags=(f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_lasting_words(given)),
+        flags=(f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_permanent_flags(given)),
         identity_file=str(DATA / IDENTITY_FILE) if options.enrolled else "",
         docker_group=docker_group(options, context.make_env().files),
     )
@@ -156,7 +156,7 @@ def _program() -> list[str]:
     return [str(script)] if script.name in (NAME, "consul") else [sys.executable, "-m", "pyconsul_agent"]
 
 
-def _lasting_words(given: Mapping[str, Value]) -> Iterator[str]:
+def _permanent_flags(given: Mapping[str, Value]) -> Iterator[str]:
     """Yield the unit's permanent flags. Paths are made absolute, since a service starts in `/`."""
     for name, value in given.items():
         if name in (*FIRST_FLAGS, "data-dir"):
@@ -164,12 +164,12 @@ def _lasting_words(given: Mapping[str, Value]) -> Iterator[str]:
         if isinstance(value, bool):
             yield f"-{name}" if value else f"-{name}=false"
         elif isinstance(value, dict):
-            yield from (f"-{name}={key}:{each}" for key, each in value.items())
+            yield from (f"-{name}={key}:{item}" for key, item in value.items())
         elif isinstance(value, list) and name == "paths":
-            paths = [path for each in value if (path := Path(each).absolute()) != CONFIG]
+            paths = [path for item in value if (path := Path(item).absolute()) != CONFIG]
             yield from (f"-config-{'dir' if path.is_dir() else 'file'}={path}" for path in paths)
         elif isinstance(value, list):
-            yield from (f"-{name}={each}" for each in value)
+            yield from (f"-{name}={item}" for item in value)
         else:
             yield f"-{name}={os.path.join(os.getcwd(), str(value)) if value and name in PATH_FLAGS else value}"
 
@@ -184,7 +184,7 @@ def _make_account() -> None:
         )
     if not CONFIG.exists():
         CONFIG.mkdir()
-        _share(CONFIG)
+        _make_group_readable(CONFIG)
 
 
 def require_runnable(program: Sequence[str]) -> None:
@@ -215,7 +215,7 @@ def _is_run_by_user(program: Sequence[str]) -> bool:
     return done.returncode == 0
 
 
-def _share(path: Path) -> None:
+def _make_group_readable(path: Path) -> None:
     """Make a path readable by the service's group, but not by other users."""
     os.chown(path, -1, pwd.getpwnam(NAME).pw_gid)
     path.chmod(0o750 if path.is_dir() else 0o640)
@@ -236,7 +236,10 @@ def interruptible() -> Iterator[None]:
             is_interrupted = True
             raise KeyboardInterrupt
 
-    handlers = {each: signal.signal(each, interrupt) for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)}
+    handlers = {
+        signal_number: signal.signal(signal_number, interrupt)
+        for signal_number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:
@@ -251,7 +254,7 @@ def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Op
         _forget_first_start()
         is_enrolled = (DATA / IDENTITY_FILE).exists()
         if _needed_token(options) or (options.enrolled and not is_enrolled):
-            words = list(_handed_words({} if is_enrolled else given, _needed_token(options)))
+            words = list(_first_start_flags({} if is_enrolled else given, _needed_token(options)))
             DROP_IN.parent.mkdir(exist_ok=True)
             DROP_IN.write_text(systemd.first_start_text([*command, *words]))
             DROP_IN.parent.chmod(0o755)
@@ -262,24 +265,24 @@ def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Op
         run_program("systemctl", "daemon-reload")
 
 
-def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
+def _first_start_flags(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
     """Yield the flags for the first start, and create the file copies that they refer to."""
     HANDED.mkdir(mode=0o700)
-    _share(HANDED)
+    _make_group_readable(HANDED)
     if given.get("init"):
         yield "-init"
     if given.get("trial"):
         yield "-trial"
     if join_token:
         (HANDED / "join-token").write_text(join_token)
-        _share(HANDED / "join-token")
+        _make_group_readable(HANDED / "join-token")
         yield f"-join-token-file={HANDED / 'join-token'}"
     for name in FIRST_FILES:
         if name in given:
             copy = _copy_of(name, given[name])
             with fail_on_os_error(f"Error: -{name}: "):
                 copy.write_bytes(Path(str(given[name])).read_bytes())  # it may be a pipe
-            _share(copy)
+            _make_group_readable(copy)
             yield f"-{name}={copy}"
 
 
@@ -313,10 +316,10 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
             return None
         has_restarted = True
         systemd.restart()
-        return _awaited(context, options, before.invocation)
+        return _wait_until_healthy(context, options, before.invocation)
     except (Failure, KeyboardInterrupt) as error:
         if isinstance(error, Failure) or not _has_started_since(before):
-            _put_back(context, earlier, restart=has_restarted)
+            _restore_unit(context, earlier, restart=has_restarted)
         raise
 
 
@@ -329,14 +332,14 @@ def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: s
         run_program("systemctl", "daemon-reload")
         run_program("systemctl", "enable", UNIT)
         if text == earlier and before.is_running and not _needed_token(options):
-            return _awaited(context, options, None)
+            return _wait_until_healthy(context, options, None)
         systemd.restart()
-        return _awaited(context, options, before.invocation)
+        return _wait_until_healthy(context, options, before.invocation)
     except (Failure, KeyboardInterrupt) as error:
         if isinstance(error, Failure) or not systemd.state().is_running:
             if not before.is_wanted:
                 run_program("systemctl", "stop", UNIT)
-            _put_back(context, earlier, restart=before.is_wanted)
+            _restore_unit(context, earlier, restart=before.is_wanted)
         raise
 
 
@@ -350,13 +353,13 @@ def wait_s(context: Context) -> float:
     return seconds(parse_duration(context.text("wait")))
 
 
-def _awaited(context: Context, options: Options, replaced: str | None) -> Outcome:
+def _wait_until_healthy(context: Context, options: Options, replaced: str | None) -> Outcome:
     """Wait until `troubleshoot` finds no problems or the timeout expires, and return its last result.
 
     `replaced` is the systemd invocation from before the restart, which is expected to exit. Raises Failure if no agent
     is running.
     """
-    began, invocation, has_spoken = time.monotonic(), "", False
+    started_at, invocation, has_spoken = time.monotonic(), "", False
     while True:
         now = systemd.state()
         is_restarting = now.invocation == replaced and now.is_wanted
@@ -366,7 +369,7 @@ def _awaited(context: Context, options: Options, replaced: str | None) -> Outcom
         if now.pid and not is_restarting:
             invocation = now.invocation
         outcome = diagnose_service(context, options) if now.is_running and not is_restarting else None
-        waited_s = time.monotonic() - began
+        waited_s = time.monotonic() - started_at
         is_over = waited_s >= wait_s(context)
         if outcome and (not outcome.is_broken or is_over):
             return outcome
@@ -384,7 +387,7 @@ def _write_unit(context: Context, text: str) -> None:
     context.make_env().files.write_atomic(str(systemd.UNIT_FILE), text.encode(), mode=0o644)
 
 
-def _put_back(context: Context, earlier: str, *, restart: bool) -> None:
+def _restore_unit(context: Context, earlier: str, *, restart: bool) -> None:
     """Restore the earlier unit, or delete the new one if there was none."""
     if not earlier:
         _delete_unit()

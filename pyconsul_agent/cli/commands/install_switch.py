@@ -39,7 +39,7 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
     earlier = systemd.installed_unit()
     if earlier is None:
         raise Failure("Error: this machine has no pyconsul service: run `pyconsul install` to create one")
-    options = _validated(context, earlier.flags)
+    options = _load_options(context, earlier.flags)
     install.require_runnable(program)
     unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
     release = releases.release_of(program, environ)
@@ -77,7 +77,7 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
     return code
 
 
-def _validated(context: Context, flags: Sequence[str]) -> Options:
+def _load_options(context: Context, flags: Sequence[str]) -> Options:
     """Return the service's options as this release reads them. Raises Failure."""
     with fail_on_error("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
         given, _ = parse(agent.FLAGS, flags)
@@ -94,7 +94,7 @@ def _remembered_flags(context: Context, options: Options) -> Iterator[str]:
     addresses = context.make_env().interfaces.addresses()
     if options.resolved.bind == options.resolved.advertise:
         yield f"-bind={options.resolved.bind}"
-    elif sum(not each.is_loopback and ":" not in each.ip for each in addresses) > 1:
+    elif sum(not address.is_loopback and ":" not in address.ip for address in addresses) > 1:
         yield f"-advertise={options.resolved.advertise}"
 
 

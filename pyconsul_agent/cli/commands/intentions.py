@@ -42,9 +42,12 @@ def run_create(context: Context, arguments: Sequence[str]) -> int:
         rows = [_from_file(path) for path in arguments] if context.on("file") else [_from_arguments(context, arguments)]
     api = context.api()
     for row in rows:
-        if not (context.on("replace") and _replaced(api, row)):
-            api.perform(f"Error creating intention {quote(_words(row))}", command_calls.new_intention().with_body(row))
-            context.print_line(f"Created: {_words(row)}")
+        if not (context.on("replace") and _replace_existing(api, row)):
+            api.perform(
+                f"Error creating intention {quote(_describe_intention(row))}",
+                command_calls.new_intention().with_body(row),
+            )
+            context.print_line(f"Created: {_describe_intention(row)}")
     return 0
 
 
@@ -84,12 +87,12 @@ def _from_file(path: str) -> Row:
     return row
 
 
-def _replaced(api: API, row: Row) -> bool:
+def _replace_existing(api: API, row: Row) -> bool:
     """Replace the intention with the same source and destination. Returns False if there is none. Raises Failure."""
     source, destination = _name(row, "Source"), _name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
     with fail_on_error(f"Error looking up intention for replacement with {names}", APIError):
-        known = _found(api, source, destination)
+        known = _find_intention(api, source, destination)
     if known is None:
         return False
     write = call(Intentions.put, source, destination)
@@ -108,7 +111,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("command requires exactly 1 or 2 arguments")
     api = context.api()
     with fail_on_error("Error reading the intention", APIError):
-        row = _found(api, *arguments)
+        row = _find_intention(api, *arguments)
     if row is None and len(arguments) == 2:
         return context.print_error(
             f"Intention not found with source {quote(arguments[0])} and destination {quote(arguments[1])}"
@@ -118,13 +121,13 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     if context.wants_json():
         context.print_json(row)
         return 0
-    context.print_line(columnize(_facts(row)))
+    context.print_line(columnize(_detail_rows(row)))
     if row.get("Permissions"):
         context.print_line("Permissions:\n" + json.dumps(row["Permissions"], indent=2, ensure_ascii=False))
     return 0
 
 
-def _facts(row: Row) -> list[tuple[str, str]]:
+def _detail_rows(row: Row) -> list[tuple[str, str]]:
     facts = [("Source:", _name(row, "Source")), ("Destination:", _name(row, "Destination"))]
     facts += [(f"{name}:", str(row[name])) for name in ("Action", "ID", "Description") if row.get(name)]
     facts += [(f"Meta[{key}]:", str(value)) for key, value in sorted((row.get("Meta") or {}).items())]
@@ -141,7 +144,7 @@ def _local_time(text: str) -> str:
     return moment.strftime("%A, %d-%b-%y %H:%M:%S %Z")
 
 
-def _found(api: API, *names: str) -> Row | None:
+def _find_intention(api: API, *names: str) -> Row | None:
     """Return the intention with this ID or this source and destination, or None. Raises APIError."""
     read = call(Intentions.get, *names) if len(names) == 2 else call(command_calls.intention_by_id, "GET", names[0])
     answer = api.reply(read)
@@ -191,7 +194,7 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
         context.print_json(rows)
         return 0
     for row in rows:
-        context.print_line(_words(row))
+        context.print_line(_describe_intention(row))
     return 0
 
 
@@ -230,7 +233,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 # --- words ---------------------------------------------------------------------------------------------------------
 
 
-def _words(row: Mapping[str, Any]) -> str:
+def _describe_intention(row: Mapping[str, Any]) -> str:
     """Describe an intention, as in `web => db (allow)`."""
     count = len(row.get("Permissions") or ())
     detail = f"{count} permission{'s' * (count > 1)}" if count else row.get("Action", "")

@@ -105,11 +105,13 @@ def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, 
     if reply.is_filtered:
         context.print_error("Warning: the result is incomplete: ACLs hide some keys from the token")
     # With a default policy of allow and no token, ACLs are usually disabled, and the query would just fail.
-    elif (always_ask or reply.is_filtered is None or api.connection.token) and (doubt := _doubt(api, prefix)):
+    elif (always_ask or reply.is_filtered is None or api.connection.token) and (
+        doubt := _hidden_keys_reason(api, prefix)
+    ):
         context.print_error(f"Warning: the result may be incomplete: {doubt}")
 
 
-def _doubt(api: API, prefix: str) -> str:
+def _hidden_keys_reason(api: API, prefix: str) -> str:
     """Return why keys under a prefix may be hidden, or "" if no reason is known.
 
     This queries only the token's permissions, so it reveals nothing about hidden keys.

@@ -56,11 +56,11 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     prefix = context.text("prefix").rstrip("/")
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
     for key, entry in keyed:  # compat: Consul writes the keys that precede a malformed key
-        if problem := _malformed(key, entry):
+        if problem := _key_problem(key, entry):
             return context.print_error(problem)
     _warn_of_program_state(context, dict(keyed))
     if context.on("dry-run"):
-        return _compare(context, api, dict(keyed)) or _foresee(context, api, keyed)
+        return _print_diff(context, api, dict(keyed)) or _report_failing_keys(context, api, keyed)
     # At a terminal, the output lines already show the progress.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
     with progress:
@@ -69,7 +69,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
                 # compat: if a key cannot be expressed as a URL path, Consul writes a different key or none.
                 api.body(_write(key, entry))
             except APIError as error:
-                rest = f"\n{_incomplete(written, len(keyed), error)}" if written else ""
+                rest = f"\n{_describe_partial_import(written, len(keyed), error)}" if written else ""
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None
             context.print_line(f"Imported: {key}")
             progress.add(1)
@@ -83,7 +83,7 @@ def _warn_of_program_state(context: Context, entries: Mapping[str, Entry]) -> No
         context.err.write(f"Warning: this import overwrites {printable(state.root)}, and {state.reason}\n")
 
 
-def _incomplete(written: int, total: int, error: APIError) -> str:
+def _describe_partial_import(written: int, total: int, error: APIError) -> str:
     """Describe the state of an import after a failed write. Only a rejection proves that the write had no effect."""
     outcome = "was not" if 400 <= error.status < 500 else "may have been"
     return (
@@ -96,12 +96,12 @@ def _write(key: str, entry: Entry) -> Call[object]:
     return call(write_any_key, key, from_base64(entry.value), entry.flags, {})
 
 
-def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
+def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
     """Print what an import would change, as a diff."""
     added = changed = 0
     for key, entry in entries.items():
         with fail_on_error(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
-            value, present = from_base64(entry.value), _present(api, key)
+            value, present = from_base64(entry.value), _current_entry(api, key)
         old, flags = (base64.b64decode(present["Value"] or ""), present["Flags"]) if present else (b"", 0)
         if present and (old, flags) == (value, entry.flags):
             continue
@@ -115,18 +115,18 @@ def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
     return 0
 
 
-def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
+def _report_failing_keys(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
     """Report the keys at which an import would fail."""
     values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
     requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not is_url_safe_key(key)]
     with fail_on_error("Error! Cannot tell whether the import would succeed", APIError):
-        stops = [*oversized_keys(api, values, requests), *_forbidden(api, list(dict(keyed)))]
+        stops = [*oversized_keys(api, values, requests), *_forbidden_keys(api, list(dict(keyed)))]
     for key, reason in stops:
         context.print_error(f"Error! The import would stop at key {printable(key)}: {reason}")
     return 1 if stops else 0
 
 
-def _present(api: API, key: str) -> Pair | None:
+def _current_entry(api: API, key: str) -> Pair | None:
     """Return a key's current KV entry, or None if it does not exist. The key must be well-formed. Raises APIError."""
     read = call(read_any_key, key, {})
     if is_url_safe_key(key):
@@ -169,7 +169,7 @@ def _entry(item: object, number: int) -> Entry:
     return entry
 
 
-def _malformed(key: str, entry: Entry) -> str | None:
+def _key_problem(key: str, entry: Entry) -> str | None:
     """Return why every agent would reject this key, or None if it is well-formed."""
     try:
         from_base64(entry.value)
@@ -198,11 +198,11 @@ def oversized_keys(api: API, values: Sizes, transactions: Sizes) -> Iterator[tup
 
 def _is_strict(version: str) -> bool:
     """Return True if this version's transaction limit makes no allowance for base64 encoding the largest value."""
-    found = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
-    return found is not None and presented_for_release((int(found[1]), int(found[2]), int(found[3]))).strict_txn_size
+    match = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    return match is not None and presented_for_release((int(match[1]), int(match[2]), int(match[3]))).strict_txn_size
 
 
-def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _forbidden_keys(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield the keys that the token may not write, with the reason. Raises APIError."""
     for key, is_allowed in zip(keys, check_permissions(api, [("key", key, "write") for key in keys]), strict=True):
         if not is_allowed:

@@ -54,11 +54,11 @@ def _body(context: Context, arguments: Sequence[str]) -> dict[str, object] | Non
     choices = [bool(arguments), *map(context.on, ("all", "none", "reset"))]
     if sum(choices) > 1:
         raise Failure("Error! Specify only one of PREFIX, -all, -none and -reset")
-    if flag := next((each for each in arguments if each.startswith("-")), None):
+    if flag := next((argument for argument in arguments if argument.startswith("-")), None):
         raise Failure(f"Error! Put the flag {flag} before the prefixes")
     if not any(choices):
         return None
-    prefixes = [""] if context.on("all") else [each.removeprefix("/") for each in arguments]
+    prefixes = [""] if context.on("all") else [argument.removeprefix("/") for argument in arguments]
     return {"Prefixes": prefixes, "Reset": context.on("reset"), "Erase": context.on("erase")}
 
 

@@ -84,12 +84,12 @@ class _Run:
         if limit == 1:
             key = "/".join(part for part in (prefix.rstrip("/"), SEMAPHORE_KEY) if part)
             self._hold = LockHold(self._caller, key, b"", terms)
-            self._tell(f"Setting up lock at path: {key}")
+            self._print_verbose(f"Setting up lock at path: {key}")
         else:
             self._hold = SemaphoreHold(self._caller, prefix, limit, b"", terms)
-            self._tell(f"Setting up semaphore (limit {limit}) at prefix: {prefix}")
+            self._print_verbose(f"Setting up semaphore (limit {limit}) at prefix: {prefix}")
 
-    def _tell(self, text: str) -> None:
+    def _print_verbose(self, text: str) -> None:
         if self._context.on("verbose"):
             self._context.print_line(text)
             self._context.out.flush()
@@ -103,22 +103,22 @@ class _Run:
 
     def run(self, words: Sequence[str]) -> int:
         """Run the program under the lock, and return the exit code."""
-        self._tell("Attempting lock acquisition")
+        self._print_verbose("Attempting lock acquisition")
         try:
             self._acquire()
         except (_Interrupted, LockTimeout):
             run_blocking(self._hold.give_up())
             return self._context.print_error("Shutdown triggered or timeout during lock acquisition")
         except ConsulError as error:
-            return self._context.print_error(f"Lock acquisition failed: {self._explained(error)}")
+            return self._context.print_error(f"Lock acquisition failed: {self._explain_error(error)}")
         keeper = BackgroundThread("lock", self._caller, self._hold.keep)
         code = 0
         try:
             if self._is_stopped:
                 self._context.print_error("Shutdown triggered during lock acquisition")
-                code = self._cut_short()
+                code = self._signal_exit_code()
             else:
-                code = self._with_child(words)
+                code = self._run_child(words)
         finally:
             keeper.stop()
         failed = self._release()
@@ -137,15 +137,15 @@ class _Run:
         try:
             run_blocking(self._hold.release())
         except ConsulError as error:
-            return self._context.print_error(f"Lock release failed: {self._explained(error)}")
+            return self._context.print_error(f"Lock release failed: {self._explain_error(error)}")
         try:
             is_gone = run_blocking(self._hold.clean_up())
         except ConsulError as error:
-            return self._context.print_error(f"Lock cleanup failed: {self._explained(error)}")
-        self._tell("Cleanup succeeded" if is_gone else "Cleanup aborted, lock in use")
+            return self._context.print_error(f"Lock cleanup failed: {self._explain_error(error)}")
+        self._print_verbose("Cleanup succeeded" if is_gone else "Cleanup aborted, lock in use")
         return 0
 
-    def _explained(self, error: ConsulError) -> str:
+    def _explain_error(self, error: ConsulError) -> str:
         if isinstance(error, WrongKeyFlags):
             return f"Existing key does not match {'lock' if isinstance(self._hold, LockHold) else 'semaphore'} use"
         method, target = (error.method, error.target) if isinstance(error, RequestFailed) else ("", "")
@@ -154,22 +154,22 @@ class _Run:
 
     # --- the child -------------------------------------------------------------------------------------------------
 
-    def _with_child(self, words: Sequence[str]) -> int:
+    def _run_child(self, words: Sequence[str]) -> int:
         """Run the child program, and return this command's exit code based on how the program ended."""
         context = self._context
-        self._tell("Starting handler")
+        self._print_verbose("Starting handler")
         if context.on("pass-stdin"):
-            self._tell("Stdin passed to handler process")
+            self._print_verbose("Stdin passed to handler process")
         arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
         environ = {**context.environ, HELD_VARIABLE: "true"}
         stdin = context.stdin.fileno() if context.on("pass-stdin") else subprocess.DEVNULL
         if self._hold.lost:  # writing to a pipe with no reader may have blocked this process
-            return self._say_lost()
+            return self._report_lost_lock()
         try:
             child = ProcessGroup(arguments, environ, stdin=stdin, out=context.out, err=context.err)
         except OSError as error:
             context.print_error(f"Error starting handler: {children.could_not_start(arguments[0], error)}")
-            self._tell("Child terminated, releasing lock")
+            self._print_verbose("Child terminated, releasing lock")
             return CHILD_FAILED if context.on("child-exit-code") else 0
         code = self._supervise(child)  # if this raises, the guard kills the program when we exit
         child.dismiss()
@@ -182,16 +182,16 @@ class _Run:
             child.kill_at(self._hold.deadline - KILL_S)
             time.sleep(TICK_S)
         if self._hold.lost:
-            self._end(child, "Lock lost, killing child")
-            return self._say_lost()
+            self._terminate_child(child, "Lock lost, killing child")
+            return self._report_lost_lock()
         if self._is_stopped:
-            self._end(child, "Shutdown triggered, killing child")
-            return 0 if child.poll() == 0 else self._cut_short()
-        failed = self._ended_badly(child)
-        self._tell("Child terminated, releasing lock")
+            self._terminate_child(child, "Shutdown triggered, killing child")
+            return 0 if child.poll() == 0 else self._signal_exit_code()
+        failed = self._report_child_failure(child)
+        self._print_verbose("Child terminated, releasing lock")
         return CHILD_FAILED if failed and self._context.on("child-exit-code") else 0
 
-    def _cut_short(self) -> int:
+    def _signal_exit_code(self) -> int:
         """Return the exit code for a program that was stopped by a signal. SIGTERM counts as an orderly stop.
 
         compat: after Ctrl-C, Consul returns 0 or 2, depending on whether it notices the signal or the program's exit
@@ -199,31 +199,31 @@ class _Run:
         """
         return CHILD_FAILED if self._is_interrupted and self._context.on("child-exit-code") else 0
 
-    def _say_lost(self) -> int:
+    def _report_lost_lock(self) -> int:
         self._context.print_error(f"Lock lost: {self._hold.lost}")
         return LOCK_LOST
 
-    def _ended_badly(self, child: ProcessGroup) -> bool:
+    def _report_child_failure(self, child: ProcessGroup) -> bool:
         problem = children.describe_exit(child.poll() or 0)
         if problem:
             self._context.print_error(f"Error running handler: {problem}")
         return bool(problem)
 
-    def _end(self, child: ProcessGroup, why: str) -> None:
+    def _terminate_child(self, child: ProcessGroup, why: str) -> None:
         """Terminate the process group: gracefully at first, but always before the session can expire."""
         child.signal(signal.SIGTERM)
         child.signal(signal.SIGCONT)
-        self._tell(why)
-        self._tell(f"Terminating child pid {child.pid}")
+        self._print_verbose(why)
+        self._print_verbose(f"Terminating child pid {child.pid}")
         if not child.wait(min(boot_clock.now() + KILL_GRACE_S, self._hold.deadline - KILL_S)):
             has_exited = child.poll() is not None
             child.kill()
             if not has_exited:
-                self._tell(f"Child did not exit after grace period of {KILL_GRACE_S:.0f}s")
-                self._tell(f"Killing child pid {child.pid}")
+                self._print_verbose(f"Child did not exit after grace period of {KILL_GRACE_S:.0f}s")
+                self._print_verbose(f"Killing child pid {child.pid}")
                 return
-        self._ended_badly(child)
-        self._tell("Child terminated")
+        self._report_child_failure(child)
+        self._print_verbose("Child terminated")
 
 
 LOCK = Command(

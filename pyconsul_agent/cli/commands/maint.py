@@ -70,7 +70,9 @@ def _instance_ids(context: Context, node: str, name: str) -> str:
 def _show(context: Context, node: str) -> int:
     failed = "Error getting checks"
     if node:
-        checks = {each["CheckID"]: each for each in read_listing(context, failed, call(Health.node_checks, node)) or ()}
+        checks = {
+            check["CheckID"]: check for check in read_listing(context, failed, call(Health.node_checks, node)) or ()
+        }
         if not checks and not (context.api().read(failed, call(Catalog.node, node)) or {}).get("Node"):
             return context.print_error(
                 f"There is no node {quote(node)} in the catalog, or ACLs hide it from this token"

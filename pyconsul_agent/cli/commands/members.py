@@ -47,12 +47,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0 if shown else NOTHING_TO_SHOW
     if not shown:
         return NOTHING_TO_SHOW
-    table = columnize(_detailed(shown) if context.on("detailed") else _standard(shown))
-    context.print_line(_painted(table) if supports_color(context.out, context.environ) else table)
+    table = columnize(_detailed_rows(shown) if context.on("detailed") else _standard_rows(shown))
+    context.print_line(_colorize(table) if supports_color(context.out, context.environ) else table)
     return 0
 
 
-def _painted(table: str) -> str:
+def _colorize(table: str) -> str:
     """Return the table with each member's status colored."""
     return STATUS_COLUMN.sub(lambda found: found[1] + colorize(found[2], COLORS[found[2]]), table)
 
@@ -86,7 +86,7 @@ def _address(member: Mapping[str, Any]) -> str:
     return endpoint(str(member.get("Addr", "")), member.get("Port", 0))
 
 
-def _standard(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
+def _standard_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]]
     kinds = {"consul": "server", "node": "client"}
     for member in members:
@@ -101,7 +101,7 @@ def _standard(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     return rows
 
 
-def _detailed(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
+def _detailed_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Tags"]]
     for member in members:
         tags = ",".join(f"{key}={value}" for key, value in sorted(member["Tags"].items()))

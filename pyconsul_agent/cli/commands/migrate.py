@@ -92,7 +92,7 @@ def _line(what: str, names: list[str]) -> str:
 
 def _printable(line: str) -> str:
     """Replace control characters, since names come from the cluster's users and must not control the terminal."""
-    return "".join(each if each.isprintable() else " " for each in line)
+    return "".join(character if character.isprintable() else " " for character in line)
 
 
 CHECK = Command(

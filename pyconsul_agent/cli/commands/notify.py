@@ -23,7 +23,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     as_json = context.wants_json()
     api = admin_client(context)
     with fail_on_api_error(api, "operator:write", "Error testing notifications"):
-        tested = _ask(api, command_calls.notification_test())
+        tested = _send_request(api, command_calls.notification_test())
     results = tested["Results"] or ()
     if as_json:
         context.print_json(tested)
@@ -48,14 +48,14 @@ def dismiss(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_api_error(
         api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"
     ):
-        _ask(api, command_calls.dismiss_problem({"service": service} if service else {"servers": "true"}))
+        _send_request(api, command_calls.dismiss_problem({"service": service} if service else {"servers": "true"}))
     context.print_line(
         printable(f"The service {service} is no longer expected" if service else "One server is now expected")
     )
     return 0
 
 
-def _ask(api: API, request: Call[Any]) -> Any:
+def _send_request(api: API, request: Call[Any]) -> Any:
     """Return the response to a request. Raises APIError, which explains a route that the agent lacks."""
     try:
         return api.json(request)

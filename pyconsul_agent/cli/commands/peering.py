@@ -92,7 +92,7 @@ def _token(context: Context) -> str:
 
 def _report(name: str, peering: Row) -> str:
     status = peering.get("StreamStatus") or {}
-    services = [printable(each) for each in status.get("ImportedServices") or ()]
+    services = [printable(service) for service in status.get("ImportedServices") or ()]
     if peering.get("State") != "ACTIVE":
         cause = f" ({printable(status['Cause'])})" if status.get("Cause") else ""
         return f"The peering is not connected yet{cause}. See `peering list`."

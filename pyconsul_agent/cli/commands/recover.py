@@ -45,18 +45,18 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     assert isinstance(env, Env)
     others = context.flag_pairs("peer")
     try:
-        survivors = [_examined(context, env, path) for path in arguments]
+        survivors = [_examine_data_dir(context, env, path) for path in arguments]
     except (ConsulError, OSError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
     best = max(survivors, key=lambda one: one.progress)
     _show(context, survivors, best, compared_all=not others)
-    if wrong := _objection(survivors, best, others):
+    if wrong := _refusal_reason(survivors, best, others):
         return context.print_error(wrong)
     lost = [
         f"{address} ({name})"
         for name, address in best.voters.items()
-        if name not in others and all(name != one.node_id for one in survivors)
+        if name not in others and all(name != candidate.node_id for candidate in survivors)
     ]
     context.print_line(f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost.")
     if best.is_enrolled:
@@ -69,13 +69,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     if not context.on("yes") and not ask_confirmation(context):
         return context.print_error("Nothing was changed")
-    servers = {**{one.node_id: one.address for one in survivors}, **others}
-    for one in survivors:
+    servers = {**{candidate.node_id: candidate.address for candidate in survivors}, **others}
+    for candidate in survivors:
         try:
-            with become_directory_owner(one.data_dir):
-                request_recovery(env, one.data_dir, servers)
+            with become_directory_owner(candidate.data_dir):
+                request_recovery(env, candidate.data_dir, servers)
         except OSError as error:
-            return context.print_error(f"Error writing to {one.data_dir}: {error.strerror}")
+            return context.print_error(f"Error writing to {candidate.data_dir}: {error.strerror}")
     context.print_line(f"Recovery prepared for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
     if best.is_enrolled:
         context.print_line(
@@ -96,7 +96,7 @@ def warnings_log(context: Context, env: Env) -> Log:
     return LogStream(write=write, wall_ns=env.clock.wall_ns, format="modern", level=level).logger()
 
 
-def _examined(context: Context, env: Env, path: str) -> Survivor:
+def _examine_data_dir(context: Context, env: Env, path: str) -> Survivor:
     async def look() -> Survivor:
         try:
             return await inspect_data_dir(env, path.rstrip("/") or "/", warnings_log(context, env))
@@ -110,9 +110,18 @@ def _examined(context: Context, env: Env, path: str) -> Survivor:
 def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, compared_all: bool) -> None:
     rows = [["Data directory", "ID", "Address", "Term", "Index", ""]]
     first = "not compared with -peer" if not compared_all else "most data" if len(survivors) > 1 else "not compared"
-    for one in survivors:
-        word = "behind" if one.progress < best.progress else first
-        rows.append([one.data_dir, one.node_id, one.address or "-", str(one.last_term), str(one.last_index), word])
+    for candidate in survivors:
+        word = "behind" if candidate.progress < best.progress else first
+        rows.append(
+            [
+                candidate.data_dir,
+                candidate.node_id,
+                candidate.address or "-",
+                str(candidate.last_term),
+                str(candidate.last_index),
+                word,
+            ]
+        )
     context.print_line(columnize(rows))
     for survivor in survivors:
         if not survivor.is_complete and survivor.reached:
@@ -122,25 +131,25 @@ def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, co
             )
 
 
-def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str | None:
+def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str | None:
     """Return why the recovery must not proceed, or None if it is safe."""
-    names = [one.node_id for one in survivors]
+    names = [candidate.node_id for candidate in survivors]
     if len(set(names)) < len(names):
         return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"
-    if empty := [one.data_dir for one in survivors if one.reached and not one.last_index]:
+    if empty := [candidate.data_dir for candidate in survivors if candidate.reached and not candidate.last_index]:
         return f"No part of the log is readable in {', '.join(empty)}. Use another server, or restore a backup"
-    if strangers := [one.data_dir for one in survivors if not one.address]:
+    if strangers := [candidate.data_dir for candidate in survivors if not candidate.address]:
         return (
             f"These servers were never voters, or have been removed: {', '.join(strangers)}. Omit them; "
             "they can join as new servers"
         )
     for name, address in others.items():
-        if all(name not in one.voters for one in survivors):
+        if all(name not in candidate.voters for candidate in survivors):
             return f"-peer {name} is not a voter according to these directories. Known voters: {', '.join(best.voters)}"
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
     present = {*names, *others} & best.voters.keys()
-    if have_quorum(best.voters, survivors, others) and not any(one.recovering for one in survivors):
+    if have_quorum(best.voters, survivors, others) and not any(candidate.recovering for candidate in survivors):
         return (
             f"{len(present)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
             "and nothing is lost"

@@ -29,11 +29,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if wan and any(name.count(".") != 1 for name in names):
         return context.print_error("Node names must be specified as <node name>.<datacenter> with -wan")
     with fail_on_error("Error getting coordinates", APIError):
-        found = _in_wan(api, names) if wan else _in_lan(api, names)
+        found = _wan_coordinates(api, names) if wan else _lan_coordinates(api, names)
     for name, coordinate in zip(names, found, strict=True):
         if coordinate is None:
             return context.print_error(f"Could not find a coordinate for node {quote(name)}")
-    first, second = (_coordinate(each) for each in found if each is not None)
+    first, second = (_coordinate(row) for row in found if row is not None)
     milliseconds = distance_s(first, second) * 1000.0
     where = "WAN" if wan else "LAN"
     if context.wants_json():
@@ -48,18 +48,18 @@ def _own_name(api: API, wan: bool) -> str:
     return f"{config['NodeName']}.{config['Datacenter']}" if wan else str(config["NodeName"])
 
 
-def _in_lan(api: API, names: Sequence[str]) -> list[Found]:
+def _lan_coordinates(api: API, names: Sequence[str]) -> list[Found]:
     """Return the nodes' coordinates in a segment that both belong to."""
     rows = api.json(call(Operator.coordinates)) or []
     sets = [{row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names]
     shared = sorted(set(sets[0]) & set(sets[1]))
     if shared:
-        return [each[shared[0]] for each in sets]
+        return [coordinates[shared[0]] for coordinates in sets]
     # Consul blames the first node here, even if only the second is unknown, unless only the first has a coordinate.
     return [next(iter(sets[0].values()), None), None]
 
 
-def _in_wan(api: API, names: Sequence[str]) -> list[Found]:
+def _wan_coordinates(api: API, names: Sequence[str]) -> list[Found]:
     """Return the servers' coordinates in an area that both belong to."""
     maps = api.json(call(Operator.wan_coordinates)) or []
     areas: list[dict[str, Found]] = []
@@ -75,7 +75,7 @@ def _in_wan(api: API, names: Sequence[str]) -> list[Found]:
             }
         )
     shared = sorted(set(areas[0]) & set(areas[1]))
-    return [each[shared[0]] for each in areas] if shared else [None, None]
+    return [area[shared[0]] for area in areas] if shared else [None, None]
 
 
 def _coordinate(value: Mapping[str, Any]) -> VivaldiCoordinate:

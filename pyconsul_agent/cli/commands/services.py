@@ -88,10 +88,10 @@ def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
 
 def to_request_body(definition: ServiceDefinition) -> Body:
     """Convert a definition to an HTTP API request body, with the fields it sets under their Go names."""
-    return {name: _body(item) for name, item in _given(definition).items()}
+    return {name: _body(item) for name, item in _non_default_fields(definition).items()}
 
 
-def _given(value: Any) -> Body:
+def _non_default_fields(value: Any) -> Body:
     """Return the fields of a struct that differ from their defaults."""
     rows = [(field.metadata["wire"], getattr(value, field.name), field.default) for field in fields(value)]
     return {name: item for name, item, unset in rows if item != unset}
@@ -99,7 +99,7 @@ def _given(value: Any) -> Body:
 
 def _body(value: Any) -> Any:
     if is_record(value):
-        value = _given(value)
+        value = _non_default_fields(value)
     if isinstance(value, tuple):
         return [_body(item) for item in value]
     return {name: _body(item) for name, item in value.items()} if isinstance(value, Mapping) else value

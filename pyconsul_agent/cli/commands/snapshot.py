@@ -59,7 +59,7 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
                 f"-append-filename cannot contain {unknown[0]!r}: valid values are {', '.join(NAME_PARTS)}"
             )
         with fail_on_error("Error querying Consul agent for -append-filename", APIError):
-            path = _appended(context.api(), path, parts, context.text("datacenter"))
+            path = _append_to_filename(context.api(), path, parts, context.text("datacenter"))
     return save_to(context, path, hints=context.err.isatty())  # scripts see only what Consul prints
 
 
@@ -73,17 +73,17 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
                 with Progress(context.err, "Saving", int(size) if size.isdecimal() else 0) as progress:
                     _write(unverified, pieces, progress)
             except OSError as error:
-                return context.print_error(f"Error writing unverified snapshot file: {_words(error)}")
+                return context.print_error(f"Error writing unverified snapshot file: {_format_error(error)}")
             except APIError as error:
                 return context.print_error(f"Error writing unverified snapshot file: {error}")
-        return _verified(context, unverified, path, index, hints=hints)
+        return _verify_saved(context, unverified, path, index, hints=hints)
     except APIError as error:
         return context.print_error(f"Error saving snapshot: {error}")
     finally:
         _remove(unverified)
 
 
-def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
+def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
     """Insert the leader's version and the queried agent's details before the path's extension. Raises APIError."""
     own = api.json(call(LocalAgent.info))
     facts = {
@@ -100,18 +100,18 @@ def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str
     return "-".join([stem, *(quote(facts[part], safe="+") for part in NAME_PARTS if part in parts)]) + extension
 
 
-def _verified(context: Context, unverified: str, path: str, index: str, *, hints: bool) -> int:
+def _verify_saved(context: Context, unverified: str, path: str, index: str, *, hints: bool) -> int:
     try:
         read_archive_meta(unverified)
     except OSError as error:
-        return context.print_error(f"Error opening snapshot file for verify: {_words(error)}")
+        return context.print_error(f"Error opening snapshot file for verify: {_format_error(error)}")
     except DecodeError as error:
         return context.print_error(f"Error verifying snapshot file: {error}")
     if not context.on("ca-in-clear"):
         try:
             _seal(context, unverified, hints=hints)
         except (OSError, ValueError, DecodeError) as error:
-            reason = _words(error) if isinstance(error, OSError) else error
+            reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(
                 f"Error encrypting the key of the Connect CA (-ca-in-clear skips that): {reason}"
             )
@@ -119,7 +119,7 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
         os.replace(unverified, path)
         sync_parent_directory(path)
     except OSError as error:
-        return context.print_error(f'Error renaming "{unverified}" to "{path}": {_words(error)}')
+        return context.print_error(f'Error renaming "{unverified}" to "{path}": {_format_error(error)}')
     context.print_line(f"Saved and verified snapshot to index {index}")
     return 0
 
@@ -131,7 +131,7 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
         try:
             sent = _unsealed(context, file, path, temporary)
         except (OSError, ValueError) as error:
-            reason = _words(error) if isinstance(error, OSError) else error
+            reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(f"Error decrypting the Connect CA with {_key_path(context, path)}: {reason}")
         with (
             fail_on_error("Error restoring snapshot", APIError),
@@ -203,7 +203,7 @@ def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> in
     style = context.text("format")
     if style not in ("pretty", "json"):
         return context.print_error(f"Error outputting enhanced snapshot data: Unknown format: {style}")
-    context.print_line(_pretty(meta, found) if style == "pretty" else _json(meta, found))
+    context.print_line(_format_pretty(meta, found) if style == "pretty" else _format_json(meta, found))
     return 0
 
 
@@ -303,7 +303,7 @@ def _remove(path: str) -> None:
         os.remove(path)
 
 
-def _words(error: OSError) -> str:
+def _format_error(error: OSError) -> str:
     """Format a file error as Go does."""
     return f"open {error.filename}: {(error.strerror or str(error)).lower()}"
 
@@ -315,7 +315,7 @@ def _largest_first(counts: dict[str, Count]) -> list[tuple[str, Count]]:
     return sorted(counts.items(), key=lambda item: (-item[1].size, item[0]))
 
 
-def _pretty(meta: SnapshotMeta, found: RecordStats) -> str:
+def _format_pretty(meta: SnapshotMeta, found: RecordStats) -> str:
     facts = (("ID", meta.id), ("Size", meta.size), ("Index", meta.index), ("Term", meta.term), ("Version", 1))
     parts = [
         align_to_tab_stops([[f" {name}", str(value)] for name, value in facts]),
@@ -329,11 +329,11 @@ def _pretty(meta: SnapshotMeta, found: RecordStats) -> str:
 def _table(title: str, counts: dict[str, Count], total: int) -> str:
     rule = [" ----", "----", "----"]
     rows = [[f" {title}", "Count", "Size"], rule]
-    rows += [[f" {name}", str(row.count), _bytes(row.size)] for name, row in _largest_first(counts)]
-    return align_to_tab_stops([*rows, rule, [" Total", "", _bytes(total)]])
+    rows += [[f" {name}", str(row.count), _format_bytes(row.size)] for name, row in _largest_first(counts)]
+    return align_to_tab_stops([*rows, rule, [" Total", "", _format_bytes(total)]])
 
 
-def _bytes(size: int) -> str:
+def _format_bytes(size: int) -> str:
     """Format a size for display, such as 1536 as 1.5KB."""
     for limit, unit in ((1 << 40, "TB"), (1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")):
         if size >= limit:
@@ -341,7 +341,7 @@ def _bytes(size: int) -> str:
     return f"{size}B" if size else "0"
 
 
-def _json(meta: SnapshotMeta, found: RecordStats) -> str:
+def _format_json(meta: SnapshotMeta, found: RecordStats) -> str:
     def rows(counts: dict[str, Count]) -> list[Ordered] | None:
         made = [Ordered(Name=name, Sum=row.size, Count=row.count) for name, row in _largest_first(counts)]
         return made or None

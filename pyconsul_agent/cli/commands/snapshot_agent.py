@@ -181,12 +181,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _repeat(work: Callable[[], bool], interval_s: float) -> int:
     while True:
-        began = time.monotonic()
+        started_at = time.monotonic()
         is_done = work()
         if not interval_s:
             return 0 if is_done else 1
         pause_s = interval_s if is_done else min(interval_s, RETRY_S)
-        time.sleep(max(pause_s - (time.monotonic() - began), 0))
+        time.sleep(max(pause_s - (time.monotonic() - started_at), 0))
 
 
 def _terminate(number: int, frame: FrameType | None) -> None:

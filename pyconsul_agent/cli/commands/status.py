@@ -36,7 +36,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         shown = overview(api, service)
     except APIError as error:
-        return context.print_error(_explained(api, error))
+        return context.print_error(_explain_error(api, error))
     _print(context, shown, as_json=as_json)
     return int(is_critical(shown))
 
@@ -48,7 +48,7 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
         try:
             current: Row | str = overview(api, service)
         except APIError as error:
-            current = _explained(api, error)
+            current = _explain_error(api, error)
         except Failure as failure:  # for example, the service has no instances yet
             current = str(failure)
         if current != previous:
@@ -63,7 +63,7 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
         time.sleep(WATCH_INTERVAL_S)
 
 
-def _explained(api: API, error: APIError) -> str:
+def _explain_error(api: API, error: APIError) -> str:
     return f"Error reading the status: {error}{denial_advice(api, error.status, 'node:read and service:read')}"
 
 

@@ -55,7 +55,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
         )
         names = _names(context, folder / "server" / CERTIFICATE)
         made = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in KINDS}
-        ends, authority_ends = _end(made["server"][0]), _end(authority[0])
+        ends, authority_ends = _expiry_of(made["server"][0]), _expiry_of(authority[0])
         if not renew:
             _write_authority(folder / "ca", authority)
         for kind, pair in made.items():
@@ -66,7 +66,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error(f"open {error.filename}: {(error.strerror or '').lower()}")
     installed = Path(context.text("installed")) if context.text("installed") else None
     context.print_line(
-        _renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date())
+        _renewal_summary(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date())
     )
     if ends == authority_ends:
         context.print_line(
@@ -77,12 +77,12 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
 
 def _old_authority(folder: Path) -> Pair:
     certificate, key = (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
-    if (ends := _end(certificate)) <= datetime.datetime.now(datetime.UTC):
+    if (ends := _expiry_of(certificate)) <= datetime.datetime.now(datetime.UTC):
         raise Refused(f"the CA expired on {ends.date()}: create a new directory, without -renew")
     return certificate, key
 
 
-def _end(certificate: bytes) -> datetime.datetime:
+def _expiry_of(certificate: bytes) -> datetime.datetime:
     from pyconsul_agent.env.issuing import load_certificate
 
     return load_certificate(plain_text(certificate)).not_valid_after_utc.astimezone()
@@ -104,8 +104,10 @@ def _names(context: Context, earlier: Path) -> dict[str, Any]:
         kept = {
             "datacenter": datacenter,
             "domain": domain,
-            "dns": [each for each in others.get_values_for_type(x509.DNSName) if each not in (own, "localhost")],
-            "addresses": [each for each in map(str, others.get_values_for_type(x509.IPAddress)) if each != "127.0.0.1"],
+            "dns": [
+                dns_name for dns_name in others.get_values_for_type(x509.DNSName) if dns_name not in (own, "localhost")
+            ],
+            "addresses": [ip for ip in map(str, others.get_values_for_type(x509.IPAddress)) if ip != "127.0.0.1"],
         }
         names |= {key: value for key, value in kept.items() if flags[key] not in context.given}
     return names
@@ -152,7 +154,7 @@ def _write(path: Path, data: bytes, mode: int) -> None:
         raise
 
 
-def _renewed(folder: Path, ends: datetime.date) -> str:
+def _renewal_summary(folder: Path, ends: datetime.date) -> str:
     return (
         f"New certificates are in {folder}/server, client and cli; the agents' settings are unchanged.\nCopy them "
         f"over the old ones, and running agents reload them. They expire on {ends}."

@@ -114,11 +114,13 @@ def find_faults(seen: AgentObservations) -> list[str]:
     if seen.has_acls and (seen.name not in seen.members or (seen.leader and not others and not seen.is_server)):
         return ["the token cannot list the members: it needs node:read on all nodes"]
     if not others and not (seen.is_server and seen.leader):
-        faults += _alone(seen)
+        faults += _isolation_reasons(seen)
     if not seen.leader:
-        faults += _twins(seen, is_alone=not others)
+        faults += _duplicate_nodes(seen, is_alone=not others)
         unknown = "the servers report no reason" if seen.is_server else "run this command on a server to see why"
-        if not any(each["Severity"] == CRITICAL and each["Node"] in ("", seen.name) for each in seen.findings or ()):
+        if not any(
+            finding["Severity"] == CRITICAL and finding["Node"] in ("", seen.name) for finding in seen.findings or ()
+        ):
             faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
         return faults
     if seen.catalog_error:
@@ -148,7 +150,7 @@ def find_faults(seen: AgentObservations) -> list[str]:
     return faults
 
 
-def _alone(seen: AgentObservations) -> list[str]:
+def _isolation_reasons(seen: AgentObservations) -> list[str]:
     """Return the reasons why the agent has not found any other cluster members."""
     if not seen.dialled and MemberStatus.FAILED in seen.members.values():
         return [
@@ -162,11 +164,11 @@ def _alone(seen: AgentObservations) -> list[str]:
     faults = [f"the agent is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
     if len(faults) < len(seen.dialled):
         answering = ", ".join(address for address, wrong in seen.dialled.items() if not wrong)
-        why = (
+        reason = (
             _one_line(seen.join_error)
             or "check that it uses the same gossip key and datacenter, and that the address is not this agent's own"
         )
-        faults.append(f"{answering} responds, but does not accept this agent as a member: {why}")
+        faults.append(f"{answering} responds, but does not accept this agent as a member: {reason}")
     faults += [
         f"{address} uses the usual port for {use}, but members join on port 8301 (ports.serf_lan)"
         for address in seen.dialled
@@ -175,7 +177,7 @@ def _alone(seen: AgentObservations) -> list[str]:
     return faults
 
 
-def _twins(seen: AgentObservations, *, is_alone: bool) -> list[str]:
+def _duplicate_nodes(seen: AgentObservations, *, is_alone: bool) -> list[str]:
     """Report a duplicate node name or ID, which keeps a server out of Raft even though gossip shows other members."""
     faults = []
     if seen.name_taken_by:
@@ -202,10 +204,12 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     config, debug = told["Config"], told.get("DebugConfig") or {}
     name = config["NodeName"]
     listed = api.json(call(LocalAgent.members).with_query({"release": "1"}))
-    members = {one["Name"]: one["Status"] for one in listed}
+    members = {member["Name"]: member["Status"] for member in listed}
     diagnosis = _or_none(api, command_calls.diagnosis()) or {}
-    living = [one for one in listed if one["Status"] == ALIVE and "Release" in diagnosis]
-    is_cut_off = any(each["Kind"] in NO_CALLS and each["Node"] == name for each in diagnosis.get("Findings") or ())
+    living = [member for member in listed if member["Status"] == ALIVE and "Release" in diagnosis]
+    is_cut_off = any(
+        finding["Kind"] in NO_CALLS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
+    )
     leader, rate_limited = ("", "") if is_cut_off else _leader(api)
     rows, unread = _nodes(api) if leader else ([], None)
     is_refused = unread is not None and unread.status == 403
@@ -235,8 +239,8 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         is_follower=told["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
-        releases={one["Name"]: _release(one.get("Tags") or {}) for one in living},
-        live_servers=sum((one.get("Tags") or {}).get("role") == "consul" for one in living),
+        releases={member["Name"]: _release(member.get("Tags") or {}) for member in living},
+        live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in living),
     )
 
 
@@ -321,7 +325,7 @@ class Outcome(Record):
     @property
     def is_broken(self) -> bool:
         """True if the command should fail."""
-        return bool(self.faults) or any(each["Severity"] == CRITICAL for each in self.findings)
+        return bool(self.faults) or any(finding["Severity"] == CRITICAL for finding in self.findings)
 
 
 def diagnose_agent(apis: Iterable[API], dial: Callable[[str, int], str | None]) -> Outcome:
@@ -332,8 +336,8 @@ def diagnose_agent(apis: Iterable[API], dial: Callable[[str, int], str | None]) 
             seen = query_agent(api, dial)
         except APIError as error:
             if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS):  # another token would not help
-                return Outcome(None, [_silent(error)])
-            faults = [_silent(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
+                return Outcome(None, [_no_agent_message(error)])
+            faults = [_no_agent_message(error), *([ACL_ADVICE] if error.status in (403, 500) else [])]
         else:
             faults = find_faults(seen)
             is_in_cluster = seen.leader and seen.findings is not None and not faults
@@ -365,10 +369,10 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     releases = seen.releases if seen else {}
     for release in sorted(set(releases.values())):
         context.print_line(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
-    for each in outcome.findings:
-        where = each["Node"] or "the cluster"
-        context.print_error(f"{each['Severity']}: {where}: {each['Kind']} since {each['Since']}")
-        for line in filter(None, (each["Summary"], each["Action"])):
+    for finding in outcome.findings:
+        where = finding["Node"] or "the cluster"
+        context.print_error(f"{finding['Severity']}: {where}: {finding['Kind']} since {finding['Since']}")
+        for line in filter(None, (finding["Summary"], finding["Action"])):
             context.print_error(f"    {line}")
     for fault in outcome.faults:
         context.print_error(fault)
@@ -380,7 +384,7 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     return int(outcome.is_broken)
 
 
-def _tell_json(context: Context, outcome: Outcome) -> int:
+def _print_json(context: Context, outcome: Outcome) -> int:
     seen = outcome.seen
     name = seen.name if seen else ""
     own = [_finding("not-in-cluster" if seen else "no-answer", CRITICAL, name, fault) for fault in outcome.faults]
@@ -393,13 +397,13 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
 
 def _settling_time_s(outcome: Outcome) -> float:
     """Return how long an outcome's findings may take to clear by themselves."""
-    kinds = {each["Kind"] for each in outcome.findings}
+    kinds = {finding["Kind"] for finding in outcome.findings}
     if "no-failure-tolerance" in kinds and outcome.seen and outcome.seen.live_servers >= 3:
         return PROMOTION_S
     return SETTLE_S if kinds.intersection(PASSING_KINDS) else 0.0
 
 
-def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
+def _wait_until_healthy(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
     """Poll until there are no critical problems.
 
     Then wait briefly for the findings that appear only because an agent has just started.
@@ -423,7 +427,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if (form := context.text("format")) not in ("pretty", "json"):
         return context.print_error(f"Invalid format {form!r}: must be pretty or json")
     problems: list[str] = []
-    outcome = _awaited(
+    outcome = _wait_until_healthy(
         lambda: (
             dataclasses.replace(api, timeout_s=ANSWER_S, limited_s=LIMITED_S)
             for api in candidate_clients(context, problems)
@@ -435,10 +439,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
         summary = f"The agent is in the cluster, {wrong}"
         outcome = replace(outcome, findings=[*outcome.findings, _finding("dns-failing", WARNING, seen.name, summary)])
-    return (_tell_json if form == "json" else print_outcome)(context, outcome)
+    return (_print_json if form == "json" else print_outcome)(context, outcome)
 
 
-def _silent(error: APIError) -> str:
+def _no_agent_message(error: APIError) -> str:
     if error.status == HTTPStatus.TOO_MANY_REQUESTS:
         return (
             f"the agent is running, but refuses further connections from this address: {error}. {ASK_ELSEWHERE}. Find "

@@ -38,14 +38,14 @@ def check_certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iter
             yield Result("No certificates found", ASK_AGENT)
         return
     serials = _serials(config)
-    contexts = [each for each in contexts if not _is_replaced(each, serials)] or contexts
+    contexts = [context for context in contexts if not _is_replaced(context, serials)] or contexts
     problems = []
     for key, what in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
-        for each in (one for context in contexts for one in context.get(key, ())):
-            if "expiration_time" in each and datetime.fromisoformat(each["expiration_time"]) < now:
-                problems.append(f"{what} expired at {each['expiration_time']}")
-            elif "valid_from" in each and datetime.fromisoformat(each["valid_from"]) > now:
-                problems.append(f"{what} is not valid before {each['valid_from']}")
+        for certificate in (certificate for context in contexts for certificate in context.get(key, ())):
+            if "expiration_time" in certificate and datetime.fromisoformat(certificate["expiration_time"]) < now:
+                problems.append(f"{what} expired at {certificate['expiration_time']}")
+            elif "valid_from" in certificate and datetime.fromisoformat(certificate["valid_from"]) > now:
+                problems.append(f"{what} is not valid before {certificate['valid_from']}")
     for problem in dict.fromkeys(problems):
         yield Result(problem, "Check this machine's clock, and that the agent is running and can reach a leader")
     if not problems:
@@ -64,15 +64,15 @@ def _serials(config: EnvoyConfig) -> set[int]:
 
 def _is_replaced(context: Json, serials: set[int]) -> bool:
     """Return whether only a draining listener has this certificate. Envoy lists it for up to ten more minutes."""
-    inline = [each for each in context.get("cert_chain", ()) if each.get("path") == "<inline>"]
-    return bool(serials) and any(int(each["serial_number"], 16) not in serials for each in inline)
+    inline = [certificate for certificate in context.get("cert_chain", ()) if certificate.get("path") == "<inline>"]
+    return bool(serials) and any(int(certificate["serial_number"], 16) not in serials for certificate in inline)
 
 
 def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     """Check the connection to the agent, and the counters of rejections and failed connections."""
 
     def total(ending: str) -> int:
-        return sum(each.get("value", 0) for each in stats.get("stats", ()) if each.get("name", "").endswith(ending))
+        return sum(stat.get("value", 0) for stat in stats.get("stats", ()) if stat.get("name", "").endswith(ending))
 
     if not total("control_plane.connected_state"):
         action = "Check that the agent is running, and look for `xDS stream refused` in its log"
@@ -109,11 +109,11 @@ def check_upstream(name: str, paths: Sequence[TrafficPath], config: EnvoyConfig,
     clusters = sorted({cluster for path in paths for cluster in path.clusters})
     if not clusters:
         results.append(Result("No clusters found on route or listener", ASK_AGENT))
-    hosts = {each["name"]: each.get("host_statuses", ()) for each in statuses.get("cluster_statuses", ())}
+    hosts = {status["name"]: status.get("host_statuses", ()) for status in statuses.get("cluster_statuses", ())}
     for cluster in clusters:
         results += _cluster(cluster, of_upstream, config, hosts)
     yield from results
-    if not any(each.action for each in results):
+    if not any(result.action for result in results):
         yield Result("Upstream resources are valid")
 
 
@@ -176,13 +176,13 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     ]
     if as_json:
         context.print_json(
-            [{"Success": not each.action, "Message": each.message, "Action": each.action} for each in results]
+            [{"Success": not result.action, "Message": result.message, "Action": result.action} for result in results]
         )
         return 0
     context.print_line("==> Validation")
-    for each in results:
-        context.print_line(f" ! {each.message}\n  -> {each.action}" if each.action else f" ✓ {each.message}")
-    if not any(each.action for each in results):
+    for result in results:
+        context.print_line(f" ! {result.message}\n  -> {result.action}" if result.action else f" ✓ {result.message}")
+    if not any(result.action for result in results):
         context.print_line("The upstream's sidecar enforces intentions. If calls still fail, run `intention check`.")
     return 0
 
@@ -196,7 +196,7 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
     identifiers, paths = config.upstream_ids(), config.transparent_paths()
     if as_json:
         dialed = [
-            {"IPs": each.addresses, "Virtual": _is_virtual(each), "ClusterNames": each.clusters} for each in paths
+            {"IPs": path.addresses, "Virtual": _is_virtual(path), "ClusterNames": path.clusters} for path in paths
         ]
         context.print_json({"Upstreams": identifiers, "UpstreamIPs": dialed})
         return 0
@@ -205,7 +205,7 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
         context.print_line(identifier)
     context.print_line(f"\n==> Upstream IPs (transparent proxy only) ({len(paths)})")
     if paths:
-        rows = [[", ".join(each.addresses), str(_is_virtual(each)).lower(), ", ".join(each.clusters)] for each in paths]
+        rows = [[", ".join(path.addresses), str(_is_virtual(path)).lower(), ", ".join(path.clusters)] for path in paths]
         context.print_line(columnize([["IPs", "Virtual", "Cluster Names"], *rows]))
     return 0
 

@@ -24,7 +24,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print only the login URL to standard output."""
     check_max_arguments(arguments, 0)
     with fail_on_error("Error", APIError):
-        api, told = _accepted(context)
+        api, told = _first_accepted_client(context)
         wanted = (told.get("DebugConfig") or {}).get("UIConfig") or {}
         if not wanted.get("Enabled", True):
             raise Failure(
@@ -34,7 +34,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             raise Failure("Error: a browser cannot open a Unix socket: pass -http-addr with a host and a port")
         path = f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
         address = api.url(Call("GET", quote(path), bytes, {}))
-        answer = api.reply(command_calls.login_code(_person(context)))
+        answer = api.reply(command_calls.login_code(_user_name(context)))
         if answer.status == 404:
             context.print_line(address)
             context.err.write("This URL does not log you in: only enrolled agents create login codes.\n")
@@ -49,7 +49,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _person(context: Context) -> str:
+def _user_name(context: Context) -> str:
     """Return the name of the person who runs this command, even under sudo."""
     names = (
         context.environ.get(variable, "") for variable in ("SUDO_USER", "DOAS_USER", "LOGNAME", "USER", "USERNAME")
@@ -62,7 +62,7 @@ def _person(context: Context) -> str:
         return ""
 
 
-def _accepted(context: Context) -> tuple[API, Any]:
+def _first_accepted_client(context: Context) -> tuple[API, Any]:
     """Return the first API client that the agent accepts, and the agent's `/v1/agent/self` response.
 
     Raises APIError or Failure.

@@ -36,12 +36,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
                 return _roll_back(context)
         if len(arguments) != 1:
             return context.usage_error("Specify exactly one source, or -rollback")
-        requirements = [_local(arguments[0]), *context.flag_values("with")]
+        requirements = [_absolute_source(arguments[0]), *context.flag_values("with")]
         with releases.upgrade_lock():
             return _upgrade(context, requirements)
 
 
-def _local(source: str) -> str:
+def _absolute_source(source: str) -> str:
     """Return the source as an absolute path, which pip cannot mistake for a name in its index. Raises Failure."""
     path, bracket, extras = source.partition("[")
     if os.path.exists(source):
@@ -51,7 +51,7 @@ def _local(source: str) -> str:
     return f"{os.path.abspath(path)}{bracket}{extras}"
 
 
-def _active() -> Path | None:
+def _active_environment() -> Path | None:
     """Return the virtual environment used by the service, or else by the `pyconsul` command. Raises Failure."""
     unit = systemd.installed_unit()
     return releases.environment_directory(unit.program) if unit else releases.linked_environment()
@@ -62,13 +62,13 @@ def _environ(context: Context) -> Mapping[str, str]:
 
 
 def _upgrade(context: Context, requirements: Sequence[str]) -> int:
-    active = _active()
+    active = _active_environment()
     context.err.write(f"Installing {requirements[0]}\n")
     release = releases.build(requirements, active, _environ(context))
     try:
         return _activate(context, release, active)
     finally:
-        if _active() == release:
+        if _active_environment() == release:
             releases.prune(release)
         else:
             releases.discard(release)
@@ -106,7 +106,7 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
 
 def _roll_back(context: Context) -> int:
     program = releases.previous_program()
-    if not program or releases.environment_directory(program) == _active():
+    if not program or releases.environment_directory(program) == _active_environment():
         raise Failure("Error: there is no upgrade to roll back. To install an older release, specify it as the source")
     return _switch(context, program)
 

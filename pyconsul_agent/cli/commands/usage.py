@@ -42,23 +42,27 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _summary(usage: Usage) -> str:
-    counts = {name: each["BillableServiceInstances"] for name, each in usage.items()}
+    counts = {name: usage_row["BillableServiceInstances"] for name, usage_row in usage.items()}
     lines = [f"{name} Billable Service Instances: {count}" for name, count in counts.items()]
     return "\n".join([f"Billable Service Instances Total: {sum(counts.values())}", *lines])
 
 
 def _billable(usage: Usage) -> str:
-    rows = [(name, each["Services"], each["BillableServiceInstances"]) for name, each in usage.items()]
+    rows = [(name, usage_row["Services"], usage_row["BillableServiceInstances"]) for name, usage_row in usage.items()]
     return _table("Billable Services", ("Services", "Service instances"), rows, by_datacenter=len(usage) > 1)
 
 
 def _nodes(usage: Usage) -> str:
-    rows = [(name, each.get("Nodes", 0)) for name, each in usage.items()]
+    rows = [(name, usage_row.get("Nodes", 0)) for name, usage_row in usage.items()]
     return _table("Nodes", ("Count",), rows, by_datacenter=True)
 
 
 def _connect(usage: Usage) -> str:
-    rows = [(name, *pair) for name, each in usage.items() for pair in sorted(each["ConnectServiceInstances"].items())]
+    rows = [
+        (name, *pair)
+        for name, usage_row in usage.items()
+        for pair in sorted(usage_row["ConnectServiceInstances"].items())
+    ]
     return _table("Connect Services", ("Type", "Service instances"), rows, by_datacenter=len(usage) > 1)
 
 

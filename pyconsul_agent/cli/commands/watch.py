@@ -61,9 +61,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
     try:
         if not arguments:
-            context.print_line(_next(context, api, plan).pretty())
+            context.print_line(_wait_for_change(context, api, plan).pretty())
             return 0
-        return _with_program(context, api, plan, arguments)
+        return _watch_with_handler(context, api, plan, arguments)
     except _Stopped:
         return 0
 
@@ -86,14 +86,14 @@ def _filter_refusal(api: API) -> str | None:
     return f"flag provided but not defined: -filter\nUsage:\n  {hint}"
 
 
-def _with_program(context: Context, api: API, plan: Plan, words: Sequence[str]) -> int:
+def _watch_with_handler(context: Context, api: API, plan: Plan, words: Sequence[str]) -> int:
     while True:
-        problem = _handle(context, words, _next(context, api, plan))
+        problem = _handle(context, words, _wait_for_change(context, api, plan))
         if problem:
             return context.print_error(problem)
 
 
-def _next(context: Context, api: API, plan: Plan) -> WatchUpdate:
+def _wait_for_change(context: Context, api: API, plan: Plan) -> WatchUpdate:
     """Query until the result changes. Failures are logged and retried."""
     while True:
         request = plan.request()

@@ -100,8 +100,8 @@ def _document(file: File) -> Document:
 
 def _without_underscores(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key.replace("_", "").lower(): _without_underscores(each) for key, each in value.items()}
-    return [_without_underscores(each) for each in value] if isinstance(value, list) else value
+        return {key.replace("_", "").lower(): _without_underscores(item) for key, item in value.items()}
+    return [_without_underscores(item) for item in value] if isinstance(value, list) else value
 
 
 def _policy_meta(file: File) -> Document:
@@ -225,7 +225,7 @@ class _Planner:
                     raise RPCError("the policy has no rules. If that is intended, pass -force")
         except RPCError as error:
             plan.errors.append(file.error(error))
-        plan.writes.append(Step([change], partial(_perform, self._api, change, policy, stored)))
+        plan.writes.append(Step([change], partial(_apply_change, self._api, change, policy, stored)))
 
     def write_role(self, file: File, role: Document, policies: dict[str, str]) -> None:
         """Plan a role. `policies` maps the lowercase names of the policies that will exist to their spelling."""
@@ -242,7 +242,7 @@ class _Planner:
         if stored is not None and any(map(stored.get, ROLE_GRANTS)) and not any(map(role.get, ROLE_GRANTS)):
             self._require_consent("empty", change, stored)
         body = {**role, "Policies": [{"Name": name} for name in role.get("Policies", ())]}
-        plan.writes.append(Step([change], partial(_perform, self._api, change, body, stored)))
+        plan.writes.append(Step([change], partial(_apply_change, self._api, change, body, stored)))
 
     def prune(self, files: AccessFiles, scope: Scope, *, is_stated: bool) -> set[str]:
         """Plan the deletion of the roles and policies without a file, and return the names of those policies."""
@@ -268,7 +268,7 @@ class _Planner:
 
     def _delete(self, change: Change, stored: Document) -> None:
         self._require_consent("prune", change, stored)
-        self._plan.deletions.append(Step([change], partial(_perform, self._api, change, None, stored)))
+        self._plan.deletions.append(Step([change], partial(_apply_change, self._api, change, None, stored)))
 
 
 def plan_access(
@@ -310,7 +310,7 @@ def _token_name(token: Document) -> str:
     return f"{token['AccessorID']} ({token['Description']})" if token.get("Description") else str(token["AccessorID"])
 
 
-def _perform(api: API, change: Change, body: Document | None, stored: Document | None) -> None:
+def _apply_change(api: API, change: Change, body: Document | None, stored: Document | None) -> None:
     """Write or delete one object.
 
     The API has no check-and-set for ACLs, so the object's index is rechecked just before the write.

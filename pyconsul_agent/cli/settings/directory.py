@@ -42,9 +42,9 @@ class File:
         text = " ".join(str(reason).split())
         if place := re.search(r"(?:At (\d+):\d+|\bline (\d+)): ", text):
             return f"{self.shown}:{place[1] or place[2]}: {text.replace(place[0], '', 1)}"
-        return f"{self.shown}:{self._line_about(text)}: {text}"
+        return f"{self.shown}:{self._guess_error_line(text)}: {text}"
 
-    def _line_about(self, reason: str) -> int:
+    def _guess_error_line(self, reason: str) -> int:
         """Guess which line an error refers to.
 
         This is the first line containing a word that `reason` quotes or ends with, or line 1 if there is none.
@@ -90,41 +90,43 @@ class Directory:
 def read_directory(root: Path) -> Directory:
     """Read all files in a settings directory's sections. Raises OSError."""
     found = Directory(root)
-    for entry in _listed(root):
+    for entry in _list_directory(root):
         if entry.name in SECTIONS and entry.is_dir(follow_symlinks=False):
             found.files[entry.name] += _files(found, entry.name, Path(entry.path), "")
         elif entry.name in SECTIONS:
-            found.errors.append(f"{_shown(entry)}: this must be a directory, not a file or a symbolic link")
+            found.errors.append(f"{_display_path(entry)}: this must be a directory, not a file or a symbolic link")
         elif entry.name == MANIFEST:
             _read_manifest(found, entry)
         elif not entry.name.startswith(".") and (entry.is_dir() or entry.name.lower().endswith(DOCUMENT_SUFFIXES)):
-            found.notes.append(f"Ignored {_shown(entry)}: settings are only read from {', '.join(SECTIONS)}")
+            found.notes.append(f"Ignored {_display_path(entry)}: settings are only read from {', '.join(SECTIONS)}")
     return found
 
 
 def _read_manifest(found: Directory, entry: os.DirEntry[str]) -> None:
     if not entry.is_file(follow_symlinks=False) or entry.stat().st_size > FILE_BYTES_MAX:
-        found.errors.append(f"{_shown(entry)}: this must be a regular file of at most {FILE_BYTES_MAX >> 20} MiB")
+        found.errors.append(
+            f"{_display_path(entry)}: this must be a regular file of at most {FILE_BYTES_MAX >> 20} MiB"
+        )
         return
-    file = File(MANIFEST, _shown(entry), Path(entry.path).read_bytes())
+    file = File(MANIFEST, _display_path(entry), Path(entry.path).read_bytes())
     try:
         found.manifest = parse_manifest(file.text())
     except (ValueError, DecodeError) as error:
         found.errors.append(file.error(error))
 
 
-def _listed(path: Path) -> list[os.DirEntry[str]]:
+def _list_directory(path: Path) -> list[os.DirEntry[str]]:
     with os.scandir(path) as entries:
         return sorted(entries, key=lambda entry: entry.name)
 
 
-def _shown(entry: os.DirEntry[str]) -> str:
+def _display_path(entry: os.DirEntry[str]) -> str:
     return printable(os.path.normpath(entry.path))
 
 
 def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
-    for entry in _listed(path):
-        name, shown = prefix + entry.name, _shown(entry)
+    for entry in _list_directory(path):
+        name, shown = prefix + entry.name, _display_path(entry)
         is_document = entry.name.lower().endswith(DOCUMENT_SUFFIXES)
         if is_tool_file(entry.name):
             continue
@@ -161,9 +163,9 @@ def _is_key_prefix(found: Directory, entry: os.DirEntry[str], prefix: str, keys:
         return any("/" not in file.name.removeprefix(prefix) for file in keys)
     names = [name for _, _, files in os.walk(entry.path) for name in files]
     if names and not KEEP_FILES.intersection(names):
-        found.notes.append(f"Ignored {_shown(entry)}: it contains only ignored files")
+        found.notes.append(f"Ignored {_display_path(entry)}: it contains only ignored files")
         return False
-    return not any(item.is_dir() for item in _listed(Path(entry.path)))
+    return not any(item.is_dir() for item in _list_directory(Path(entry.path)))
 
 
 def write_file(root: Path, name: str, data: bytes) -> None:
@@ -183,6 +185,6 @@ def remove_file(root: Path, name: str) -> None:
     """Remove a file, and the directories that this leaves empty. Raises OSError."""
     (root / name).unlink()
     for parent in reversed(list(parents(name))):
-        if _listed(root / parent):
+        if _list_directory(root / parent):
             return
         (root / parent).rmdir()

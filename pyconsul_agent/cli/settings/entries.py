@@ -106,7 +106,7 @@ def has_hidden_key(stored: Document) -> bool:
     return stored.get("PrivateKey") == HIDDEN_KEY
 
 
-def _parsed(document: Document) -> ConfigEntry | None:
+def _parse_entry(document: Document) -> ConfigEntry | None:
     try:
         return decode_entry(to_exported_form(document))
     except ValueError:
@@ -116,7 +116,7 @@ def _parsed(document: Document) -> ConfigEntry | None:
 def is_same(document: Document, stored: Document) -> bool:
     """Return whether writing a document would leave a stored entry unchanged."""
     if has_hidden_key(stored):  # a certificate matches only one key, so comparing certificates is enough
-        stored = {**stored, "PrivateKey": getattr(_parsed(document), "private_key", HIDDEN_KEY)}
+        stored = {**stored, "PrivateKey": getattr(_parse_entry(document), "private_key", HIDDEN_KEY)}
     return document == to_exported_form(stored) or _comparable(document) == _comparable(stored)
 
 
@@ -136,7 +136,7 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
     """
     if not (written or prune) or (is_stated and not scope.kinds):
         return
-    stored = {identity(each): each for each in cluster.read_entries(api)}
+    stored = {identity(entry): entry for entry in cluster.read_entries(api)}
     errors_before = len(plan.errors)
     writes = [
         write for key, (file, document) in written.items() if (write := _write(file, document, stored.get(key), plan))
@@ -157,7 +157,7 @@ def plan_entries(api: API, written: ParsedEntries, scope: Scope, plan: Plan, *, 
     if refused and cluster.may_read_all_entries(api, "service-defaults"):
         plan.errors += (write.error(reason) for write, reason in refused)
     ordered += (write for write, _ in refused)
-    plan.writes += (Step([write.change], partial(_perform, api, write)) for write in ordered)
+    plan.writes += (Step([write.change], partial(_apply_change, api, write)) for write in ordered)
 
 
 def _write(file: File, document: Document, stored: Document | None, plan: Plan) -> _Write | None:
@@ -207,7 +207,7 @@ def _check_rights(api: API, writes: Sequence[_Write], stored: dict[Identity, Doc
         method = CONFIG_ENTRY_APPLY if write.entry else CONFIG_ENTRY_DELETE
         try:
             enforce(METHODS[method.name], authorizer, ConfigEntryRequest(entry=entry))
-            authorize_replacement(authorizer, entry, _parsed(known) if known else None)
+            authorize_replacement(authorizer, entry, _parse_entry(known) if known else None)
         except PermissionDenied as error:
             target = f' on "{error.on!s}"' if error.on else ""
             reason = f"the token lacks {error.lacks}{target} for this entry" if error.lacks else str(error)
@@ -248,7 +248,7 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
         writes = [write for write, _ in refused]
 
 
-def _perform(api: API, write: _Write) -> None:
+def _apply_change(api: API, write: _Write) -> None:
     kind, name = write.document["Kind"], write.document["Name"]
     if write.entry is None:
         request = call(ConfigEntries.delete, kind, name)

@@ -94,12 +94,12 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
         _require_readable(api, scope, plan)
         deletions += _deletions(scope, Tree(files), surplus, expiring, plan)
         if directory.manifest is None:
-            plan.leave_alone("keys", _unreached(api, directory, scope, surplus))
+            plan.leave_alone("keys", _keys_outside_scope(api, directory, scope, surplus))
     plan.notes += programs.notes
     if writes:
         sizes = [(change.name, len(change.new)) for change in writes]
         plan.errors += (f"{files[key].shown}: {reason}" for key, reason in oversized_keys(api, sizes, ()))
-    forbidden = _forbidden(api, scope.roots, [change.name for change in writes + deletions])
+    forbidden = _forbidden_keys(api, scope.roots, [change.name for change in writes + deletions])
     for key, is_readable in zip(
         forbidden, check_permissions(api, [("key", key, "read") for key in forbidden]), strict=True
     ):
@@ -144,7 +144,7 @@ def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[StoredKe
     return read_with_expiries(api, [*scope.roots, *(name for name in roots if "/" not in name)], scope)
 
 
-def _unreached(api: API, directory: Directory, scope: Scope, surplus: StoredKeys) -> set[str]:
+def _keys_outside_scope(api: API, directory: Directory, scope: Scope, surplus: StoredKeys) -> set[str]:
     """Return the keys without a file that are outside an inferred scope, summarized as their outermost directories."""
     names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
     present = {f"{parent}/" for name in names for parent in parents(name)}
@@ -198,7 +198,7 @@ def _deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: set[str
             yield Change(DELETE, KEY, key, old=value_of(pair))
 
 
-def _forbidden(api: API, prefixes: Sequence[str], keys: Sequence[str]) -> list[str]:
+def _forbidden_keys(api: API, prefixes: Sequence[str], keys: Sequence[str]) -> list[str]:
     """Return the keys that the token may not write."""
     trees = ["", *prefixes] if keys else []
     rights = check_permissions(api, [("key", tree, "write-prefix") for tree in trees])

@@ -81,8 +81,8 @@ class Tree:
     def add(self, path: str) -> None:
         """Add a file and its directories."""
         self._directories.update(parents(path))
-        for each in (*parents(path), path):
-            self._spellings.setdefault(_folded(each), each)
+        for ancestor in (*parents(path), path):
+            self._spellings.setdefault(_folded(ancestor), ancestor)
 
     def problem(self, path: str) -> str | None:
         """Return why a file cannot be added, or None if it can.
@@ -93,9 +93,9 @@ class Tree:
             return problem
         if path in self._directories:
             return "a directory has the same name"
-        for each in (*parents(path), path):
-            other = self._spellings.get(_folded(each), each)
-            if other != each:
+        for ancestor in (*parents(path), path):
+            other = self._spellings.get(_folded(ancestor), ancestor)
+            if other != ancestor:
                 return f'the name collides with "{other}" on file systems that ignore case'
         return None
 

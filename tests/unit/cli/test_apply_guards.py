@@ -77,7 +77,7 @@ def test_unchanged_policies_need_no_write_permission(site):
 
 @pytest.mark.parametrize("event", ["created", "changed", "deleted"])
 def test_policy_is_not_written_over_a_concurrent_change(site, monkeypatch, event):
-    perform = access._perform
+    perform = access._apply_change
     concurrent = {
         "created": ("create", "-name=app", "-rules", 'operator = "read"'),
         "changed": ("update", "-name=app", "-rules", 'operator = "read"'),
@@ -90,7 +90,7 @@ def test_policy_is_not_written_over_a_concurrent_change(site, monkeypatch, event
 
     if event != "created":
         assert site.run("acl", "policy", "create", "-name=app", "-rules", 'keyring = "read"')[0] == 0
-    monkeypatch.setattr(access, "_perform", perform_after_another_write)
+    monkeypatch.setattr(access, "_apply_change", perform_after_another_write)
     site.write({"policies/app.hcl": RULES})
     code, _, err = site.apply()
     assert code == 1 and "changed" in err
@@ -136,7 +136,7 @@ def test_changing_a_role_in_use_needs_no_consent_unless_it_is_emptied(site):
 
 @pytest.mark.parametrize("event", ["changed", "deleted"])
 def test_config_entry_is_not_written_over_a_concurrent_change(site, monkeypatch, tmp_path, event):
-    perform = entries._perform
+    perform = entries._apply_change
     (tmp_path / "other.hcl").write_text(SERVICE_DEFAULTS.format("grpc"))
     concurrent = {
         "changed": ("write", tmp_path / "other.hcl"),
@@ -149,7 +149,7 @@ def test_config_entry_is_not_written_over_a_concurrent_change(site, monkeypatch,
 
     site.write({"config/web.hcl": SERVICE_DEFAULTS.format("tcp")})
     assert site.apply()[0] == 0
-    monkeypatch.setattr(entries, "_perform", perform_after_another_write)
+    monkeypatch.setattr(entries, "_apply_change", perform_after_another_write)
     site.write({"config/web.hcl": SERVICE_DEFAULTS.format("http2")})
     code, _, err = site.apply()
     assert code == 1 and "changed" in err

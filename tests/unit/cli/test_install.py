@@ -90,10 +90,10 @@ def test_the_join_token_is_handed_over_in_a_file_that_is_deleted(system, tmp_pat
 @pytest.mark.parametrize("flag", install.FIRST_FILES)
 def test_a_file_of_the_first_start_is_handed_over_as_a_copy(system, tmp_path, flag):
     (tmp_path / "mine").write_text("content")
-    words = list(install._handed_words({flag: str(tmp_path / "mine")}, ""))
+    words = list(install._first_start_flags({flag: str(tmp_path / "mine")}, ""))
     assert words == [f"-{flag}={install.HANDED}/{flag}.mine"]
     assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()] == [("content", 0o640)]
-    assert list(install._lasting_words({flag: "mine"})) == []
+    assert list(install._permanent_flags({flag: "mine"})) == []
 
 
 def test_a_repetition_restarts_the_agent_only_for_other_flags(system):

@@ -41,22 +41,24 @@ KUBERNETES = {
 WHICH = "Must specify the -name parameter"
 
 
-def _text(method: Row, meta: bool) -> str:
+def _format_details(method: Row, meta: bool) -> str:
     names = ("Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality")
     details = format_labeled(pick_fields({"Description": "", **method}, *names) + metadata(method, meta), 15)
     return f"{details}Config:\n{json_text(method['Config'], 2)}"
 
 
-def _entry(method: Row, meta: bool) -> str:
+def _format_list_entry(method: Row, meta: bool) -> str:
     pairs = pick_fields({"Description": "", **method}, "Type", "DisplayName", "Description") + metadata(method, meta)
     return f"{method['Name']}:\n{format_labeled(pairs, indent='   ')}"
 
 
-ONE = Layout("MaxTokenTTL? Name Type DisplayName? Description? TokenLocality? Config CreateIndex ModifyIndex", _text)
-LISTED = Layout(ONE.fields.replace("Config", ""), _entry)
+ONE = Layout(
+    "MaxTokenTTL? Name Type DisplayName? Description? TokenLocality? Config CreateIndex ModifyIndex", _format_details
+)
+LISTED = Layout(ONE.fields.replace("Config", ""), _format_list_entry)
 
 
-def _changed(context: Context, method: Row) -> Row:
+def _apply_flags(context: Context, method: Row) -> Row:
     """Return the auth method with the flags applied."""
     method = method | fields_from_flags(context, FIELDS)
     if ttl := parse_duration(context.text("max-token-ttl") or "0"):
@@ -84,18 +86,18 @@ def _config(context: Context) -> Row:
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    method = _changed(context, {"Type": required_flag(context, "type"), "Name": required_flag(context, "name")})
+    method = _apply_flags(context, {"Type": required_flag(context, "type"), "Name": required_flag(context, "name")})
     ONE.show(context, request_json(context, "Failed to create new auth method", write_of("auth-method", None, method)))
 
 
-def _stored(context: Context, name: str, failed: str) -> Row:
+def _read_stored(context: Context, name: str, failed: str) -> Row:
     absent = f"Auth method not found with name {quote(name)}"
     return dict(request_json(context, failed, read_of("auth-method", name), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", WHICH)
-    ONE.show(context, _stored(context, name, f"Error reading auth method {quote(name)}"))
+    ONE.show(context, _read_stored(context, name, f"Error reading auth method {quote(name)}"))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -104,8 +106,8 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", "Cannot update an auth method without specifying the -name parameter")
-    stored = _stored(context, name, "Error when retrieving current auth method")
-    method = _changed(context, {"Type": stored["Type"]} if context.on("no-merge") else stored)
+    stored = _read_stored(context, name, "Error when retrieving current auth method")
+    method = _apply_flags(context, {"Type": stored["Type"]} if context.on("no-merge") else stored)
     ONE.show(
         context,
         request_json(context, f"Error updating auth method {quote(name)}", write_of("auth-method", name, method)),
@@ -117,7 +119,7 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
 
 
 _NAME = Flag("name", "string", "Name of the auth method.")
-_CONTENT = (
+_CONTENT_FLAGS = (
     _NAME,
     DESCRIPTION,
     Flag("config", "string", "Configuration of the auth method in JSON: the text, @FILE, or - for standard input."),
@@ -138,13 +140,18 @@ CREATE = command(
     "Binding rules determine the permissions that a login receives.",
     _create,
     *OUTPUT,
-    *_CONTENT,
+    *_CONTENT_FLAGS,
     Flag("type", "string", "Type of the auth method: jwt or kubernetes."),
 )
 READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME)
 LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT)
 UPDATE = command(
-    "acl auth-method update -name NAME [options]", "Updates an auth method.", _update, *OUTPUT, *_CONTENT, NO_MERGE
+    "acl auth-method update -name NAME [options]",
+    "Updates an auth method.",
+    _update,
+    *OUTPUT,
+    *_CONTENT_FLAGS,
+    NO_MERGE,
 )
 DELETE = command(
     "acl auth-method delete -name NAME [options]",

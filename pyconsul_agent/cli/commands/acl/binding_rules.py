@@ -42,7 +42,7 @@ ONE = Layout(
 LISTED = Layout(ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{format_labeled(_details(rule, meta), indent='   ')}")
 
 
-def _changed(context: Context, rule: Row) -> Row:
+def _apply_flags(context: Context, rule: Row) -> Row:
     """Return the binding rule with the flags applied."""
     rule = rule | fields_from_flags(context, FIELDS)
     if "selector" in context.given:
@@ -54,7 +54,7 @@ def _changed(context: Context, rule: Row) -> Row:
 
 def _new(context: Context, method: str) -> Row:
     binding = {"BindType": required_flag(context, "bind-type"), "BindName": required_flag(context, "bind-name")}
-    return _changed(context, {"AuthMethod": method, **binding})
+    return _apply_flags(context, {"AuthMethod": method, **binding})
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
@@ -66,14 +66,14 @@ def _id(context: Context, missing: str) -> str:
     return BINDING_RULE.full_id(context, required_flag(context, "id", missing))
 
 
-def _stored(context: Context, rule_id: str, failed: str) -> Row:
+def _read_stored(context: Context, rule_id: str, failed: str) -> Row:
     absent = f"Binding rule not found with ID {quote(rule_id)}"
     return dict(request_json(context, failed, read_of("binding-rule", rule_id), absent=absent))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _id(context, "Must specify the -id parameter.")
-    ONE.show(context, _stored(context, rule_id, f"Error reading binding rule {quote(rule_id)}"))
+    ONE.show(context, _read_stored(context, rule_id, f"Error reading binding rule {quote(rule_id)}"))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -83,8 +83,8 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _id(context, "Cannot update a binding rule without specifying the -id parameter")
-    stored = _stored(context, rule_id, "Error when retrieving current binding rule")
-    rule = _new(context, stored["AuthMethod"]) if context.on("no-merge") else _changed(context, stored)
+    stored = _read_stored(context, rule_id, "Error when retrieving current binding rule")
+    rule = _new(context, stored["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored)
     failed = f"Error updating binding rule {quote(rule_id)}"
     ONE.show(context, request_json(context, failed, write_of("binding-rule", rule_id, rule)))
 
@@ -95,7 +95,7 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
 
 _ID = BINDING_RULE.id_flag()
 _METHOD = Flag("method", "string", "Name of the auth method.")
-_CONTENT = (
+_CONTENT_FLAGS = (
     DESCRIPTION,
     Flag(
         "bind-name",
@@ -112,7 +112,7 @@ CREATE = command(
     _create,
     *OUTPUT,
     _METHOD,
-    *_CONTENT,
+    *_CONTENT_FLAGS,
 )
 READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID)
 LIST = command(
@@ -128,7 +128,7 @@ UPDATE = command(
     _update,
     *OUTPUT,
     _ID,
-    *_CONTENT,
+    *_CONTENT_FLAGS,
     NO_MERGE,
 )
 DELETE = command("acl binding-rule delete -id ID [options]", "Deletes a binding rule.", _delete, _ID)

@@ -59,11 +59,11 @@ def from_flags(context: Context, prefix: str = "") -> Grants:
     def links(kind: ACLObjectKind) -> list[Row]:
         starts = several(f"{kind.noun}-id")
         ids = [kind.full_id(context, start, f"Error resolving {kind.noun} ID ") for start in starts]
-        return [*({"Name": name} for name in several(f"{kind.noun}-name")), *({"ID": each} for each in ids)]
+        return [*({"Name": name} for name in several(f"{kind.noun}-name")), *({"ID": link_id} for link_id in ids)]
 
     grants = {
-        "ServiceIdentities": [_service(text) for text in several("service-identity")],
-        "NodeIdentities": [_node(text) for text in several("node-identity")],
+        "ServiceIdentities": [_parse_service_identity(text) for text in several("service-identity")],
+        "NodeIdentities": [_parse_node_identity(text) for text in several("node-identity")],
         "TemplatedPolicies": templates(context, f"{prefix}templated-policy", f"{prefix}templated-policy-file"),
         "Policies": links(POLICY),
         "Roles": links(ROLE),
@@ -71,14 +71,14 @@ def from_flags(context: Context, prefix: str = "") -> Grants:
     return {field: rows for field, rows in grants.items() if rows}
 
 
-def _service(text: str) -> Row:
+def _parse_service_identity(text: str) -> Row:
     name, colon, datacenters = text.partition(":")
     if ":" in datacenters:
         raise Failure(f"Malformed -service-identity argument: {quote(text)}")
     return {"ServiceName": name, "Datacenters": datacenters.split(",") if colon else None}
 
 
-def _node(text: str) -> Row:
+def _parse_node_identity(text: str) -> Row:
     if text.count(":") != 1:
         raise Failure(f"Malformed -node-identity argument: {quote(text)}")
     name, _, datacenter = text.partition(":")
@@ -101,7 +101,7 @@ def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
             blocks = [
                 block for key, block in _items(read(text, detect_language(text, "hcl"), doubts)) if _is_block(key)
             ]
-            found = [_template(name, each) for name, uses in _items(blocks) for each in _objects(uses)]
+            found = [_template(name, use) for name, uses in _items(blocks) for use in _objects(uses)]
         if not found:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')
         for doubt in doubts:
@@ -117,7 +117,7 @@ def _is_block(key: str) -> bool:
 def _objects(value: object) -> Iterator[Row]:
     """Yield the objects in a value. HCL produces lists of blocks where JSON may have a single object."""
     if isinstance(value, list):
-        yield from (row for each in value for row in _objects(each))
+        yield from (row for item in value for row in _objects(item))
     elif isinstance(value, dict):
         yield value
     else:
@@ -144,8 +144,10 @@ def merge_grants(row: Row, more: Grants) -> Row:
 
     A service identity replaces one for the same service; servers drop other duplicates.
     """
-    services = {each["ServiceName"] for each in more.get("ServiceIdentities", ())}
-    kept = {field: [each for each in row.get(field) or () if each.get("ServiceName") not in services] for field in more}
+    services = {identity["ServiceName"] for identity in more.get("ServiceIdentities", ())}
+    kept = {
+        field: [grant for grant in row.get(field) or () if grant.get("ServiceName") not in services] for field in more
+    }
     return row | {field: kept[field] + more[field] for field in more}
 
 

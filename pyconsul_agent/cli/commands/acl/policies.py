@@ -39,16 +39,16 @@ def _details(policy: Row, meta: bool) -> list[tuple[str, object]]:
     return [*pick_fields(policy, "Description"), ("Datacenters", datacenters), *metadata(policy, meta)]
 
 
-def _text(policy: Row, meta: bool) -> str:
+def _format_details(policy: Row, meta: bool) -> str:
     return format_labeled(pick_fields(policy, "ID", "Name") + _details(policy, meta)) + f"Rules:\n{policy['Rules']}"
 
 
-def _entry(policy: Row, meta: bool) -> str:
+def _format_list_entry(policy: Row, meta: bool) -> str:
     return f"{policy['Name']}:\n" + format_labeled(pick_fields(policy, "ID") + _details(policy, meta), indent="   ")
 
 
-ONE = Layout("ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex", _text)
-LISTED = Layout("ID Name Description Datacenters Hash CreateIndex ModifyIndex", _entry)
+ONE = Layout("ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex", _format_details)
+LISTED = Layout("ID Name Description Datacenters Hash CreateIndex ModifyIndex", _format_list_entry)
 
 
 def _show(context: Context, policy: Row) -> None:
@@ -73,12 +73,12 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     _show(context, request_json(context, "Failed to create new policy", write_of("policy", None, policy)))
 
 
-def _stored(context: Context, policy_id: str) -> Row:
+def _read_stored(context: Context, policy_id: str) -> Row:
     return dict(request_json(context, f"Error reading policy {quote(policy_id)}", read_of("policy", policy_id)))
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    _show(context, _stored(context, POLICY.chosen_id(context, WHICH)))
+    _show(context, _read_stored(context, POLICY.chosen_id(context, WHICH)))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -87,7 +87,7 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     policy_id = POLICY.chosen_id(context, WHICH)
-    policy = {} if context.on("no-merge") else _stored(context, policy_id)
+    policy = {} if context.on("no-merge") else _read_stored(context, policy_id)
     policy |= {field: context.given[flag] for field, flag in FIELDS.items() if flag in context.given}
     if "rules" in context.given:
         policy["Rules"] = read_nonempty_input(context, context.text("rules"), "Error loading data source: ")
@@ -102,8 +102,8 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
 
 
 _NAME = Flag("name", "string", "Name of the policy.")
-_WHICH = (POLICY.id_flag(), _NAME)
-_CONTENT = (
+_SELECTOR_FLAGS = (POLICY.id_flag(), _NAME)
+_CONTENT_FLAGS = (
     DESCRIPTION,
     Flag("rules", "string", "Rules in HCL or JSON: the text, @FILE, or - for standard input."),
     Flag(
@@ -118,21 +118,23 @@ CREATE = command(
     _create,
     *OUTPUT,
     _NAME,
-    *_CONTENT,
+    *_CONTENT_FLAGS,
     TOKEN_SECRET,
     Flag("from-token", "string", "Copy the rules from this legacy token: its AccessorID, @FILE, or -."),
 )
-READ = command("acl policy read [options]", "Shows the policy specified by -id or -name.", _read, *OUTPUT, *_WHICH)
+READ = command(
+    "acl policy read [options]", "Shows the policy specified by -id or -name.", _read, *OUTPUT, *_SELECTOR_FLAGS
+)
 LIST = command("acl policy list [options]", "Lists all policies.", _list, *OUTPUT)
 UPDATE = command(
     "acl policy update [options]",
     "Updates the policy specified by -id or -name. If both are given, the policy is renamed.",
     _update,
     *OUTPUT,
-    *_WHICH,
-    *_CONTENT,
+    *_SELECTOR_FLAGS,
+    *_CONTENT_FLAGS,
     NO_MERGE,
 )
 DELETE = command(
-    "acl policy delete [options] -id POLICY", "Deletes the policy specified by -id or -name.", _delete, *_WHICH
+    "acl policy delete [options] -id POLICY", "Deletes the policy specified by -id or -name.", _delete, *_SELECTOR_FLAGS
 )

@@ -30,19 +30,19 @@ from pyconsul_agent.wire.go.gotypes import quote
 FIELDS = {"Name": "name", "Description": "description"}
 
 
-def _text(role: Row, meta: bool) -> str:
+def _format_details(role: Row, meta: bool) -> str:
     return format_labeled(pick_fields(role, "ID", "Name", "Description") + metadata(role, meta)) + grants.format_grants(
         role
     )
 
 
-def _entry(role: Row, meta: bool) -> str:
+def _format_list_entry(role: Row, meta: bool) -> str:
     details = format_labeled(pick_fields(role, "ID", "Description") + metadata(role, meta), indent="   ")
     return f"{role['Name']}:\n{details}{grants.format_grants(role, '   ')}"
 
 
-ONE = Layout(f"ID Name Description {grants.FIELDS} Hash CreateIndex ModifyIndex", _text)
-LISTED = Layout(ONE.fields, _entry)
+ONE = Layout(f"ID Name Description {grants.FIELDS} Hash CreateIndex ModifyIndex", _format_details)
+LISTED = Layout(ONE.fields, _format_list_entry)
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
@@ -93,7 +93,7 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
 
 
 _NAME = Flag("name", "string", "Name of the role.")
-_WHICH = (ROLE.id_flag(), _NAME)
+_SELECTOR_FLAGS = (ROLE.id_flag(), _NAME)
 CREATE = command(
     "acl role create -name NAME [options]",
     "Creates a role, which is a set of policies and identities that tokens can share.",
@@ -104,17 +104,19 @@ CREATE = command(
     *grants.FLAGS,
     *grants.TEMPLATE_FLAGS,
 )
-READ = command("acl role read [options]", "Shows the role specified by -id or -name.", _read, *OUTPUT, *_WHICH)
+READ = command("acl role read [options]", "Shows the role specified by -id or -name.", _read, *OUTPUT, *_SELECTOR_FLAGS)
 LIST = command("acl role list [options]", "Lists all roles.", _list, *OUTPUT)
 UPDATE = command(
     "acl role update [options]",
     "Updates the role specified by -id. Policies and identities are added to the existing ones.",
     _update,
     *OUTPUT,
-    *_WHICH,
+    *_SELECTOR_FLAGS,
     DESCRIPTION,
     *grants.FLAGS,
     *grants.TEMPLATE_UPDATE_FLAGS,
     NO_MERGE,
 )
-DELETE = command("acl role delete [options] -id ROLE", "Deletes the role specified by -id or -name.", _delete, *_WHICH)
+DELETE = command(
+    "acl role delete [options] -id ROLE", "Deletes the role specified by -id or -name.", _delete, *_SELECTOR_FLAGS
+)

@@ -134,7 +134,7 @@ class ACLObjectKind(Record):
             return self.builtin.get(start, start)
         failed, noun = failed or f"Error determining {self.noun} ID", self.noun.split()[-1]
         ids = (row[self.id_field] for row in request_json(context, failed, self.listing))
-        found: list[str] = [each for each in ids if each.startswith(start)]
+        found: list[str] = [candidate for candidate in ids if candidate.startswith(start)]
         if len(found) > 1:
             raise Failure(f"{failed}: Partial {noun} ID is not unique")
         if not found:

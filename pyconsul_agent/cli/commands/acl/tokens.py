@@ -38,7 +38,7 @@ MERGE_FLAGS = {
 }
 
 
-def _text(token: Row, meta: bool) -> str:
+def _format_token(token: Row, meta: bool) -> str:
     pairs = [
         *pick_fields(token, "AccessorID", "SecretID", "Description", "Local"),
         ("Auth Method", f"{token['AuthMethod']} (Namespace: )" if "AuthMethod" in token else None),
@@ -55,7 +55,7 @@ def _text(token: Row, meta: bool) -> str:
 
 
 def _expanded_text(token: Row, meta: bool) -> str:
-    blocks = [_text(token, meta)]
+    blocks = [_format_token(token, meta)]
     for title, layout, field in (("Role", roles.ONE, "ExpandedRoles"), ("Policy", policies.ONE, "ExpandedPolicies")):
         blocks += [f"{title}:\n{indent(layout.lines(row, meta).rstrip(), '   ')}\n" for row in token[field] or ()]
     return "\n".join([*blocks, format_labeled(pick_fields(token, *_DEFAULTS.split()), 23)])
@@ -66,12 +66,12 @@ _FIELDS = (
     f"CreateIndex ModifyIndex AccessorID SecretID Description {grants.FIELDS} "
     "Local AuthMethod? ExpirationTime? CreateTime"
 )
-ONE = Layout(f"{_FIELDS} Hash? Rules?", _text)
+ONE = Layout(f"{_FIELDS} Hash? Rules?", _format_token)
 EXPANDED = Layout(
     f"ExpandedPolicies ExpandedRoles NamespaceDefaultPolicyIDs NamespaceDefaultRoleIDs {_DEFAULTS} {ONE.fields}",
     _expanded_text,
 )
-LISTED = Layout(f"{_FIELDS} Hash Legacy", _text, between="\n")
+LISTED = Layout(f"{_FIELDS} Hash Legacy", _format_token, between="\n")
 
 
 def _bootstrap(context: Context, arguments: Sequence[str]) -> None:
@@ -148,7 +148,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     named, appended = grants.from_flags(context), grants.from_flags(context, "append-")
     # Consul 1.10 clears the lists that are not given, while current Consul keeps them. The flags or the agent's version
     # decide which applies.
-    keeps = appended or context.text("accessor-id") or "TemplatedPolicies" in named or _is_later(context)
+    keeps = appended or context.text("accessor-id") or "TemplatedPolicies" in named or _is_newer_than_1_10(context)
     for field in (*MERGE_FLAGS, "TemplatedPolicies"):
         merges = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
         if not merges and (field in named or not keeps):
@@ -159,7 +159,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     ONE.show(context, request_json(context, f"Failed to update token {accessor}", write_of("token", accessor, token)))
 
 
-def _is_later(context: Context) -> bool:
+def _is_newer_than_1_10(context: Context) -> bool:
     """Return whether the agent reports a Consul version later than 1.10. Consul 1.10 has no version endpoint."""
     with fail_on_error("Error querying Consul agent", APIError):
         answer = context.api().reply(call(LocalAgent.version))
