@@ -90,22 +90,22 @@ class AutoEncrypt:
         self._random = rng
         self._log = log
         self._take = take
-        self._ends_s = 0.0
+        self._expires_at_s = 0.0
         self._signed_by = self._root_id = ""
         self._renewed = asyncio.Event()
 
     async def obtain(self) -> None:
         """Request a certificate, retrying until a server issues one."""
-        for pause_s in self._pauses():
+        for pause_s in self._retry_delays():
             await sleep(pause_s)
-            if await self._tried():
+            if await self._try_servers():
                 return
             self._log.error("No servers successfully responded to the auto-encrypt request")
 
     async def run(self) -> None:
         """Renew the certificate until cancelled. Call `obtain` first."""
         while True:
-            left_s = self._ends_s - self._clock.wall_ns() / 1e9
+            left_s = self._expires_at_s - self._clock.wall_ns() / 1e9
             self._renewed.clear()
             try:
                 async with timeout(max(left_s, SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)):
@@ -118,12 +118,12 @@ class AutoEncrypt:
         certificate.
         """
         index = failures = 0
-        asked = DCSpecificRequest(datacenter=self._wanted.datacenter, max_query_time=ROOTS_WAIT)
+        request = DCSpecificRequest(datacenter=self._wanted.datacenter, max_query_time=ROOTS_WAIT)
         while True:
             await sleep(ROOTS_PAUSE_S if index else FAILED_PAUSE_S)
             spread_s = SPREAD_S
             try:
-                found = await roots(replace(asked, min_query_index=index))
+                found = await roots(replace(request, min_query_index=index))
                 index, failures, outdated = found.index, 0, _signing_key(found) != self._signed_by
                 if all(root.id != self._root_id for root in found.roots or ()):
                     spread_s = ROOTS_PAUSE_S  # after a restore: servers refuse every new connection
@@ -137,7 +137,7 @@ class AutoEncrypt:
                 await sleep(self._random.uniform(0, spread_s))
                 await self.obtain()
 
-    def _pauses(self) -> Iterator[float]:
+    def _retry_delays(self) -> Iterator[float]:
         """Yield the pause before each attempt, with up to 25% jitter."""
         yield from (0.0,) * AT_ONCE
         for failures in itertools.count():
@@ -145,8 +145,8 @@ class AutoEncrypt:
 
     async def _servers(self) -> AsyncGenerator[str, None]:
         """Yield the servers to ask. For a renewal, live members come first, as the configured ones may be gone."""
-        members = self._members() if self._ends_s else ()
-        living = [each.address for each in members if each.status is MemberStatus.ALIVE and parse_server(each)]
+        members = self._members() if self._expires_at_s else ()
+        living = [member.address for member in members if member.status is MemberStatus.ALIVE and parse_server(member)]
         for address in dict.fromkeys(living):
             yield address
         named = self._wanted.servers
@@ -159,7 +159,7 @@ class AutoEncrypt:
             if address not in living:
                 yield address
 
-    async def _tried(self) -> bool:
+    async def _try_servers(self) -> bool:
         wanted = self._wanted
         # The servers fill in the trust domain.
         uri = Identity("unknown", wanted.datacenter, wanted.node_name, is_agent=True).uri
@@ -171,15 +171,15 @@ class AutoEncrypt:
             async for text in servers:
                 try:
                     for host in await self._resolver.resolve(parse_join_address(text, 1).host):
-                        signed = await self._asked(host, body)
+                        signed = await self._request_certificate(host, body)
                         if signed is not None:
-                            self._use(signed, key)
+                            self._install_certificate(signed, key)
                             return True
                 except (NetError, ValueError) as error:
                     self._log.error("AutoEncrypt.Sign RPC failed", addr=text, error=str(error))
         return False
 
-    async def _asked(self, host: str, body: bytes) -> SignedResponse | None:
+    async def _request_certificate(self, host: str, body: bytes) -> SignedResponse | None:
         try:
             async with timeout(ANSWER_TIMEOUT_S):
                 return msgpack.decode(SignedResponse, await self._call(host, body))
@@ -205,7 +205,7 @@ class AutoEncrypt:
             raise RPCError(header.error)
         return reply
 
-    def _use(self, signed: SignedResponse, key: str) -> None:
+    def _install_certificate(self, signed: SignedResponse, key: str) -> None:
         """Start using the signed certificate. Raises ValueError if it is invalid."""
         roots = [
             pem
@@ -225,7 +225,7 @@ class AutoEncrypt:
         self._signed_by = _signing_key(signed.connect_ca_roots)
         self._root_id = signed.connect_ca_roots.active_root_id
         self._renewed.set()
-        self._ends_s = float(signed.issued_cert.valid_before.unix_seconds)
+        self._expires_at_s = float(signed.issued_cert.valid_before.unix_seconds)
         self._log.info("automatically upgraded to TLS")
 
 

@@ -32,7 +32,7 @@ class LeaderHint:
         self._servers = servers
         self._ask_leader = ask_leader
         self._log = log
-        self._wanted = asyncio.Event()
+        self._refresh_requested = asyncio.Event()
         self.leader: ServerAddress | None = None
         self.last_known: ServerAddress | None = None
         """The server most recently believed to be the leader, even if that hint has since been dropped."""
@@ -41,7 +41,7 @@ class LeaderHint:
         """Return the server for a call that needs the leader: the hinted leader, or else the first in the list."""
         if self.leader is not None:
             return self.leader
-        self._wanted.set()
+        self._refresh_requested.set()
         return self._servers.first
 
     def drop(self, server: ServerAddress) -> None:
@@ -52,17 +52,17 @@ class LeaderHint:
     def check_again(self) -> None:
         """Schedule another leader lookup, and keep using the current hint until then."""
         if self.leader is not None:
-            self._wanted.set()
+            self._refresh_requested.set()
 
     async def run(self) -> None:
         """Look up the leader on demand, until cancelled."""
         failures = 0
         while True:
-            await self._wanted.wait()
+            await self._refresh_requested.wait()
             await sleep(backoff_s(failures, PAUSE_MIN_S, PAUSE_MAX_S))
             self.leader = await self._look_up()
             self.last_known = self.leader or self.last_known
-            self._wanted.clear()
+            self._refresh_requested.clear()
             failures = 0 if self.leader is not None else failures + 1
 
     async def _look_up(self) -> ServerAddress | None:
@@ -74,14 +74,16 @@ class LeaderHint:
         try:
             async with timeout(LOOKUP_TIMEOUT_S):
                 address = await self._ask_leader(first)
-                leader = next((each for each in self._usable() if endpoint(each.host, each.port) == address), None)
+                leader = next(
+                    (server for server in self._usable_servers() if endpoint(server.host, server.port) == address), None
+                )
                 if leader is None or (leader != first and await self._ask_leader(leader) != address):
                     return None
         except (RPCError, TimeoutError) as error:
             self._log.debug("cannot look up the leader", error=str(error) or "timeout")
             return None
-        return leader if leader in self._usable() else None  # it may have left during the calls
+        return leader if leader in self._usable_servers() else None  # it may have left during the calls
 
-    def _usable(self) -> list[ServerAddress]:
+    def _usable_servers(self) -> list[ServerAddress]:
         unreachable = self._servers.unreachable
         return [server for server in self._servers.servers if server not in unreachable]

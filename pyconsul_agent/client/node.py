@@ -135,7 +135,7 @@ class ClientNode(LanMember):
         await self._search.load()
         await self._lan.start()
         self._router.start()
-        self._tasks.start(self._follow(), "lan events")
+        self._tasks.start(self._consume_events(), "lan events")
         await self._search.start()
 
     async def shutdown(self) -> None:
@@ -158,14 +158,14 @@ class ClientNode(LanMember):
         self._search.leave()
         await self._lan.leave()
 
-    async def _follow(self) -> None:
+    async def _consume_events(self) -> None:
         subscription = self._lan.subscribe()
         for member in self._lan.members():
-            self._event(MemberEvent(MemberEventKind.JOIN, member))
+            self._on_event(MemberEvent(MemberEventKind.JOIN, member))
         async for event in subscription:
-            self._event(event)
+            self._on_event(event)
 
-    def _event(self, event: PoolEvent) -> None:
+    def _on_event(self, event: PoolEvent) -> None:
         if isinstance(event, UserEvent):
             if event.name == NEW_LEADER:
                 name = event.payload.decode("utf-8", "replace")
@@ -174,9 +174,9 @@ class ClientNode(LanMember):
             elif event.name.startswith(USER_EVENT_PREFIX):
                 self._listeners.user_event(event)
         elif isinstance(event, MemberEvent):
-            self._member(event)
+            self._on_member_event(event)
 
-    def _member(self, event: MemberEvent) -> None:
+    def _on_member_event(self, event: MemberEvent) -> None:
         self._search.member_event(event)
         info = parse_server(event.member)
         if info is None or info.datacenter != self._config.datacenter:
@@ -315,8 +315,8 @@ class ClientNode(LanMember):
         if (server := self._router.first()) is None:
             raise NoServers
         datacenter = self._config.datacenter
-        asked = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
-        return (await self._pool.call(server, TOKEN_READ, asked)).token
+        request = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
+        return (await self._pool.call(server, TOKEN_READ, request)).token
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         return {

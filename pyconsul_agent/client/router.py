@@ -162,7 +162,7 @@ class Router:
         unreached: tuple[ServerAddress, ...] = ()
         lacking: tuple[ServerAddress, ...] = ()
         while True:
-            server = (self._first_but(lacking) if lacking else None) or choose()
+            server = (self._first_server_except(lacking) if lacking else None) or choose()
             if server is None:
                 raise NoServers
             self._count_call()
@@ -177,11 +177,11 @@ class Router:
                 again = self.should_retry(server, error, held_s, is_read=is_read)
                 if method.is_ours and isinstance(error, UnknownMethod):
                     lacking += (server,)
-                    if self._first_but(lacking):
+                    if self._first_server_except(lacking):
                         continue
                 if not holds and (isinstance(error, NoLeader) or (lacking and isinstance(error, Unsent))):
                     lacking += (server,)
-                    if self._first_but(lacking) and held_s < self._hold_timeout_s:
+                    if self._first_server_except(lacking) and held_s < self._hold_timeout_s:
                         continue
                     raise
                 if isinstance(error, Unsent) and held_s < self._hold_timeout_s:
@@ -196,7 +196,7 @@ class Router:
         """Return the server to call now."""
         return self._list.first
 
-    def _first_but(self, others: tuple[ServerAddress, ...]) -> ServerAddress | None:
+    def _first_server_except(self, others: tuple[ServerAddress, ...]) -> ServerAddress | None:
         return next((server for server in self._list.servers if server not in others), None)
 
     def _count_call(self) -> None:

@@ -63,9 +63,9 @@ class ServerList:
 
     def add(self, server: ServerAddress) -> None:
         """Add a server. If one with that name is known, update its address and keep its position."""
-        for place, known in enumerate(self._servers):
+        for position, known in enumerate(self._servers):
             if known.name == server.name:
-                self._servers = (*self._servers[:place], server, *self._servers[place + 1 :])
+                self._servers = (*self._servers[:position], server, *self._servers[position + 1 :])
                 return
         self._servers = (*self._servers, server)
         self._keep_unreachable_last()

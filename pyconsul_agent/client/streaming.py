@@ -49,7 +49,7 @@ class StreamingClient:
             raise NoServers
         for server in self._candidates():
             try:
-                async with aclosing(self._at(server, request)) as messages:
+                async with aclosing(self._subscribe_at(server, request)) as messages:
                     async for message in messages:
                         told = True
                         yield message
@@ -100,7 +100,7 @@ class StreamingClient:
         self._refused = {server: at for server, at in self._refused.items() if now - at < REFUSED_S}
         return [server for server in self._servers() if server not in self._refused]
 
-    def _at(self, server: ServerAddress, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
+    def _subscribe_at(self, server: ServerAddress, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         return self._connections().call(server, subscribe.PATH, subscribe.REQUEST.encode(request))
 
     def _connections(self) -> GRPCPool:
