@@ -70,14 +70,14 @@ def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], No
         raise ConfigError("No private IPv4 address found. Choose an address with -bind")
     found = [address for address in private if not is_container_bridge(address)]
     if not found:
-        return _despite_bridges(outside, private, warn)
+        return _choose_among_bridges(outside, private, warn)
     on_route = [address for address in found if address.is_default_route]
     if len(found) > 1 and len(on_route) != 1:
-        raise ConfigError(_ambiguous("private IPv4", [address.ip for address in found]))
+        raise ConfigError(_ambiguity_error("private IPv4", [address.ip for address in found]))
     return (on_route or found)[0].ip
 
 
-def _despite_bridges(
+def _choose_among_bridges(
     outside: Sequence[InterfaceAddress], bridges: Sequence[InterfaceAddress], warn: Callable[[str], None]
 ) -> str:
     """Choose an address on a host whose private addresses all belong to container bridges."""
@@ -87,13 +87,13 @@ def _despite_bridges(
             warn(f"Advertising {address.ip}, the public address of the default route. Choose an address with -bind")
             return address.ip
     if len(bridges) > 1:
-        raise ConfigError(_ambiguous("private IPv4", [address.ip for address in bridges]))
+        raise ConfigError(_ambiguity_error("private IPv4", [address.ip for address in bridges]))
     (bridge,) = bridges
     warn(f"Advertising {bridge.ip} of {bridge.interface}, which other hosts cannot reach. Choose an address with -bind")
     return bridge.ip
 
 
-def _ambiguous(kind: str, ips: Sequence[str]) -> str:
+def _ambiguity_error(kind: str, ips: Sequence[str]) -> str:
     return (
         f"Multiple {kind} addresses found. Please configure one with 'bind' and/or 'advertise'. "
         f"Add -bind with one of {', '.join(ips)}"
@@ -110,5 +110,5 @@ def public_ipv6(addresses: Sequence[InterfaceAddress]) -> str:
     if not found:
         raise ConfigError("No public IPv6 address found. Choose an address with -bind")
     if len(found) > 1:
-        raise ConfigError(_ambiguous("public IPv6", found))
+        raise ConfigError(_ambiguity_error("public IPv6", found))
     return found[0]

@@ -23,7 +23,11 @@ def banner(options: Options, *, node_id: str, encrypted: bool) -> str:
     """Return the startup banner, or "" for JSON logs. `encrypted` means that gossip has keys, possibly from a file."""
     if options.log_format == "json":
         return ""
-    return _classic(options, encrypted) if options.log_format == "classic" else _modern(options, node_id, encrypted)
+    return (
+        _classic_banner(options, encrypted)
+        if options.log_format == "classic"
+        else _modern_banner(options, node_id, encrypted)
+    )
 
 
 def ui_address(options: Options) -> str:
@@ -49,7 +53,7 @@ def _rows(rows: list[tuple[str, str]], width: int) -> str:
     return "".join(f"{name:>{width}}: {value}\n" for name, value in rows)
 
 
-def _modern(options: Options, node_id: str, encrypted: bool) -> str:
+def _modern_banner(options: Options, node_id: str, encrypted: bool) -> str:
     ports, tls = options.ports, options.tls.internal_rpc
     segment = "<all>" if options.server else ""
     auto_encrypt = options.auto_encrypt.tls or options.auto_encrypt.allow_tls
@@ -74,7 +78,7 @@ def _modern(options: Options, node_id: str, encrypted: bool) -> str:
     return "==> Starting Consul agent...\n" + _rows(rows, 18) + _TAIL
 
 
-def _classic(options: Options, encrypted: bool) -> str:
+def _classic_banner(options: Options, encrypted: bool) -> str:
     ports, tls = options.ports, options.tls.internal_rpc
     rows = [
         ("Node name", f"'{options.node_name}'"),

@@ -152,9 +152,9 @@ def is_silent(path: str) -> bool:
 
 def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     """Validate a source, and return it with current, lowercase key names along with warnings. Raises ConfigError."""
-    source = _lower(raw)
+    source = _lowercase_keys(raw)
     warnings: list[str] = []
-    _modernize(source, warnings)
+    _move_deprecated_keys(source, warnings)
     outcome = DecodeResult()
     unknown, wrong = outcome.unused, outcome.errors
     defined = _definitions(source, outcome, warnings)
@@ -167,7 +167,7 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     return kept, warnings
 
 
-def _lower(raw: Raw) -> dict[str, Any]:
+def _lowercase_keys(raw: Raw) -> dict[str, Any]:
     """Lowercase the keys. A second key that differs only in case keeps its spelling, so it is reported as unknown."""
     result: dict[str, Any] = {}
     for key, value in raw.items():
@@ -176,7 +176,7 @@ def _lower(raw: Raw) -> dict[str, Any]:
     return result
 
 
-def _modernize(source: dict[str, Any], warnings: list[str]) -> None:
+def _move_deprecated_keys(source: dict[str, Any], warnings: list[str]) -> None:
     """Move the values of deprecated keys to their current keys."""
     if "recursor" in source:
         warnings.append('"recursor" is deprecated, use "recursors"')
@@ -195,8 +195,8 @@ def _modernize(source: dict[str, Any], warnings: list[str]) -> None:
 
 
 def _rename_tokens(source: dict[str, Any]) -> None:
-    acl = _single(source.get("acl"))
-    tokens = _single(acl.get("tokens")) if isinstance(acl, Mapping) else None
+    acl = _unwrap_block(source.get("acl"))
+    tokens = _unwrap_block(acl.get("tokens")) if isinstance(acl, Mapping) else None
     if isinstance(tokens, Mapping):
         given = {key.lower(): value for key, value in tokens.items()}
         renamed = {RENAMED_KEYS[key]: value for key, value in given.items() if key in RENAMED_KEYS}
@@ -207,12 +207,12 @@ def _set_default(source: dict[str, Any], path: str, value: Any) -> None:
     *sections, key = path.split(".")
     target = source
     for name in sections:
-        inner = _single(target.get(name, {}))
+        inner = _unwrap_block(target.get(name, {}))
         target[name] = target = dict(inner) if isinstance(inner, Mapping) else {}
     target.setdefault(key, value)
 
 
-def _single(value: Any) -> Any:
+def _unwrap_block(value: Any) -> Any:
     """Unwrap a list that holds a single block, as HCL produces."""
     if isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping):
         return value[0]
@@ -225,7 +225,7 @@ def _schema(section: type[Any]) -> dict[str, Field]:
 
 def _definitions(source: dict[str, Any], outcome: DecodeResult, warnings: list[str]) -> dict[str, Any]:
     """Remove the services and checks from `source`, and return them as lists of structs."""
-    forms = {name: each.metadata["form"] for name, each in _schema(Options).items() if "form" in each.metadata}
+    forms = {name: field.metadata["form"] for name, field in _schema(Options).items() if "form" in field.metadata}
     defined: dict[str, list[Any]] = {}
     old_scripts: list[str] = []
     for key in (*forms, *SINGULAR_KEYS):  # in each file single blocks come after the list
@@ -251,21 +251,21 @@ def _check_section(
         path = prefix + key
         option = schema.get(key)
         if option is None:
-            _refuse(path, value)
+            _reject_unsupported(path, value)
             _note_unknown(path, unknown, warnings)
         elif value is None:
             continue
         elif option.metadata["kind"] == "section":
-            block = _single(value)
+            block = _unwrap_block(value)
             if not isinstance(block, Mapping):
                 wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
                 continue
             inner = _schema(type(option.default))
-            kept[key] = _check_section(_lower(block), inner, f"{path}.", unknown, wrong, warnings)
+            kept[key] = _check_section(_lowercase_keys(block), inner, f"{path}.", unknown, wrong, warnings)
         elif "element" in option.metadata:
             kept[key] = [
                 _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown, wrong, warnings)
-                for index, block in enumerate(_blocks(path, value, wrong))
+                for index, block in enumerate(_check_blocks(path, value, wrong))
             ]
         else:
             kept[key] = _CHECKERS[option.metadata["kind"]](path, value, wrong)
@@ -279,10 +279,10 @@ def _check_element(
 ) -> dict[str, Any]:
     """Check one block of a list. A key that is not a word is not shown, because it may be a misplaced secret URL."""
     named = {key if key.replace("-", "_").isidentifier() else "(hidden)": value for key, value in block.items()}
-    return _check_section(_lower(named), _schema(element), prefix, unknown, wrong, warnings)
+    return _check_section(_lowercase_keys(named), _schema(element), prefix, unknown, wrong, warnings)
 
 
-def _refuse(path: str, value: Any) -> None:
+def _reject_unsupported(path: str, value: Any) -> None:
     """Raise ConfigError if this key, or a key in its block, is listed in `REJECTED_KEYS` and set."""
     given = [(path, value)]
     for block in value if isinstance(value, list) else [value]:
@@ -313,7 +313,7 @@ def _go_kind(value: object) -> str:
     return {int: "int", float: "float64", str: "string", list: "slice"}.get(type(value), type(value).__name__)
 
 
-def _expect(go_type: str, accepts: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
+def _type_checker(go_type: str, accepts: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
     def checked(path: str, value: Any, wrong: list[str]) -> Any:
         if not accepts(value):
             shown = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
@@ -338,7 +338,7 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _texts(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_texts(path: str, value: Any, wrong: list[str]) -> Any:
     if not isinstance(value, list):
         wrong.append(f"'{path}': source data must be an array or slice, got {_go_kind(value)}")
         return []
@@ -353,15 +353,15 @@ def _text_or_none(path: str, element: Any, wrong: list[str]) -> Any:
     return ""
 
 
-def _text_map(path: str, value: Any, wrong: list[str]) -> Any:
-    block = _single(value)
+def _check_text_map(path: str, value: Any, wrong: list[str]) -> Any:
+    block = _unwrap_block(value)
     if not isinstance(block, Mapping):
         wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
         return {}
     return {key: _text_or_none(f"{path}[{key}]", element, wrong) for key, element in block.items()}
 
 
-def _blocks(path: str, value: Any, wrong: list[str]) -> Any:
+def _check_blocks(path: str, value: Any, wrong: list[str]) -> Any:
     if isinstance(value, Mapping):
         return [value]
     if not isinstance(value, list) or not all(isinstance(element, Mapping | None) for element in value):
@@ -370,27 +370,27 @@ def _blocks(path: str, value: Any, wrong: list[str]) -> Any:
     return [element for element in value if element is not None]
 
 
-def _block(path: str, value: Any, wrong: list[str]) -> Any:
-    block = _single(value)
+def _check_block(path: str, value: Any, wrong: list[str]) -> Any:
+    block = _unwrap_block(value)
     if not isinstance(block, Mapping):
         wrong.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
         return {}
     return dict(block)
 
 
-_TEXT = _expect("string", lambda value: isinstance(value, str))
+_TEXT = _type_checker("string", lambda value: isinstance(value, str))
 
 _CHECKERS: dict[str, Callable[[str, Any, list[str]], Any]] = {
     "text": _TEXT,
     "duration": _TEXT,
-    "flag": _expect("bool", lambda value: isinstance(value, bool)),
-    "integer": _expect("int", _is_integer),
-    "number": _expect("float64", _is_number),
-    "texts": _texts,
-    "text_map": _text_map,
-    "duration_map": _text_map,
-    "blocks": _blocks,
-    "block": _block,
+    "flag": _type_checker("bool", lambda value: isinstance(value, bool)),
+    "integer": _type_checker("int", _is_integer),
+    "number": _type_checker("float64", _is_number),
+    "texts": _check_texts,
+    "text_map": _check_text_map,
+    "duration_map": _check_text_map,
+    "blocks": _check_blocks,
+    "block": _check_block,
 }
 
 

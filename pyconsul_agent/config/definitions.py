@@ -84,7 +84,7 @@ def _checks_with_args(key: str, value: Any, path: str, old_scripts: list[str]) -
     value = unwrap_single(value) if key.lower() == "check" else value
     if not isinstance(value, list):
         return _with_args(value, where, old_scripts)
-    return [_with_args(each, f"{where}[{number}]", old_scripts) for number, each in enumerate(value)]
+    return [_with_args(definition, f"{where}[{number}]", old_scripts) for number, definition in enumerate(value)]
 
 
 def _with_args(check: Any, path: str, old_scripts: list[str]) -> Any:
@@ -125,12 +125,14 @@ def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefini
 
 
 def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
-    return [each.connect.sidecar_service for each in services if each.connect and each.connect.sidecar_service]
+    return [
+        service.connect.sidecar_service for service in services if service.connect and service.connect.sidecar_service
+    ]
 
 
 def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str | None:
     """Return why a sidecar cannot be assigned any of these ports, even on an agent with no other services."""
-    taken = {to_node_service(each).port for each in (*services, *_sidecars(services))}
+    taken = {to_node_service(service).port for service in (*services, *_sidecars(services))}
     for number, service in enumerate(services):
         if not all(sidecar.port for sidecar in _sidecars([service])):
             try:

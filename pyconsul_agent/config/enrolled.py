@@ -207,7 +207,7 @@ def refuse_conflicts(options: Options, role: str) -> None:
         "encrypt": options.encrypt,
         "auto_encrypt": options.auto_encrypt.tls or options.auto_encrypt.allow_tls,
         "a certificate or CA outside of tls.https and tls.grpc": any(
-            each.cert_file or each.ca_file or each.ca_path for each in rpc
+            port.cert_file or port.ca_file or port.ca_path for port in rpc
         ),
         "a second datacenter": options.ports.serf_wan > 0
         or options.primary_datacenter.lower() not in ("", options.datacenter.lower()),

@@ -37,19 +37,21 @@ class Key(Record):
 def all_keys() -> list[Key]:
     """Return every key that holds a value, in the order of `Options`."""
     return [
-        Key(name, TYPES.get(kind, kind), _spelled(kind, value), reloads)
+        Key(name, TYPES.get(kind, kind), _format_value(kind, value), reloads)
         for name, kind, value, reloads in _keys_of(Options())
     ]
 
 
 def similar_keys(name: str) -> list[str]:
     """Return up to three keys or blocks similar to `name`, best first. A match of the last component is enough."""
-    names = dict.fromkeys(each for key in all_keys() for each in (key.name.rpartition(".")[0], key.name) if each)
+    names = dict.fromkeys(
+        key_name for key in all_keys() for key_name in (key.name.rpartition(".")[0], key.name) if key_name
+    )
     if found := get_close_matches(name, names, cutoff=0.8):
         return found
     by_end: dict[str, list[str]] = {}
-    for each in names:
-        by_end.setdefault(each.rpartition(".")[2], []).append(each)
+    for key_name in names:
+        by_end.setdefault(key_name.rpartition(".")[2], []).append(key_name)
     ends = get_close_matches(name.rpartition(".")[2], by_end, 1, cutoff=0.75)
     return by_end[ends[0]][:3] if ends else get_close_matches(name, names)
 
@@ -72,7 +74,7 @@ def _keys_of(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterat
             yield name, kind, value, is_reloaded and name != READ_ONCE
 
 
-def _spelled(kind: str, value: Any) -> str:
+def _format_value(kind: str, value: Any) -> str:
     if value is None:
         return ""
     if kind == "flag":

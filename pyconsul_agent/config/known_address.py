@@ -52,7 +52,11 @@ def _describe(options: Options, interfaces: Sequence[InterfaceAddress]) -> Known
         return KnownAddress(ip=ip, is_bound=True) if is_bound else None
     for own in interfaces:
         if own.ip == ip:
-            others = {each.interface for each in _usable(interfaces, ip) if not is_container_bridge(each)}
+            others = {
+                candidate.interface
+                for candidate in _usable_addresses(interfaces, ip)
+                if not is_container_bridge(candidate)
+            }
             return KnownAddress(
                 ip=ip,
                 interface=own.interface,
@@ -71,17 +75,21 @@ def address_on_known_network(known: KnownAddress, interfaces: Sequence[Interface
     machine had before and did not use is never chosen, because a host's public network may be up long before its
     private one.
     """
-    usable = _usable(interfaces, known.ip)
-    if any(each.ip == known.ip for each in usable):
+    usable = _usable_addresses(interfaces, known.ip)
+    if any(candidate.ip == known.ip for candidate in usable):
         return known.ip
-    usable = [each for each in usable if not is_container_bridge(each)]
+    usable = [candidate for candidate in usable if not is_container_bridge(candidate)]
     subnet = ip_network((known.ip, known.prefix_length), strict=False)
-    in_subnet = [each for each in usable if known.prefix_length and ip_address(each.ip) in subnet]
-    on_interface = [each for each in usable if each.interface == known.interface]
-    on_new_route = [each for each in usable if each.is_default_route and each.interface not in known.other_interfaces]
-    for each in (*in_subnet, *on_interface, *on_new_route):
-        if is_private(each.ip) == is_private(known.ip):
-            return each.ip
+    in_subnet = [candidate for candidate in usable if known.prefix_length and ip_address(candidate.ip) in subnet]
+    on_interface = [candidate for candidate in usable if candidate.interface == known.interface]
+    on_new_route = [
+        candidate
+        for candidate in usable
+        if candidate.is_default_route and candidate.interface not in known.other_interfaces
+    ]
+    for candidate in (*in_subnet, *on_interface, *on_new_route):
+        if is_private(candidate.ip) == is_private(known.ip):
+            return candidate.ip
     return ""
 
 
@@ -101,7 +109,7 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
             known.ip,
             f"this machine last used the address {known.ip} on {known.interface}, but that network is not up",
         )
-    if any(not is_container_bridge(each) for each in _usable(interfaces, any_address)):
+    if any(not is_container_bridge(candidate) for candidate in _usable_addresses(interfaces, any_address)):
         return "", ""
     if known is not None:
         return known.ip, ""
@@ -111,14 +119,18 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
     return "", ""
 
 
-def _usable(interfaces: Sequence[InterfaceAddress], like: str) -> list[InterfaceAddress]:
+def _usable_addresses(interfaces: Sequence[InterfaceAddress], like: str) -> list[InterfaceAddress]:
     """Return the addresses in the same family as `like`, excluding those that exist even without a network."""
     usable = []
-    for each in interfaces:
-        ip = parse_ip(each.ip)
-        is_same_family = (":" in each.ip) == (":" in like)
-        if ip is not None and is_same_family and (each.ip == like or not (each.is_loopback or ip.is_link_local)):
-            usable.append(each)
+    for interface in interfaces:
+        ip = parse_ip(interface.ip)
+        is_same_family = (":" in interface.ip) == (":" in like)
+        if (
+            ip is not None
+            and is_same_family
+            and (interface.ip == like or not (interface.is_loopback or ip.is_link_local))
+        ):
+            usable.append(interface)
     return usable
 
 

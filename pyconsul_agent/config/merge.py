@@ -25,9 +25,9 @@ def merge(sources: Iterable[Raw]) -> dict[str, Any]:
 def _without_singulars(source: Raw) -> dict[str, Any]:
     """Return `source` with `service` and `check` appended to `services` and `checks`."""
     plural = {key: value for key, value in source.items() if key not in _SINGULAR}
-    for one, many in _SINGULAR.items():
-        if one in source:
-            value = source[one]
+    for singular, many in _SINGULAR.items():
+        if singular in source:
+            value = source[singular]
             plural[many] = [*_as_list(plural.get(many, [])), *_as_list(value)]
     return plural
 

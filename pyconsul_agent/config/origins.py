@@ -61,8 +61,8 @@ class Origins(Record):
         """Return the error message with the locations of the keys it mentions added to each line."""
         if not self.files or text.startswith("failed to parse "):
             return text
-        found = [(name, _places(content)) for name, content in self.files]
-        return "\n".join(_located(line, found) for line in text.split("\n"))
+        found = [(name, _key_lines(content)) for name, content in self.files]
+        return "\n".join(_with_location(line, found) for line in text.split("\n"))
 
 
 @contextmanager
@@ -74,10 +74,10 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
         raise ConfigError(origins.add_locations(str(error))) from None
 
 
-def _located(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    places = [place for key in _keys_of(line) if (place := _last(key, found))]
+def _with_location(line: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
+    places = [place for key in _keys_of(line) if (place := _last_location(key, found))]
     for name, number in _ELEMENT.findall(line):
-        places += _element(name, int(number), found)
+        places += _element_location(name, int(number), found)
     shown = ", ".join(list(dict.fromkeys(places))[:PLACES_MAX])
     return f"{line} ({shown})" if shown else line
 
@@ -87,7 +87,7 @@ def _keys_of(line: str) -> list[str]:
     return [*spoken, *_KEY.findall(line)]
 
 
-def _last(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
+def _last_location(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
     """Return the location where a key was last set, since later files take precedence."""
     for name, places in reversed(found):
         if lines := places.get(key):
@@ -95,7 +95,7 @@ def _last(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str
     return ""
 
 
-def _element(wanted: str, number: int, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> list[str]:
+def _element_location(wanted: str, number: int, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> list[str]:
     """Return the location of an element of a merged list. Within each file, single blocks come after the list."""
     for name, places in found:
         lines = [*places.get(f"{wanted}[]", ()), *places.get(f"{_SINGULAR.get(wanted, '')}[]", ())]
@@ -125,7 +125,7 @@ def _tokens(text: str) -> Iterator[Token]:
         line += match[0].count("\n")
 
 
-def _places(text: str) -> dict[str, list[int]]:
+def _key_lines(text: str) -> dict[str, list[int]]:
     """Return the lines of each dotted key in already parsed JSON or HCL. `services[]` has the lines of the elements."""
     reader = _Reader(list(_tokens(text)))
     with suppress(RecursionError):  # at worst, a location is missing
@@ -138,44 +138,44 @@ class _Reader:
 
     def __init__(self, tokens: Sequence[Token]) -> None:
         self._tokens = tokens
-        self._at = 0
+        self._position = 0
         self.places: dict[str, list[int]] = {}
 
     def _kind(self) -> str:
-        return self._tokens[self._at][0] if self._at < len(self._tokens) else ""
+        return self._tokens[self._position][0] if self._position < len(self._tokens) else ""
 
-    def _note(self, path: str) -> None:
-        self.places.setdefault(path, []).append(self._tokens[self._at][2])
+    def _record_line(self, path: str) -> None:
+        self.places.setdefault(path, []).append(self._tokens[self._position][2])
 
     def block(self, prefix: str) -> None:
         """Read keys and their values up to the end of the block."""
         while kind := self._kind():
             if kind == "name":
-                path = prefix + self._tokens[self._at][1].lower()
-                self._note(path)
+                path = prefix + self._tokens[self._position][1].lower()
+                self._record_line(path)
                 while self._kind() == "name":  # HCL's labels
-                    self._at += 1
+                    self._position += 1
                 if self._kind() in ("=", ":"):
-                    self._at += 1
+                    self._position += 1
                 self._value(path)
                 continue
-            self._at += 1
+            self._position += 1
             if kind == "}" and prefix:
                 return
 
     def _value(self, path: str) -> None:
         kind = self._kind()
         if kind == "{":
-            self._note(f"{path}[]")
-            self._at += 1
+            self._record_line(f"{path}[]")
+            self._position += 1
             self.block(f"{path}.")
         elif kind == "[":
-            self._at += 1
+            self._position += 1
             while (kind := self._kind()) not in ("]", ""):
                 if kind in "{[":
                     self._value(path)
                 else:
-                    self._at += 1
-            self._at += 1
+                    self._position += 1
+            self._position += 1
         else:
-            self._at += 1
+            self._position += 1

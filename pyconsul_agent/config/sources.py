@@ -109,7 +109,7 @@ def load(sources: Sources, files: Files) -> Options:
         warnings += more
     origins = Origins(tuple(read), tuple(sources.paths), sources.config_format)
     with add_error_locations(origins):
-        options = build(_merged(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
+        options = build(_merge_sources(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _enrolls(sources, options.data_dir, files):
             options = _as_enrolled(options, parts, sources, files)
         elif options.backup != BackupOptions():
@@ -165,7 +165,7 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
     return replace(restrict_to_loopback(options) if found.is_trial else options, enrolled=found)
 
 
-def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:
+def _merge_sources(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:
     merged = merge(parts)
     if dev_mode and isinstance(history := merged["history"], dict):
         # Not in DEV_DEFAULTS, because a file could then only append to the list.
@@ -201,7 +201,7 @@ def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tupl
                 chosen.remove(odd)
         else:
             if not files.exists(path):  # a typo in the path must not start an agent without its configuration
-                raise ConfigError(_missing(path))
+                raise ConfigError(_missing_file_error(path))
             chosen = [path]
         for name in chosen:
             kind = sources.config_format or _format_of(name)
@@ -219,7 +219,7 @@ def _format_of(name: str) -> str:
     return next((ending for ending in ("json", "hcl") if name.lower().endswith(f".{ending}")), "")
 
 
-def _missing(name: str) -> str:
+def _missing_file_error(name: str) -> str:
     return f"config: Open failed on {name}. open {name}: no such file or directory"
 
 
@@ -231,7 +231,7 @@ def _read(name: str, files: Files, warnings: list[str]) -> str:
             raise ConfigError(f"config: {name} is larger than {FILE_BYTES_MAX} bytes")
         text = decode_text(data, doubts)
     except FileNotFoundError:
-        raise ConfigError(_missing(name)) from None
+        raise ConfigError(_missing_file_error(name)) from None
     except OSError as error:
         raise ConfigError(f"config: Open failed on {name}. open {name}: {(error.strerror or '').lower()}") from None
     except DecodeError as error:

@@ -109,7 +109,7 @@ def _evaluate(expression: str, addresses: list[Candidate]) -> str:
             raise Refused(f"wrong number of args for {name}") from None
     if value is None:
         return ""
-    return value if isinstance(value, str) else " ".join(str(each.ip.ip) for each in value)
+    return value if isinstance(value, str) else " ".join(str(candidate.ip.ip) for candidate in value)
 
 
 def _pipeline(expression: str) -> list[list[str]]:
@@ -137,21 +137,28 @@ def _first(found: list[Candidate]) -> list[Candidate]:
     return found[:1]
 
 
-def _usual(found: list[Candidate]) -> list[Candidate]:
+def _sort_by_preference(found: list[Candidate]) -> list[Candidate]:
     """Sort the addresses in go-sockaddr's order of preference."""
     return _sort(found, "default,type,size")
 
 
 def _private(addresses: list[Candidate]) -> list[Candidate]:
-    return _usual([each for each in addresses if each.forwardable and each.is_in(NETWORKS["6890"])])
+    return _sort_by_preference(
+        [candidate for candidate in addresses if candidate.forwardable and candidate.is_in(NETWORKS["6890"])]
+    )
 
 
 def _public(addresses: list[Candidate]) -> list[Candidate]:
-    return _usual([each for each in addresses if each.forwardable and not each.is_in(NETWORKS["6890"])])
+    return _sort_by_preference(
+        [candidate for candidate in addresses if candidate.forwardable and not candidate.is_in(NETWORKS["6890"])]
+    )
 
 
 def _on_interface(addresses: list[Candidate], name: str) -> list[Candidate]:
-    return _sort([each for each in addresses if each.forwardable and each.given.interface == name], "type,size")
+    return _sort(
+        [candidate for candidate in addresses if candidate.forwardable and candidate.given.interface == name],
+        "type,size",
+    )
 
 
 _SOURCES: dict[str, Callable[..., list[Candidate]]] = {
@@ -164,7 +171,9 @@ _SOURCES: dict[str, Callable[..., list[Candidate]]] = {
     "GetAllInterfaces": list,
     "GetPrivateInterfaces": _private,
     "GetPublicInterfaces": _public,
-    "GetDefaultInterfaces": lambda addresses: [each for each in addresses if each.given.is_default_route],
+    "GetDefaultInterfaces": lambda addresses: [
+        candidate for candidate in addresses if candidate.given.is_default_route
+    ],
 }
 
 
@@ -175,7 +184,7 @@ def _matches(each: Candidate, selector: str, pattern: str) -> bool:
     selector = selector.lower()
     if selector in ("name", "address"):
         text = each.given.interface if selector == "name" else each.given.ip
-        return _holds_match(pattern, text)
+        return _contains_match(pattern, text)
     if selector == "type":
         kinds = {"ipv4": (4,), "ipv6": (6,), "ip": (4, 6), "unix": ()}
         if pattern.lower() not in kinds:
@@ -206,7 +215,7 @@ def _has_flag(each: Candidate, flag: str) -> bool:
     return flags[flag]
 
 
-def _holds_match(pattern: str, text: str) -> bool:
+def _contains_match(pattern: str, text: str) -> bool:
     try:
         return compile_regexp(pattern).matches(text)
     except BadRegexp as error:
@@ -214,11 +223,11 @@ def _holds_match(pattern: str, text: str) -> bool:
 
 
 def _include(addresses: list[Candidate], selector: str, pattern: str) -> list[Candidate]:
-    return [each for each in addresses if _matches(each, selector, pattern)]
+    return [candidate for candidate in addresses if _matches(candidate, selector, pattern)]
 
 
 def _exclude(addresses: list[Candidate], selector: str, pattern: str) -> list[Candidate]:
-    return [each for each in addresses if not _matches(each, selector, pattern)]
+    return [candidate for candidate in addresses if not _matches(candidate, selector, pattern)]
 
 
 _ORDERS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
@@ -246,13 +255,15 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
 
 def _within_families(before: list[Candidate], ordered: list[Candidate]) -> list[Candidate]:
     """Return `ordered`, but keep the IPv4 and IPv6 positions of `before`: go-sockaddr does not compare their sizes."""
-    families = {version: iter([each for each in ordered if each.ip.version == version]) for version in (4, 6)}
-    return [next(families[each.ip.version]) for each in before]
+    families = {
+        version: iter([candidate for candidate in ordered if candidate.ip.version == version]) for version in (4, 6)
+    }
+    return [next(families[candidate.ip.version]) for candidate in before]
 
 
 def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
     """Return the first address for each interface name or IP."""
-    return list({_text(each, name): each for each in reversed(addresses)}.values())[::-1]
+    return list({_text(candidate, name): candidate for candidate in reversed(addresses)}.values())[::-1]
 
 
 def _text(each: Candidate, name: str) -> str:
@@ -267,7 +278,7 @@ def _attribute(addresses: list[Candidate], name: str) -> str:
 
 
 def _join(addresses: list[Candidate], name: str, separator: str) -> str:
-    return separator.join(_text(each, name) for each in addresses)
+    return separator.join(_text(candidate, name) for candidate in addresses)
 
 
 def _limit(addresses: list[Candidate], count: str) -> list[Candidate]:
@@ -292,7 +303,10 @@ def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]
         raise Refused(f"unsupported math operation: {quote(what)}")
     steps = _number(change)
     try:
-        return [Candidate(replace(each.given, ip=str(_base(each, what, steps) + steps))) for each in addresses]
+        return [
+            Candidate(replace(candidate.given, ip=str(_base(candidate, what, steps) + steps)))
+            for candidate in addresses
+        ]
     except ValueError:
         raise Refused(f"applying the offset {change} does not produce a valid address") from None
 

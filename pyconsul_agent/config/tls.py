@@ -37,8 +37,8 @@ def resolve_tls_options(options: Options) -> Options:
         verify_server_hostname=options.verify_server_hostname,
     )
     given = options.tls
-    defaults = _completed(given.defaults, top)
-    rpc, https = _completed(given.internal_rpc, defaults), _completed(given.https, defaults)
+    defaults = _with_defaults(given.defaults, top)
+    rpc, https = _with_defaults(given.internal_rpc, defaults), _with_defaults(given.https, defaults)
     if options.verify_incoming_rpc and given.internal_rpc.verify_incoming is None:
         rpc = replace(rpc, verify_incoming=True)
     if options.verify_incoming_https and given.https.verify_incoming is None:
@@ -46,7 +46,7 @@ def resolve_tls_options(options: Options) -> Options:
     if rpc.verify_server_hostname:
         rpc = replace(rpc, verify_outgoing=True)
     if options.auto_encrypt.tls:
-        _judge_first_contact(options, rpc)
+        _validate_auto_encrypt(options, rpc)
         for name in options.auto_encrypt.dns_san:
             if not HOST.fullmatch(name):
                 raise ConfigError(f'auto_encrypt.dns_san: invalid DNS name: "{name}"')
@@ -61,14 +61,14 @@ def resolve_tls_options(options: Options) -> Options:
         options = replace(options, connect=replace(options.connect, enabled=True))
     with_own_files = (https,) if https.cert_file else ()  # the other ports get their CA from enrollment
     for port in with_own_files if options.enrolled else (rpc, https):
-        _judge_authorities(port)
+        _validate_authorities(port)
     tls = TLS(
-        defaults=_judged(defaults),
-        internal_rpc=_judged(rpc),
-        https=_judged(https),
+        defaults=_validate_port(defaults),
+        internal_rpc=_validate_port(rpc),
+        https=_validate_port(https),
         grpc=_grpc(options, defaults, https),
     )
-    return replace(options, tls=tls, warnings=(*options.warnings, *_doubts(tls, options)))
+    return replace(options, tls=tls, warnings=(*options.warnings, *_security_warnings(tls, options)))
 
 
 def grpc_follows_https(options: Options) -> bool:
@@ -77,7 +77,7 @@ def grpc_follows_https(options: Options) -> bool:
     This does not apply on an enrolled agent's loopback address: its proxies rely on that port, and would have to track
     a rotating CA.
     """
-    if options.enrolled and all((ip := parse_ip(each)) and ip.is_loopback for each in options.resolved.grpc):
+    if options.enrolled and all((ip := parse_ip(address)) and ip.is_loopback for address in options.resolved.grpc):
         return False
     return options.ports.https > 0 and options.ports.grpc_tls <= 0 and not options.presented.separate_grpc_tls
 
@@ -89,14 +89,14 @@ def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
     """
     given, follows = options.tls, grpc_follows_https(options)
     general = replace(https if follows else defaults, verify_incoming=given.defaults.verify_incoming)
-    port = _completed(given.grpc, general)
+    port = _with_defaults(given.grpc, general)
     port = replace(port, verify_outgoing=None, use_auto_cert=port.use_auto_cert or follows)
     if options.ports.grpc_tls > 0:
-        _judge_authorities(port)
-    return _judged(port)
+        _validate_authorities(port)
+    return _validate_port(port)
 
 
-def _completed(port: Port, more_general: PortTLS) -> Port:
+def _with_defaults(port: Port, more_general: PortTLS) -> Port:
     """Return `port` with its unset values filled in from the more general settings."""
     taken = {}
     for field in fields(port):
@@ -106,7 +106,7 @@ def _completed(port: Port, more_general: PortTLS) -> Port:
     return replace(port, **taken)
 
 
-def _judged(port: Port) -> Port:
+def _validate_port(port: Port) -> Port:
     version = NEW_NAMES.get(port.tls_min_version, port.tls_min_version)
     if version not in VERSIONS:
         known = ", ".join(NEW_NAMES if version.lower().startswith("tlsv") else VERSIONS)
@@ -119,7 +119,7 @@ def _judged(port: Port) -> Port:
     return replace(port, tls_min_version=version)
 
 
-def _judge_first_contact(options: Options, rpc: PortTLS) -> None:
+def _validate_auto_encrypt(options: Options, rpc: PortTLS) -> None:
     """Validate `auto_encrypt.tls`.
 
     This rejects two configurations that Consul accepts: one without a CA, where Consul trusts the first server to
@@ -131,7 +131,7 @@ def _judge_first_contact(options: Options, rpc: PortTLS) -> None:
         raise ConfigError("node_name cannot contain '/' with auto_encrypt.tls: it is a segment of a certificate's URI")
 
 
-def _judge_authorities(port: PortTLS) -> None:
+def _validate_authorities(port: PortTLS) -> None:
     if port.ca_file or port.ca_path:
         return
     if port.verify_outgoing:
@@ -145,7 +145,7 @@ def cipher_suite_names(port: PortTLS) -> tuple[str, ...]:
     return tuple(name.strip() for name in port.tls_cipher_suites.split(",") if name.strip())
 
 
-def _doubts(tls: TLS, options: Options) -> list[str]:
+def _security_warnings(tls: TLS, options: Options) -> list[str]:
     """Return a warning for the most serious setting that protects less than it appears to, if any."""
     rpc, https = tls.internal_rpc, tls.https
     for given, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):

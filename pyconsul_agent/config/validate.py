@@ -65,17 +65,17 @@ TIMEOUTS_S_MIN = {
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
     """Validate and complete the options. Raises ConfigError."""
     check_choices(options)
-    options = _identity(options, hostname)
-    options = _addresses(options, interfaces)
-    options = _bootstrap(options)
-    _numbers(options)
-    _gossip(options)
-    _security(options)
+    options = _validate_identity(options, hostname)
+    options = _resolve_addresses(options, interfaces)
+    options = _validate_bootstrap(options)
+    _validate_numbers(options)
+    _validate_gossip(options)
+    _validate_security(options)
     options = resolve_tls_options(options)
-    _definitions(options)
-    _notifications(options)
-    _unique_addresses(options)
-    return _defaults(options)
+    _validate_definitions(options)
+    _validate_notifications(options)
+    _validate_unique_addresses(options)
+    return _apply_defaults(options)
 
 
 def start_warnings(options: Options) -> list[str]:
@@ -99,7 +99,7 @@ def _warn(options: Options, text: str) -> Options:
 # --- identity ------------------------------------------------------------------------------------------------------
 
 
-def _identity(options: Options, hostname: str) -> Options:
+def _validate_identity(options: Options, hostname: str) -> Options:
     if not options.data_dir and not options.dev_mode:
         raise ConfigError("data_dir cannot be empty")
     datacenter = options.datacenter.lower()
@@ -139,16 +139,16 @@ def _identity(options: Options, hostname: str) -> Options:
             f'Node name "{name}" will not be discoverable via DNS due to it being too long. '
             "Valid lengths are between 1 and 63 bytes.",
         )
-    _node_meta(options)
+    _validate_node_meta(options)
     return options
 
 
-def _node_meta(options: Options) -> None:
+def _validate_node_meta(options: Options) -> None:
     if problem := meta_problem(options.node_meta):
         raise ConfigError(f"node_meta invalid: {problem}")
 
 
-def _definitions(options: Options) -> None:
+def _validate_definitions(options: Options) -> None:
     """Raise ConfigError for service or check definitions that would prevent startup."""
     if options.old_scripts and not (options.enable_script_checks or options.enable_local_script_checks):
         paths = [f"invalid config key {path}: scripts are disabled on this agent" for path in options.old_scripts]
@@ -180,7 +180,7 @@ class _Expander:
     def each(self, key: str, given: Sequence[str]) -> tuple[str, ...]:
         """Expand each element of a list. Cloud auto-join strings and elements without templates are unchanged."""
         parts = (self.texts(key, text) if "{{" in text and not is_cloud(text) else (text,) for text in given)
-        return tuple(part for each in parts for part in each)
+        return tuple(part for group in parts for part in group)
 
     def listeners(self, key: str, text: str, fallback: tuple[str, ...], *, unix: bool = True) -> tuple[str, ...]:
         """Return the addresses and socket paths to listen on."""
@@ -233,7 +233,7 @@ def _own_address(
     return bind, private_ipv4(interfaces, warn), ""
 
 
-def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
+def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _Expander(interfaces)
     single, listeners = expander.single, expander.listeners
     bind = expander.bind(options.bind_addr)
@@ -286,7 +286,7 @@ def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Opti
     )
 
 
-def _unique_addresses(options: Options) -> None:
+def _validate_unique_addresses(options: Options) -> None:
     """Raise ConfigError if two listeners share a TCP address."""
     taken: dict[str, str] = {}
     resolved, ports = options.resolved, options.ports
@@ -312,7 +312,7 @@ def _unique_addresses(options: Options) -> None:
 # --- the rest ------------------------------------------------------------------------------------------------------
 
 
-def _bootstrap(options: Options) -> Options:
+def _validate_bootstrap(options: Options) -> Options:
     expect = options.bootstrap_expect
     if expect > 1 and options.dev_mode:
         raise ConfigError("'bootstrap_expect > 0' not allowed in dev mode")
@@ -340,7 +340,7 @@ def _bootstrap(options: Options) -> Options:
     return options
 
 
-def _numbers(options: Options) -> None:
+def _validate_numbers(options: Options) -> None:
     multiplier = options.performance.raft_multiplier
     if not 1 <= multiplier <= 10:
         raise ConfigError(f"performance.raft_multiplier cannot be {multiplier}. Must be between 1 and 10")
@@ -391,7 +391,7 @@ def _numbers(options: Options) -> None:
         raise ConfigError(f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]")
 
 
-def _gossip(options: Options) -> None:
+def _validate_gossip(options: Options) -> None:
     """Reject gossip settings under which a pool would never probe, or would probe constantly."""
     for pool in ("gossip_lan", "gossip_wan"):
         given = getattr(options, pool)
@@ -405,7 +405,7 @@ def _gossip(options: Options) -> None:
             raise ConfigError(f"{pool}.probe_timeout must not be greater than {pool}.probe_interval")
 
 
-def _security(options: Options) -> None:
+def _validate_security(options: Options) -> None:
     if options.encrypt:
         decode_key(options.encrypt)
     if options.acl.default_policy not in ("allow", "deny"):
@@ -418,12 +418,12 @@ def _security(options: Options) -> None:
         raise ConfigError("auto_encrypt.allow_tls can only be used on a server.")
     for key in ("serf_lan_allowed_cidrs", "serf_wan_allowed_cidrs", "dns_allow_recursion"):
         for network in getattr(options, key):
-            _cidr(key, network)
+            _validate_cidr(key, network)
     for network in options.http_config.allow_write_http_from:
-        _cidr("http_config.allow_write_http_from", network)
+        _validate_cidr("http_config.allow_write_http_from", network)
 
 
-def _cidr(key: str, text: str) -> None:
+def _validate_cidr(key: str, text: str) -> None:
     """Reject an invalid CIDR. Ignoring it would admit or exclude the wrong members."""
     try:
         if "/" not in text:
@@ -444,7 +444,7 @@ def decode_key(text: str) -> bytes:
     return key
 
 
-def _defaults(options: Options) -> Options:
+def _apply_defaults(options: Options) -> Options:
     """Fill in the defaults that depend on the agent's mode, and apply the multiplier to the Raft timeouts."""
     leave, skip = options.leave_on_terminate, options.skip_leave_on_interrupt
     any_key, connect = options.disable_kv_key_validation, options.connect
@@ -486,7 +486,7 @@ def check_choices(options: Options) -> None:
             raise ConfigError(f"{key} must be at least {least_s}s, was: {given:g}s")
 
 
-def _notifications(options: Options) -> None:
+def _validate_notifications(options: Options) -> None:
     if len(options.notifications) > RECEIVERS_MAX:
         raise ConfigError(f"notifications: there are more than {RECEIVERS_MAX} receivers")
     for number, receiver in enumerate(options.notifications):
