@@ -92,7 +92,7 @@ class Agent(AgentProperties):
         check_descriptors(self.name)
         self._thread = LoopThread(self.name)
         try:
-            await self._there(self._begin())
+            await self._run_on_loop(self._begin())
         except BaseException:
             self._close()
             raise
@@ -102,24 +102,24 @@ class Agent(AgentProperties):
         if self._thread is None or self._thread.is_inherited:
             return
         try:
-            await self._there(self._member.end("has been stopped"))
+            await self._run_on_loop(self._member.end("has been stopped"))
         finally:
             self._close()
 
     async def kill(self) -> None:
         """Stop the agent without notifying the others, as a crash would. `restart` brings it back."""
-        await self._there(self._member.end("has been killed"))
+        await self._run_on_loop(self._member.end("has been killed"))
         self._member.faults.history.append(f"kill {self.name}")
 
     async def leave(self) -> None:
         """Make the agent leave its cluster gracefully and stop."""
-        await self._there(self._member.leave())
+        await self._run_on_loop(self._member.leave())
 
     async def restart(self) -> None:
         """Stop the agent if it is running, and restart it with its durable state. Returns when it is ready again."""
-        await self._there(self._member.end("is being restarted"))
+        await self._run_on_loop(self._member.end("is being restarted"))
         self._member.faults.history.append(f"restart {self.name}")
-        await self._there(self._begin())
+        await self._run_on_loop(self._begin())
 
     async def advance(self, time: Duration) -> None:
         """Advance the agent's clock by a duration such as "10m", and wait until all due timers have run.
@@ -127,7 +127,7 @@ class Agent(AgentProperties):
         Use this to expire TTL checks, sessions and lock delays. Your program's clock is not affected. All agents in a
         cluster share one clock.
         """
-        await self._there(self._member.advance(to_seconds(time)))
+        await self._run_on_loop(self._member.advance(to_seconds(time)))
         SEEN_CHANGES.note_change()
 
     @property
@@ -147,7 +147,7 @@ class Agent(AgentProperties):
             thread.run(self._member.end("has been stopped"))
             thread.close()
 
-    async def _there(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the agent's event loop and return its result."""
         if self._thread is None or self._thread.loop.is_closed():
             work.close()
@@ -182,7 +182,7 @@ class Agent(AgentProperties):
         await self._inject(f"heal {self.name}", self._member.machine.heal)
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
-        await self._there(self._member.inject(fault, change))
+        await self._run_on_loop(self._member.inject(fault, change))
 
     # --- services and requests -------------------------------------------------------------------------------------
 
@@ -240,4 +240,4 @@ class Agent(AgentProperties):
                 raise no_response_error(self.name, method, target, error) from None
             return Reply(answer.status, answer.index, answer.body)
 
-        return SEEN_CHANGES.note(method, target, body, await self._there(ask()))
+        return SEEN_CHANGES.note(method, target, body, await self._run_on_loop(ask()))

@@ -27,7 +27,7 @@ T = TypeVar("T")
 TwinT = TypeVar("TwinT")
 
 
-class _Of(Generic[TwinT]):
+class _BlockingWrapper(Generic[TwinT]):
     """Base class for synchronous wrappers that delegate to an asyncio object."""
 
     def __init__(self, awaited: TwinT) -> None:
@@ -40,9 +40,9 @@ class _Of(Generic[TwinT]):
 
 def _blocking(
     method: Callable[Concatenate[TwinT, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[_Of[TwinT], P], T]:
+) -> Callable[Concatenate[_BlockingWrapper[TwinT], P], T]:
     @wraps(method)
-    def call(self: _Of[TwinT], /, *arguments: P.args, **named: P.kwargs) -> T:
+    def call(self: _BlockingWrapper[TwinT], /, *arguments: P.args, **named: P.kwargs) -> T:
         work: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **named)
         return run_blocking(work)
 
@@ -55,13 +55,13 @@ class _Forwarded(Generic[T]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, of: _Of[Any] | None, owner: type) -> T:
+    def __get__(self, of: _BlockingWrapper[Any] | None, owner: type) -> T:
         told: Any = self if of is None else getattr(of.awaited, self._name)
         found: T = told
         return found
 
 
-class Service(_Of[services.Service]):
+class Service(_BlockingWrapper[services.Service]):
     """A service instance registered by a test. This is the synchronous version of `pyconsul_agent.Service`."""
 
     status = _blocking(services.Service.status)
@@ -74,7 +74,7 @@ class Service(_Of[services.Service]):
     node = _Forwarded[str]()
 
 
-class Agent(_Of[agent.Agent]):
+class Agent(_BlockingWrapper[agent.Agent]):
     """A Consul agent that runs inside this process. Use as `with Agent() as consul`.
 
     This is the synchronous version of `pyconsul_agent.Agent`.
@@ -86,16 +86,16 @@ class Agent(_Of[agent.Agent]):
         Keyword arguments are the same keys as in a configuration file, and are not loaded until the agent starts.
         `seed` seeds the agent's random choices.
         """
-        self._stand_for(agent.Agent(seed=seed, **config))
+        self._wrap(agent.Agent(seed=seed, **config))
 
     @classmethod
     def of(cls, twin: agent.Agent) -> Self:
         """Wrap an existing asyncio agent for use from synchronous code."""
         self = cls.__new__(cls)
-        self._stand_for(twin)
+        self._wrap(twin)
         return self
 
-    def _stand_for(self, twin: agent.Agent) -> None:
+    def _wrap(self, twin: agent.Agent) -> None:
         super().__init__(twin)
         self._caller = BlockingCaller(self)
         self.kv = kv.BlockingKV(self._caller)
@@ -172,7 +172,7 @@ class Agent(_Of[agent.Agent]):
         )
 
 
-class Cluster(_Of[cluster.Cluster]):
+class Cluster(_BlockingWrapper[cluster.Cluster]):
     """A cluster of agents that run inside this process. Use as `with Cluster(servers=3) as cluster`.
 
     This is the synchronous version of `pyconsul_agent.Cluster`.
@@ -200,11 +200,11 @@ class Cluster(_Of[cluster.Cluster]):
 
     def partition(self, *agents: Agent) -> None:
         """Disconnect the given agents from the rest of the cluster. See `pyconsul_agent.Cluster.partition`."""
-        run_blocking(self.awaited.partition(*map(self._twin, agents)))
+        run_blocking(self.awaited.partition(*map(self._async_agent, agents)))
 
     def slow_link(self, one: Agent, other: Agent, delay: Duration, *, loss: float = 0.0) -> None:
         """Slow down the link between two agents. See `pyconsul_agent.Cluster.slow_link`."""
-        run_blocking(self.awaited.slow_link(self._twin(one), self._twin(other), delay, loss=loss))
+        run_blocking(self.awaited.slow_link(self._async_agent(one), self._async_agent(other), delay, loss=loss))
 
     def start(self) -> None:
         """Start all agents and wait until they are in the catalog. If startup fails, clean up and raise ConsulError."""
@@ -213,27 +213,27 @@ class Cluster(_Of[cluster.Cluster]):
 
     def until_leader(self) -> Agent:
         """Wait until the cluster has a leader, and return it. See `pyconsul_agent.Cluster.until_leader`."""
-        return self._same(run_blocking(self.awaited.until_leader()))
+        return self._blocking_agent(run_blocking(self.awaited.until_leader()))
 
     @property
     def leader(self) -> Agent:
         """The current leader. Raises ConsulError if there is none; use `until_leader` to wait for one."""
-        return self._same(self.awaited.leader)
+        return self._blocking_agent(self.awaited.leader)
 
     @property
     def servers(self) -> list[Agent]:
         """The server agents in numerical order, including any that are stopped."""
-        return [self._same(twin) for twin in self.awaited.servers]
+        return [self._blocking_agent(twin) for twin in self.awaited.servers]
 
     @property
     def clients(self) -> list[Agent]:
         """The client agents in numerical order, including any that are stopped."""
-        return [self._same(twin) for twin in self.awaited.clients]
+        return [self._blocking_agent(twin) for twin in self.awaited.clients]
 
-    def _twin(self, one: Agent) -> agent.Agent:
+    def _async_agent(self, one: Agent) -> agent.Agent:
         if one not in self.agents:
             raise ValueError(f"the agent is not one of cluster.agents: {one!r}")
         return one.awaited
 
-    def _same(self, twin: agent.Agent) -> Agent:
+    def _blocking_agent(self, twin: agent.Agent) -> Agent:
         return self.agents[self.awaited.agents.index(twin)]

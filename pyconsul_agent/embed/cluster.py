@@ -55,7 +55,7 @@ class ClusterAgent(Agent):
     async def stop(self) -> None:
         """Stop this agent only. Stopping the cluster stops all of its agents."""
         if self.is_running:
-            await self._there(self._member.end("has been stopped"))
+            await self._run_on_loop(self._member.end("has been stopped"))
 
 
 class Cluster:
@@ -75,7 +75,7 @@ class Cluster:
         names += [("client", number) for number in range(1, clients + 1)]
         self._members = [
             Member(
-                {**config, **_own(config, f"{role}-{number}"), "server": role == "server"},
+                {**config, **_per_agent_settings(config, f"{role}-{number}"), "server": role == "server"},
                 self._faults,
                 expect=servers if role == "server" else 0,
             )
@@ -113,7 +113,7 @@ class Cluster:
         self._thread = LoopThread("cluster")
         self.agents = [ClusterAgent(member, self._thread, self._can_be_led) for member in self._members]
         try:
-            await self._there(self._begin())
+            await self._run_on_loop(self._begin())
         except BaseException:
             self._close()
             raise
@@ -123,7 +123,7 @@ class Cluster:
         if self._thread is None or self._thread.is_inherited:
             return
         try:
-            await self._there(self._end())
+            await self._run_on_loop(self._end())
         finally:
             self._close()
 
@@ -155,11 +155,11 @@ class Cluster:
 
         Raises ConsulError if no leader is elected.
         """
-        return await self._there(self._led())
+        return await self._run_on_loop(self._wait_for_leader())
 
     async def advance(self, time: Duration) -> None:
         """Advance the clock of all agents by a duration such as "10m". See `Agent.advance`."""
-        await self._there(self._members[0].advance(to_seconds(time)))
+        await self._run_on_loop(self._members[0].advance(to_seconds(time)))
         SEEN_CHANGES.note_change()
 
     # --- faults ----------------------------------------------------------------------------------------------------
@@ -215,7 +215,7 @@ class Cluster:
         return [agent.name for agent in agents]
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
-        await self._there(self._members[0].inject(fault, change))
+        await self._run_on_loop(self._members[0].inject(fault, change))
 
     # --- on the agents' loop ---------------------------------------------------------------------------------------
 
@@ -224,22 +224,22 @@ class Cluster:
         for member in self._members:
             member.mates = addresses
             await member.launch()
-        await self._led()
+        await self._wait_for_leader()
         for member in self._members:
             member.running()  # raises if the agent has stopped in the meantime
 
-    async def _led(self) -> Agent:
+    async def _wait_for_leader(self) -> Agent:
         try:
-            return await self._members[0].quickly(self._known())
+            return await self._members[0].quickly(self._poll_leader())
         except TimeoutError:
             living = sum(agent.is_running for agent in self.agents)
             raise ConsulError(
                 f"no leader within {READY_S:g} s; {living} of {len(self.agents)} agents are running"
             ) from None
 
-    async def _known(self) -> Agent:
+    async def _poll_leader(self) -> Agent:
         while True:
-            for member in self._largest_side():
+            for member in self._largest_partition():
                 if member.instance is not None:
                     await member.instance.registered(self.agents[self._members.index(member)].token)
             if leader := await self._leader():
@@ -251,20 +251,20 @@ class Cluster:
 
         A server that was cut off or deposed may briefly still consider itself the leader.
         """
-        terms = {await member.leading_term(): member for member in self._largest_side()}
+        terms = {await member.leading_term(): member for member in self._largest_partition()}
         latest = max(terms, default=0)
         return self.agents[self._members.index(terms[latest])] if latest else None
 
-    def _side(self, member: Member) -> list[Member]:
+    def _reachable_members(self, member: Member) -> list[Member]:
         """Return the running agents that `member` can reach."""
         link = self._faults.network.link
         return [other for other in self._members if other.instance and not link(member.name, other.name).is_cut]
 
-    def _largest_side(self) -> list[Member]:
-        return max(map(self._side, self._members), key=_servers)
+    def _largest_partition(self) -> list[Member]:
+        return max(map(self._reachable_members, self._members), key=_servers)
 
     def _can_be_led(self, member: Member) -> bool:
-        return 2 * _servers(self._side(member)) > _servers(self._members)
+        return 2 * _servers(self._reachable_members(member)) > _servers(self._members)
 
     async def _end(self) -> None:
         ends = await asyncio.gather(
@@ -282,14 +282,14 @@ class Cluster:
             thread.run(self._end())
             thread.close()
 
-    async def _there(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         if self._thread is None:
             work.close()
             raise ConsulError("the cluster has been stopped" if self.agents else "the cluster has not been started")
         return await self._thread.call(work)
 
 
-def _own(config: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+def _per_agent_settings(config: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     """Return the settings that must be unique to each agent."""
     data_dir = config.get("data_dir")
     return {"node_name": name, **({"data_dir": f"{data_dir}/{name}"} if data_dir else {})}

@@ -158,7 +158,7 @@ class Instance:
             role="server" if self.options.server else "client",
         )
         self._stopping: asyncio.Task[None] | None = None
-        self._asked: set[asyncio.Future[WatchResponse]] = set()
+        self._pending_requests: set[asyncio.Future[WatchResponse]] = set()
         with files.locks:
             self._agent = Agent(
                 self.options, self._env, self._logs, lambda options: machine.storage(self._storage(options))
@@ -195,7 +195,7 @@ class Instance:
         await asyncio.shield(self._stopping)
 
     async def _stop(self) -> None:
-        for asked in self._asked:
+        for asked in self._pending_requests:
             asked.cancel()
         try:
             await self._agent.stop(silently=True)
@@ -213,15 +213,15 @@ class Instance:
     async def ask(self, method: str, target: str, body: bytes, token: str) -> WatchResponse:
         """Send a request to the HTTP API in-process. Raises ConsulError if the agent stops before responding."""
         asked = asyncio.ensure_future(self._agent.ask(method, target, body=body, token=token))
-        self._asked.add(asked)
+        self._pending_requests.add(asked)
         try:
             await asyncio.wait({asked})
         finally:
-            self._asked.discard(asked)
+            self._pending_requests.discard(asked)
             asked.cancel()
         if asked.cancelled():
-            why = f": {self.failure}" if self.failure else ""
-            raise ConsulError(f"{self.options.node_name} stopped before it responded to {method} {target}{why}")
+            reason = f": {self.failure}" if self.failure else ""
+            raise ConsulError(f"{self.options.node_name} stopped before it responded to {method} {target}{reason}")
         return asked.result()
 
     @property

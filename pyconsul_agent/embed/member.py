@@ -58,10 +58,10 @@ class Member:
         """The gossip addresses of all agents in the cluster, including this one."""
         self.log: deque[str] = deque()
         self.instance: Instance | None = None
-        self._ending: Instance | None = None
+        self._stopping_instance: Instance | None = None
         self._expect = expect
         self._guard: asyncio.Task[None] | None = None
-        self._why = "has not been started"
+        self._stop_reason = "has not been started"
 
     @property
     def name(self) -> str:
@@ -92,7 +92,7 @@ class Member:
     def running(self) -> Instance:
         """Return the running instance, or raise a ConsulError that explains why the agent is not running."""
         if self.instance is None:
-            raise ConsulError(f"{self.name} {self._why}")
+            raise ConsulError(f"{self.name} {self._stop_reason}")
         return self.instance
 
     async def launch(self) -> None:
@@ -103,16 +103,16 @@ class Member:
         check_descriptors(self.name)
         self.settle()
         assert self.place is not None, "settled"
-        config = merge([self._surroundings(self.place), self.config])
+        config = merge([self._network_defaults(self.place), self.config])
         with pause_gc():
             instance = Instance(config, _loop(), self.machine, self.trace, expect=self._expect)
         self.log = instance.log
         await instance.start()
         self.instance, self._options = instance, instance.options
         self.config["node_id"] = instance.node_id
-        self._guard = asyncio.get_running_loop().create_task(self._until_it_ends(instance), name="embedded agent")
+        self._guard = asyncio.get_running_loop().create_task(self._clean_up_on_exit(instance), name="embedded agent")
 
-    def _surroundings(self, place: AgentAddress) -> Mapping[str, Any]:
+    def _network_defaults(self, place: AgentAddress) -> Mapping[str, Any]:
         """Return the default network settings, which the user's configuration can override."""
         where = {"bind_addr": place.address, "client_addr": place.address, "ports": place.ports}
         return {**where, "retry_join": self.mates} if self.mates else where
@@ -139,13 +139,13 @@ class Member:
         guard, self._guard = self._guard, None
         instance, self.instance = self.instance, None
         if instance is not None:
-            self._why = why
+            self._stop_reason = why
             assert guard is not None, "set together"
             guard.cancel()
-            self._ending = instance
-        if self._ending is not None:  # may be left over from an earlier call that was cancelled
-            await self._ending.stop()
-            self._ending = None
+            self._stopping_instance = instance
+        if self._stopping_instance is not None:  # may be left over from an earlier call that was cancelled
+            await self._stopping_instance.stop()
+            self._stopping_instance = None
         self.machine.clients.reset()
 
     async def leave(self) -> None:
@@ -160,10 +160,10 @@ class Member:
                 return await work
         return await _loop().fast_forward_during(work, READY_S)
 
-    async def _until_it_ends(self, instance: Instance) -> None:
+    async def _clean_up_on_exit(self, instance: Instance) -> None:
         """Clean up when the agent stops on its own, for example after a leave request or a disk failure."""
         await instance.finished()
-        self._why = (
+        self._stop_reason = (
             f"stopped unexpectedly: {instance.failure}" if instance.failure else "was asked to leave, and has stopped"
         )
         await instance.stop()

@@ -46,7 +46,7 @@ class RunningAgent(Agent):
         self._transport = HTTPTransport(connection, idle_max=0)
         self._name = self._http.host
         self._dns_port = DNS_PORT
-        self._made: list[tuple[str, str]] = []
+        self._cleanup_requests: list[tuple[str, str]] = []
         """The requests that delete the keys and services created so far."""
 
     async def start(self) -> None:
@@ -68,8 +68,8 @@ class RunningAgent(Agent):
         if self._thread is not None and self._thread.is_inherited:
             return
         try:
-            while self._made:
-                await self.send(*self._made.pop())
+            while self._cleanup_requests:
+                await self.send(*self._cleanup_requests.pop())
         finally:
             self._close()
 
@@ -89,18 +89,18 @@ class RunningAgent(Agent):
             document = json.loads(body)
             made = document.get("ID") or document.get("Name")
             if made and made not in (await self._caller.get("/v1/agent/services")).json():
-                self._made.append(("PUT", f"/v1/agent/service/deregister/{quote_name(made)}"))
-        return await self._ask(method, target, body, timeout, validate_token(token))
+                self._cleanup_requests.append(("PUT", f"/v1/agent/service/deregister/{quote_name(made)}"))
+        return await self._send_request(method, target, body, timeout, validate_token(token))
 
     async def _note_if_new(self, path: str) -> None:
-        if (await self._ask("GET", path)).status == NOT_FOUND:
-            self._made.append(("DELETE", path))
+        if (await self._send_request("GET", path)).status == NOT_FOUND:
+            self._cleanup_requests.append(("DELETE", path))
 
-    async def _ask(
+    async def _send_request(
         self, method: str, target: str, body: bytes = b"", timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         limit = request_timeout(target, timeout, TIMEOUT_S)
-        return await self._there(
+        return await self._run_on_loop(
             asyncio.to_thread(self._transport.send, method, target, body, timeout=limit, token=token)
         )
 
@@ -112,29 +112,29 @@ class RunningAgent(Agent):
 
     async def kill(self) -> None:
         """Raise NotOurs, because an external agent cannot be killed."""
-        raise self._not_ours("killed")
+        raise self._external_agent_error("killed")
 
     async def leave(self) -> None:
         """Raise NotOurs, because tests must not make an external agent leave."""
-        raise self._not_ours("told to leave")
+        raise self._external_agent_error("told to leave")
 
     async def restart(self) -> None:
         """Raise NotOurs, because an external agent cannot be restarted."""
-        raise self._not_ours("restarted")
+        raise self._external_agent_error("restarted")
 
     async def advance(self, time: Duration) -> None:
         """Raise NotOurs, because an external agent's clock cannot be advanced."""
-        raise self._not_ours("fast-forwarded")
+        raise self._external_agent_error("fast-forwarded")
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
-        raise self._not_ours("used for fault injection")
+        raise self._external_agent_error("used for fault injection")
 
     @property
     def requests(self) -> list[RecordedRequest]:
         """Raise NotOurs, because requests to an external agent are not recorded."""
-        raise self._not_ours("asked for its recorded requests")
+        raise self._external_agent_error("asked for its recorded requests")
 
-    def _not_ours(self, what: str) -> NotOurs:
+    def _external_agent_error(self, what: str) -> NotOurs:
         return NotOurs(f"{self.url} cannot be {what}: it does not run in this process")
 
     @property
@@ -169,4 +169,4 @@ class RunningAgent(Agent):
 
     @property
     def is_leader(self) -> bool:
-        raise self._not_ours("asked whether it is the leader")
+        raise self._external_agent_error("asked whether it is the leader")
