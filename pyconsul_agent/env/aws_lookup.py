@@ -86,18 +86,20 @@ def task_addresses(client: Any, settings: Settings) -> Iterator[str]:
     """Yield the private addresses of the running tasks that have the tag."""
     named, family = settings.get("ecs_cluster"), settings.get("ecs_family")
     tag = {"key": settings["tag_key"], "value": settings.get("tag_value", "")}
-    for cluster in [named] if named else _listed(client, "list_clusters", "clusterArns"):
+    for cluster in [named] if named else _list_all_pages(client, "list_clusters", "clusterArns"):
         only = {"family": family} if family else {}
-        names = _listed(client, "list_tasks", "taskArns", cluster=cluster, desiredStatus="RUNNING", **only)
+        names = _list_all_pages(client, "list_tasks", "taskArns", cluster=cluster, desiredStatus="RUNNING", **only)
         for at in range(0, len(names), TASKS_PER_CALL):
             answer = client.describe_tasks(cluster=cluster, tasks=names[at : at + TASKS_PER_CALL], include=["TAGS"])
             for task in answer["tasks"]:
                 if tag in task.get("tags", ()) and task.get("desiredStatus") == "RUNNING":
-                    details = [detail for each in task.get("attachments", ()) for detail in each.get("details", ())]
+                    details = [
+                        detail for attachment in task.get("attachments", ()) for detail in attachment.get("details", ())
+                    ]
                     yield from [detail["value"] for detail in details if detail["name"] == "privateIPv4Address"][:1]
 
 
-def _listed(client: Any, operation: str, field: str, **arguments: str) -> list[str]:
+def _list_all_pages(client: Any, operation: str, field: str, **arguments: str) -> list[str]:
     return [name for page in client.get_paginator(operation).paginate(**arguments) for name in page[field]]
 
 

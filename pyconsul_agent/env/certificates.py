@@ -81,8 +81,8 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
     names = list(extension(signed, x509.SubjectAlternativeName) or ())
     forbidden: list[str] = []
     left = list(map(x509.load_der_x509_certificate, authorities))
-    while signer := next((each for each in left if each.subject == signed.issuer), None):
-        left, signed = [each for each in left if each.subject != signer.subject], signer
+    while signer := next((certificate for certificate in left if certificate.subject == signed.issuer), None):
+        left, signed = [certificate for certificate in left if certificate.subject != signer.subject], signer
         if (rules := extension(signer, x509.NameConstraints)) is None:
             continue
         for name in (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)):

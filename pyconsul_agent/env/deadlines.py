@@ -42,7 +42,7 @@ class Deadlines:
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._armed = 0
-        self._told = 0
+        self._last_fired = 0
         """The latest instant that fired.
 
         Nothing is added to it again: an item that re-registers from its callback would fire immediately, and would do
@@ -57,7 +57,7 @@ class Deadlines:
         instant = int(when_s / GRAIN_S) + 1
         if when_s - asyncio.get_running_loop().time() > FAR_S:
             instant += -instant % FAR_GRAINS
-        instant = max(instant, self._told + 1)
+        instant = max(instant, self._last_fired + 1)
         waiting = self._instants.get(instant)
         if waiting is None:
             waiting = self._instants[instant] = {}
@@ -85,22 +85,22 @@ class Deadlines:
             self._timer = None
         if self._count:
             self._armed = self._order[0]
-            self._timer = asyncio.get_running_loop().call_at(self._armed * GRAIN_S, self._ring)
+            self._timer = asyncio.get_running_loop().call_at(self._armed * GRAIN_S, self._fire)
 
-    def _ring(self) -> None:
+    def _fire(self) -> None:
         """Fire the earliest group of deadlines and any others that are due. Callbacks may add and remove deadlines."""
         self._timer = None
         now = max(asyncio.get_running_loop().time(), self._armed * GRAIN_S)  # some loops round the time down
         try:
             while self._order and self._order[0] * GRAIN_S <= now:
-                self._told = self._order[0]
-                waiting = self._instants[self._told]
+                self._last_fired = self._order[0]
+                waiting = self._instants[self._last_fired]
                 for item in list(waiting):
                     if item in waiting:
                         del waiting[item]
                         self._count -= 1
                         item.on_deadline()
-                if self._order and self._order[0] == self._told:  # otherwise all deadlines were removed
+                if self._order and self._order[0] == self._last_fired:  # otherwise all deadlines were removed
                     del self._instants[heappop(self._order)]
         finally:
             self._arm()  # a failing callback must not leave the other deadlines without a timer

@@ -35,14 +35,14 @@ def unregister_selector(selector: selectors.BaseSelector) -> None:
     _selectors.discard(selector)
 
 
-def _before() -> None:
+def _before_fork() -> None:
     _forking.pair = None
     if _selectors:
         with suppress(OSError):  # without descriptors, the child still releases them a moment later
             _forking.pair = socket.socketpair()
 
 
-def _in_parent() -> None:
+def _after_fork_in_parent() -> None:
     if _forking.pair is not None:
         with _forking.pair[0] as own, suppress(OSError):  # a slow or dead child must not block the fork
             _forking.pair[1].close()
@@ -50,10 +50,10 @@ def _in_parent() -> None:
             own.recv(1)
 
 
-def _in_child() -> None:
+def _after_fork_in_child() -> None:
     try:
         if _selectors:
-            _let_go()
+            _detach_sockets()
     finally:
         _selectors.clear()
         if _forking.pair is not None:
@@ -61,7 +61,7 @@ def _in_child() -> None:
                 own.send(b".")
 
 
-def _let_go() -> None:
+def _detach_sockets() -> None:
     """Redirect inherited sockets to /dev/null.
 
     Closing them is unsafe: their objects would later close a reused number.
@@ -90,7 +90,7 @@ def _open() -> list[int]:
 
 def _port(descriptor: int, *, is_connected: bool) -> tuple[str, int] | None:
     """Return the local address of a TCP socket whose connection state matches `is_connected`, or else None."""
-    with suppress(OSError), _borrowed(descriptor) as sock:
+    with suppress(OSError), _borrow_socket(descriptor) as sock:
         if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
             host, port = sock.getsockname()[:2]
             return (host, port) if _has_peer(sock) == is_connected else None
@@ -110,7 +110,7 @@ def _is_among(port: tuple[str, int] | None, ports: set[tuple[str, int]]) -> bool
 
 
 @contextmanager
-def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
+def _borrow_socket(descriptor: int) -> Iterator[_socket.socket]:
     """Wrap a descriptor in a socket object without taking ownership. Raises OSError if it is not a socket."""
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         raise OSError("no socket")
@@ -127,4 +127,4 @@ def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

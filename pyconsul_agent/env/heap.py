@@ -34,13 +34,13 @@ class HeapTuner:
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
-        gc.callbacks.append(self._collecting)
+        gc.callbacks.append(self._on_gc)
         try:
             await restored()
             gc.freeze()
             await self._upkeep()
         finally:
-            gc.callbacks.remove(self._collecting)
+            gc.callbacks.remove(self._on_gc)
 
     async def _upkeep(self) -> None:
         blocks = sys.getallocatedblocks()
@@ -54,7 +54,7 @@ class HeapTuner:
                 gc.collect()
                 blocks, self._has_frozen = sys.getallocatedblocks(), False
 
-    def _collecting(self, phase: str, info: Mapping[str, int]) -> None:
+    def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":
             self._began_s = time.thread_time()
         elif info["generation"] and time.thread_time() - self._began_s > SLOW_S:

@@ -31,7 +31,7 @@ class RealHost:
         """Return the current process statistics. Garbage collection is timed from the first call."""
         if not self._counting:
             self._counting = True
-            gc.callbacks.append(self._collected)
+            gc.callbacks.append(self._on_gc)
         sizes = _sizes()
         pauses, self._pauses = tuple(self._pauses), deque(maxlen=PAUSES_MAX)
         virtual, resident = (int(sizes[0]), int(sizes[1])) if len(sizes) > 1 else (0, 0)
@@ -50,7 +50,7 @@ class RealHost:
         """Return whether enough file descriptors are free to accept more clients."""
         return would_accept_client()
 
-    def _collected(self, phase: str, info: Mapping[str, int]) -> None:
+    def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":
             self._gc_began = time.perf_counter_ns()
         elif self._gc_began:
@@ -61,7 +61,7 @@ class RealHost:
     def close(self) -> None:
         """Stop timing garbage collections."""
         if self._counting:
-            gc.callbacks.remove(self._collected)
+            gc.callbacks.remove(self._on_gc)
             self._counting = False
 
 

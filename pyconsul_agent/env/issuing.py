@@ -97,9 +97,9 @@ def cross_sign(
     """Reissue `root` as an intermediate of `parent`, keeping all its names, usages and constraints."""
     builder = x509.CertificateBuilder(parent.subject, root.subject, root.public_key(), serial)
     builder = builder.not_valid_before(validity[0]).not_valid_after(validity[1])
-    for each in root.extensions:
-        if not isinstance(each.value, x509.AuthorityKeyIdentifier):
-            builder = builder.add_extension(each.value, each.critical)
+    for ext in root.extensions:
+        if not isinstance(ext.value, x509.AuthorityKeyIdentifier):
+            builder = builder.add_extension(ext.value, ext.critical)
     builder = builder.add_extension(x509.AuthorityKeyIdentifier(key_id(parent), None, None), critical=False)
     return certificate_pem(builder.sign(signer, hashes.SHA256()))
 
@@ -169,7 +169,7 @@ def common_name(text: str) -> x509.Name:
 
 def extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]) -> ExtensionT | None:
     """Return the extension of this type, or None."""
-    return next((each.value for each in of.extensions if type(each.value) is kind), None)
+    return next((ext.value for ext in of.extensions if type(ext.value) is kind), None)
 
 
 def key_id(certificate: x509.Certificate) -> bytes:

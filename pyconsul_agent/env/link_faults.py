@@ -107,8 +107,8 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, link: Link, above: asyncio.BaseProtocol) -> None:
         self._link = link
-        self._above = cast(asyncio.Protocol, above)
-        self._below = asyncio.Transport()
+        self._upper_protocol = cast(asyncio.Protocol, above)
+        self._lower_transport = asyncio.Transport()
         self._in, self._out = _Direction(link), _Direction(link)
         self._is_closing = self._is_lost = self._is_socket_closed = False
 
@@ -125,73 +125,73 @@ class _Connection(asyncio.Protocol):
     # --- as the protocol of the socket -----------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._below = cast(asyncio.Transport, transport)
+        self._lower_transport = cast(asyncio.Transport, transport)
         self._link.connections.add(self)
-        self._above.connection_made(cast(asyncio.Transport, self))
+        self._upper_protocol.connection_made(cast(asyncio.Transport, self))
 
     def data_received(self, data: bytes) -> None:
-        self._carry(self._in, self._received, data)
+        self._carry(self._in, self._on_received, data)
 
-    def _received(self, data: bytes) -> None:
-        self._above.data_received(data)  # the protocol may have been replaced in the meantime
+    def _on_received(self, data: bytes) -> None:
+        self._upper_protocol.data_received(data)  # the protocol may have been replaced in the meantime
 
     def eof_received(self) -> bool:
-        self._in.send(self._ended)
+        self._in.send(self._on_eof)
         return True
 
-    def _ended(self) -> None:
-        if not self._is_closing and not self._above.eof_received():
+    def _on_eof(self) -> None:
+        if not self._is_closing and not self._upper_protocol.eof_received():
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_socket_closed = True
         self._out.drop()
         if self._is_closing:
-            self._lost(exc)
+            self._on_lost(exc)
         else:
-            self._in.send(partial(self._lost, exc))
+            self._in.send(partial(self._on_lost, exc))
 
-    def _lost(self, error: Exception | None) -> None:
+    def _on_lost(self, error: Exception | None) -> None:
         if self._is_socket_closed:
             self._link.connections.discard(self)
         if not self._is_lost:
             self._is_lost = self._is_closing = True
-            self._above.connection_lost(error)
+            self._upper_protocol.connection_lost(error)
 
     def pause_writing(self) -> None:
-        self._above.pause_writing()
+        self._upper_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._above.resume_writing()
+        self._upper_protocol.resume_writing()
 
     # --- as the transport of the protocol --------------------------------------------------------------------------
 
     def __getattr__(self, name: str) -> Any:
         """Delegate flow control and address queries to the socket's transport."""
-        return getattr(self._below, name)
+        return getattr(self._lower_transport, name)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        return self._above
+        return self._upper_protocol
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._above = cast(asyncio.Protocol, protocol)
+        self._upper_protocol = cast(asyncio.Protocol, protocol)
 
     def is_closing(self) -> bool:
-        return self._is_closing or (self._in.is_clear and self._below.is_closing())
+        return self._is_closing or (self._in.is_clear and self._lower_transport.is_closing())
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self._carry(self._out, self._written, bytes(data))
+        self._carry(self._out, self._write_through, bytes(data))
 
-    def _written(self, data: bytes) -> None:
-        if not self._below.is_closing():
-            self._below.write(data)
+    def _write_through(self, data: bytes) -> None:
+        if not self._lower_transport.is_closing():
+            self._lower_transport.write(data)
 
     def write_eof(self) -> None:
         self._out.send(self._shut_down)
 
     def _shut_down(self) -> None:
         try:
-            self._below.write_eof()
+            self._lower_transport.write_eof()
         except OSError:  # the peer has already reset the connection
             self.abort()
 
@@ -201,17 +201,17 @@ class _Connection(asyncio.Protocol):
         self._is_closing = True
         self._in.drop()
         if self._is_socket_closed or not self._out.is_clear:  # closing does not wait for the network
-            asyncio.get_running_loop().call_soon(self._lost, None)
-        self._out.send(self._below.close)
+            asyncio.get_running_loop().call_soon(self._on_lost, None)
+        self._out.send(self._lower_transport.close)
 
     def abort(self) -> None:
         self._is_closing = True
         self._in.drop()
         self._out.drop()
         if self._is_socket_closed:
-            asyncio.get_running_loop().call_soon(self._lost, None)
+            asyncio.get_running_loop().call_soon(self._on_lost, None)
         else:
-            self._below.abort()
+            self._lower_transport.abort()
 
 
 class Network:

@@ -81,12 +81,12 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
     """An asyncio event loop whose clock can be fast-forwarded."""
 
     def __init__(self) -> None:
-        self._turnable = _Selector()
-        super().__init__(self._turnable)
+        self._skipping_selector = _Selector()
+        super().__init__(self._skipping_selector)
 
     def time(self) -> float:
         """Return monotonic seconds, including skipped time."""
-        return self._turnable.now()
+        return self._skipping_selector.now()
 
     def outside_time(self) -> float:
         """Return monotonic seconds, excluding skipped time. See `env.deadlines.outside_clock`."""
@@ -95,33 +95,33 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
     @property
     def skipped_s(self) -> float:
         """The total number of seconds skipped."""
-        return self._turnable.ahead_s
+        return self._skipping_selector.ahead_s
 
     def wait_for(self, is_over: Callable[[], bool]) -> None:
         """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
-        if len(self._turnable.outside) >= OUTSIDE_KEPT:
-            self._turnable.forget()
-        self._turnable.outside.append((is_over, _monotonic() + WAIT_S_MAX))
+        if len(self._skipping_selector.outside) >= OUTSIDE_KEPT:
+            self._skipping_selector.forget()
+        self._skipping_selector.outside.append((is_over, _monotonic() + WAIT_S_MAX))
 
     async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
         until = self.time() + seconds
-        self._turnable.targets.append(until)
+        self._skipping_selector.targets.append(until)
         try:
             while (left := until - self.time()) > 0:
                 await sleep(left)
         finally:
-            self._turnable.targets.remove(until)
+            self._skipping_selector.targets.remove(until)
 
     async def fast_forward_during(self, work: Coroutine[Any, Any, T], seconds_max: float) -> T:
         """Fast-forward the clock while `work` runs, so that it never waits for a timer. Raises TimeoutError."""
         until = self.time() + seconds_max
-        self._turnable.targets.append(until)
+        self._skipping_selector.targets.append(until)
         try:
             async with timeout(seconds_max):
                 return await work
         finally:
-            self._turnable.targets.remove(until)
+            self._skipping_selector.targets.remove(until)
 
 
 class FastForwardClock:
@@ -194,7 +194,7 @@ class LoopThread:
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop's thread and block until it finishes."""
-        outcome = self._begun(work)
+        outcome = self._submit(work)
         try:
             return outcome.result()
         finally:
@@ -213,7 +213,7 @@ class LoopThread:
 
         def begin() -> None:
             begun.append(self.loop.create_task(work))
-            begun[0].add_done_callback(lambda task: _tell(task, outcome))
+            begun[0].add_done_callback(lambda task: _copy_outcome(task, outcome))
 
         def cancel() -> None:
             self.loop.call_soon_threadsafe(lambda: begun[0].cancel())
@@ -230,7 +230,7 @@ class LoopThread:
                 await asyncio.wait([waiting])
             raise
 
-    def _begun(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         self._check(work)
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
@@ -285,7 +285,7 @@ async def _awaited_in_trio(outcome: concurrent.futures.Future[T], cancel: Callab
     return outcome.result()
 
 
-def _tell(task: asyncio.Task[T], outcome: concurrent.futures.Future[T]) -> None:
+def _copy_outcome(task: asyncio.Task[T], outcome: concurrent.futures.Future[T]) -> None:
     """Copy a finished task's outcome to a future."""
     if task.cancelled():
         outcome.cancel()

@@ -25,7 +25,7 @@ They are below the ephemeral range, so an outgoing connection cannot take an age
 """
 TRIES = 16
 
-_given: deque[int] = deque(maxlen=2000)
+_recent_ports: deque[int] = deque(maxlen=2000)
 """The ports most recently picked in this process. Their agents may not be listening yet."""
 
 
@@ -65,10 +65,10 @@ def has_address(address: str) -> bool:
     return True
 
 
-def _drawn_port() -> int:
-    while (port := secrets.choice(SHARED_PORTS)) in _given:
+def _random_port() -> int:
+    while (port := secrets.choice(SHARED_PORTS)) in _recent_ports:
         pass
-    _given.append(port)
+    _recent_ports.append(port)
     return port
 
 
@@ -76,7 +76,7 @@ def _free_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
     """Return a port that is free for TCP and UDP. The sockets stay open so that it is not picked twice."""
     for tries_left in reversed(range(TRIES)):
         if address == SHARED_ADDRESS:
-            wanted = _drawn_port()
+            wanted = _random_port()
         stream = opened.enter_context(socket.socket())
         datagrams = opened.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         try:

@@ -21,11 +21,11 @@ class Pacer:
     """A limit on work per loop iteration, shared by tasks that do the same kind of work."""
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(PER_ITERATION)
+        self._slots = asyncio.Semaphore(PER_ITERATION)
 
     async def wait_turn(self) -> None:
         """Wait for a turn. At most `PER_ITERATION` callers proceed per loop iteration, in call order."""
-        async with self._places:
+        async with self._slots:
             await sleep(0)
 
 

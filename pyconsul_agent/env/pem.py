@@ -61,7 +61,7 @@ def certificates(text: str) -> list[bytes]:
     """Return the certificates in PEM text as DER. Raises ValueError if one is damaged."""
     found = [body for kind, body in BLOCK.findall(text) if kind in CERTIFICATE]
     try:
-        return [_decoded(body) for body in found]
+        return [_decode_body(body) for body in found]
     except binascii.Error as error:
         raise ValueError(f"a certificate is damaged: {str(error).lower()}") from None
 
@@ -71,7 +71,7 @@ def _base64(body: str) -> str:
     return "".join(body.replace("\\r", "").replace("\\n", "").split())
 
 
-def _decoded(body: str) -> bytes:
+def _decode_body(body: str) -> bytes:
     return binascii.a2b_base64(_base64(body), strict_mode=True)
 
 
@@ -87,7 +87,7 @@ def private_keys(text: str) -> list[str]:
     return keys
 
 
-def _is_whole(der: bytes) -> bool:
+def _is_complete_der(der: bytes) -> bool:
     """Return whether `der` is a single DER sequence of its declared length. This detects missing lines."""
     if len(der) < 2 or der[0] != 0x30:
         return False
@@ -100,7 +100,7 @@ def is_encrypted(key: str) -> bool:
     return "BEGIN ENCRYPTED" in key or "Proc-Type: 4,ENCRYPTED" in key
 
 
-def _lacking(path: str, what: str, text: str) -> ValueError:
+def _missing_block_error(path: str, what: str, text: str) -> ValueError:
     """Return the error for a file that lacks the expected block, naming its actual format if recognized."""
     form = ""
     if text.startswith("0\ufffd"):  # a DER sequence with a long-form length
@@ -122,7 +122,7 @@ def read_ca_certificates(path: str, read: Read) -> list[bytes]:
     except (ValueError, ssl.SSLError):
         raise ValueError(f"{path} contains a damaged certificate") from None
     if not found:
-        raise _lacking(path, "certificate", text)
+        raise _missing_block_error(path, "certificate", text)
     return found
 
 
@@ -164,15 +164,15 @@ def read_key_pair(certificate_path: str, key_path: str, read: Read) -> tuple[lis
     key_text = read_pem(key_path, read)
     keys = private_keys(key_text)
     if not chain:
-        raise _lacking(certificate_path, "certificate", text)
+        raise _missing_block_error(certificate_path, "certificate", text)
     if not keys:
-        raise _lacking(key_path, "private key", key_text)
+        raise _missing_block_error(key_path, "private key", key_text)
     if is_encrypted(keys[0]):
         raise ValueError(f"the private key in {key_path} is encrypted, and the agent cannot prompt for its passphrase")
     if "BEGIN OPENSSH" in keys[0]:
         raise ValueError(f"{key_path} contains an OpenSSH key, not a TLS key")
     with contextlib.suppress(binascii.Error):
-        if _is_whole(_decoded(BLOCK.findall(keys[0])[0][1])):
+        if _is_complete_der(_decode_body(BLOCK.findall(keys[0])[0][1])):
             return chain, keys[0]
     raise ValueError(f"the private key in {key_path} is damaged: characters are missing or were changed")
 
@@ -189,11 +189,11 @@ def load_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
             raise ValueError("tls: the certificate or the private key is damaged") from None
         if error.reason != "KEY_VALUES_MISMATCH":
             raise ValueError(f"tls: {error.reason.lower().replace('_', ' ')}") from None
-        for place, certificate in enumerate(chain[1:], 2):
+        for position, certificate in enumerate(chain[1:], 2):
             with contextlib.suppress(ssl.SSLError):
                 _load(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), [certificate], key)
                 raise ValueError(
-                    f"tls: the private key belongs to certificate {place} of the file, which must come first"
+                    f"tls: the private key belongs to certificate {position} of the file, which must come first"
                 ) from None
         raise ValueError("tls: private key does not match public key") from None
 

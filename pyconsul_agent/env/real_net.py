@@ -165,7 +165,7 @@ class RejectingProtocol(asyncio.Protocol):
         cast(asyncio.Transport, transport).abort()
 
 
-async def _serving(creating: Coroutine[Any, Any, asyncio.Server]) -> asyncio.Server:
+async def _start_serving(creating: Coroutine[Any, Any, asyncio.Server]) -> asyncio.Server:
     """Await the creation of a server, then start serving. Cancellation leaves no socket open."""
     server = await creating
     try:
@@ -185,7 +185,7 @@ class RealNet:
     def __init__(self, *, for_users: bool = False) -> None:
         self._for_users = for_users
 
-    def _admitting(self, factory: Factory) -> Factory:
+    def _with_admission(self, factory: Factory) -> Factory:
         if not self._for_users:
             return factory
         return lambda: factory() if has_room(TO_ACCEPT) else RejectingProtocol()
@@ -194,9 +194,9 @@ class RealNet:
         loop = asyncio.get_running_loop()
 
         async def serve(sock: socket.socket) -> asyncio.Server:
-            admit = self._admitting(factory)
+            admit = self._with_admission(factory)
             try:
-                return await _serving(
+                return await _start_serving(
                     loop.create_server(admit, sock=sock, ssl=tls, backlog=BACKLOG, start_serving=False)
                 )
             except OSError as error:
@@ -319,9 +319,9 @@ class RealNet:
             sock.bind(path)
             os.chown(path, *owner)
             os.chmod(path, mode)
-            server = await _serving(
+            server = await _start_serving(
                 asyncio.get_running_loop().create_unix_server(
-                    self._admitting(factory), sock=sock, backlog=BACKLOG, start_serving=False
+                    self._with_admission(factory), sock=sock, backlog=BACKLOG, start_serving=False
                 )
             )
         except OSError as error:

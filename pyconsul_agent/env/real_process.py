@@ -60,20 +60,20 @@ class _Child:
         self._open = True
         self._out = out
         os.set_blocking(self._out, False)
-        self._loop.add_reader(self._out, self._readable)
+        self._loop.add_reader(self._out, self._on_readable)
         if popen.stdin is not None:
             os.set_blocking(popen.stdin.fileno(), False)
-            self._loop.add_writer(popen.stdin.fileno(), self._writable)
+            self._loop.add_writer(popen.stdin.fileno(), self._on_writable)
         try:
             self._pidfd = os.pidfd_open(popen.pid)
-            self._loop.add_reader(self._pidfd, self._look)
+            self._loop.add_reader(self._pidfd, self._reap_if_exited)
         except (AttributeError, OSError):  # this Python or kernel does not support pidfd
             self._pidfd = -1
-            self._look()
+            self._reap_if_exited()
 
     # --- its output -------------------------------------------------------------------------------------------
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data = os.read(self._out, READ_BYTES)
         except (BlockingIOError, InterruptedError):
@@ -95,11 +95,11 @@ class _Child:
         if self._burst >= BURST_BYTES_MAX:
             self._burst = 0
             self._loop.remove_reader(self._out)
-            self._timer = self._loop.call_later(BURST_PAUSE_S, self._loop.add_reader, self._out, self._readable)
+            self._timer = self._loop.call_later(BURST_PAUSE_S, self._loop.add_reader, self._out, self._on_readable)
 
     # --- its input --------------------------------------------------------------------------------------------
 
-    def _writable(self) -> None:
+    def _on_writable(self) -> None:
         assert self._popen.stdin is not None
         try:
             self._stdin = self._stdin[os.write(self._popen.stdin.fileno(), self._stdin) :]
@@ -118,12 +118,12 @@ class _Child:
 
     # --- its end ----------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _reap_if_exited(self) -> None:
         """Reap the child if it has exited."""
         self._poll = None
         if self._popen.poll() is None:
             if self._pidfd < 0:
-                self._poll = self._loop.call_later(POLL_S, self._look)
+                self._poll = self._loop.call_later(POLL_S, self._reap_if_exited)
             return
         self._close_pidfd()
         if not self.exited.done():

@@ -52,8 +52,8 @@ class RealUDPServer:
         self._receive = receive
         self._local: Address = sock.getsockname()[:2]
         self._closed = False
-        self._everywhere = self._local[0] in WILDCARDS
-        if self._everywhere:
+        self._is_wildcard = self._local[0] in WILDCARDS
+        if self._is_wildcard:
             enable_packet_info(sock)
         loop.add_reader(sock.fileno(), self._drain)
 
@@ -89,7 +89,7 @@ class RealUDPServer:
                 if (answer := quick(data)) is not None:
                     answers.append((answer, from_, ancillary))
                 elif not self._closed:
-                    self._hand_over(data, from_, ancillary)
+                    self._deliver(data, from_, ancillary)
                     left -= HANDED_OVER - 1
             for answer, to, ancillary in answers:
                 self._send(answer, to, ancillary)
@@ -99,7 +99,7 @@ class RealUDPServer:
         batch: list[tuple[bytes, Any, Any]] = []
         for _ in range(BATCH_MAX):
             try:
-                if self._everywhere:
+                if self._is_wildcard:
                     data, ancillary, _, from_ = self._socket.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
                     batch.append((data, from_, source_address_cmsg(ancillary)))
                 else:
@@ -111,7 +111,7 @@ class RealUDPServer:
                 continue
         return batch
 
-    def _hand_over(self, data: bytes, from_: Any, ancillary: Any) -> None:
+    def _deliver(self, data: bytes, from_: Any, ancillary: Any) -> None:
         self._receive(data, (as_ipv4(from_[0]), from_[1]), lambda reply: self._send(reply, from_, ancillary))
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ class RealWorker:
     def __init__(self, name: str, *, queue_max: int) -> None:
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._thread = threading.Thread(target=_run, args=(self._jobs,), name=name, daemon=True)
-        self._end = weakref.finalize(self, self._jobs.put, None)
+        self._finalizer = weakref.finalize(self, self._jobs.put, None)
         self._slots = asyncio.Semaphore(queue_max)
         self._closed = False
 
@@ -42,7 +42,7 @@ class RealWorker:
         if self._closed:
             return
         self._closed = True
-        self._end()
+        self._finalizer()
         if self._thread.ident is not None:
             # Joining may take as long as the longest job, so wait in a separate thread instead of blocking the loop.
             await asyncio.to_thread(self._thread.join)
@@ -50,22 +50,22 @@ class RealWorker:
 
 def _run(jobs: SimpleQueue[Job | None]) -> None:
     while (job := jobs.get()) is not None:
-        _perform(*job)
+        _run_job(*job)
         del job  # it may hold a whole snapshot
 
 
-def _perform(work: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+def _run_job(work: Callable[[], Any], future: asyncio.Future[Any]) -> None:
     if future.cancelled():
         return
     try:
         result = work()
     except BaseException as error:  # any exception from the job is passed to its caller
-        _tell(future, future.set_exception, error)
+        _settle_future(future, future.set_exception, error)
     else:
-        _tell(future, future.set_result, result)
+        _settle_future(future, future.set_result, result)
 
 
-def _tell(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome: object) -> None:
+def _settle_future(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome: object) -> None:
     loop = future.get_loop()
     try:
         loop.call_soon_threadsafe(lambda: None if future.cancelled() else settle(outcome))

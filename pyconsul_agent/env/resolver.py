@@ -29,12 +29,12 @@ class RealResolver:
         """Return the IP addresses of `host`, IPv4 first. Raises NetError."""
         with contextlib.suppress(ValueError):
             return [str(ipaddress.ip_address(host))]
-        addresses, problem = await asyncio.shield(self._running.get(host) or self._begin(host))
+        addresses, problem = await asyncio.shield(self._running.get(host) or self._start_lookup(host))
         if problem:
             raise NetError(f"lookup {host}: {problem}")
         return list(addresses)
 
-    def _begin(self, host: str) -> asyncio.Future[tuple[list[str], str]]:
+    def _start_lookup(self, host: str) -> asyncio.Future[tuple[list[str], str]]:
         """Start a lookup in a new thread. Raises NetError if no more lookups can be started."""
         if len(self._running) >= self._max:
             raise NetError(f"lookup {host}: {self._max} other names are still waiting to be resolved")

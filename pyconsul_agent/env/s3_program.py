@@ -98,10 +98,10 @@ class Bucket:
         found = {}
         paginator = self._client.get_paginator("list_objects_v2")
         for page in paginator.paginate(Bucket=self._name, Prefix=self._prefix, Delimiter="/"):
-            for each in page.get("Contents", ()):
-                name = each["Key"].removeprefix(self._prefix)
+            for listed in page.get("Contents", ()):
+                name = listed["Key"].removeprefix(self._prefix)
                 if containing in name:
-                    found[name] = each["Size"]
+                    found[name] = listed["Size"]
         return {name: found[name] for name in (*sorted(found)[-LISTED_MAX:], *wanted) if name in found}
 
     def copy(self, path: str, exists: bool) -> None:

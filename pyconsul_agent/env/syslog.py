@@ -61,22 +61,22 @@ class SyslogSink:
             self._socket = None
 
     def _packet(self, line: str) -> bytes:
-        found = _LEVEL.search(line)
+        match = _LEVEL.search(line)
         severity, message = _SEVERITIES["INFO"], line.strip()
-        if found is not None:
-            severity = _SEVERITIES.get((found[1] or found[2]).upper(), severity)
-            message = line[found.end() :] if found[1] else message
+        if match is not None:
+            severity = _SEVERITIES.get((match[1] or match[2]).upper(), severity)
+            message = line[match.end() :] if match[1] else message
         return f"<{self._facility * 8 + severity}>{SYSLOG_TAG}[{os.getpid()}]: {message}".encode("utf-8", "replace")
 
     def _connect(self) -> None:
         try:
-            self._socket = self._connected(socket.SOCK_DGRAM)
+            self._socket = self._open_socket(socket.SOCK_DGRAM)
         except OSError as error:
             if error.errno != errno.EPROTOTYPE:
                 raise
-            self._socket = self._connected(socket.SOCK_STREAM)
+            self._socket = self._open_socket(socket.SOCK_STREAM)
 
-    def _connected(self, kind: socket.SocketKind) -> socket.socket:
+    def _open_socket(self, kind: socket.SocketKind) -> socket.socket:
         made = socket.socket(socket.AF_UNIX, kind)
         made.setblocking(False)
         try:
@@ -92,15 +92,15 @@ class SyslogSink:
             self._connect()
         assert self._socket is not None
         try:
-            self._put(self._socket, data)
+            self._write_record(self._socket, data)
         except BlockingIOError:
             raise
         except OSError:
             self.close()
             self._connect()
-            self._put(self._socket, data)
+            self._write_record(self._socket, data)
 
-    def _put(self, to: socket.socket, data: bytes) -> None:
+    def _write_record(self, to: socket.socket, data: bytes) -> None:
         """Write one record, or raise OSError.
 
         Close a stream after a partial write, which would corrupt the next record.

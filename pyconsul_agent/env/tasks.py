@@ -27,10 +27,10 @@ class TaskOwner:
         """Like `start`, but return the task so that the caller can cancel it or observe its completion."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("task failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")

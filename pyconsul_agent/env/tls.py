@@ -150,16 +150,16 @@ class CheckTLS:
 
     def __init__(self, material: TLSMaterial | None = None, name: str = "") -> None:
         """Use the CAs and certificate of `material`, if given. `name` is verified instead of the target host."""
-        self._material = material
+        self._load_material = material
         self._name = name
-        self._made: dict[tuple[str, bool], ssl.SSLContext] = {}
+        self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
 
     def context(self, protocol: str, *, verify: bool) -> ssl.SSLContext:
         """Return the context for a check. `protocol` is the ALPN name, or empty for none."""
-        if self._material is None:
+        if self._load_material is None:
             return system_trust_context(protocol, verify=verify)
-        if (made := self._made.get((protocol, verify))) is None:
-            made = self._made[protocol, verify] = self._material.client(check_hostname=verify, any_curve=True)
+        if (made := self._contexts.get((protocol, verify))) is None:
+            made = self._contexts[protocol, verify] = self._load_material.client(check_hostname=verify, any_curve=True)
             configure_context(made, protocol, verify=verify)
         return made
 
@@ -250,7 +250,7 @@ def load_contexts(
     With `check_name`, checks use the same CAs and certificate as calls to servers, and verify this name. With
     `is_issued`, the servers provide the certificate, which is passed as `issued` once it has arrived.
     """
-    for_rpc, for_https = _material(files, rpc), _material(files, https)
+    for_rpc, for_https = _load_material(files, rpc), _load_material(files, https)
     if issued is not None:
         trusted = [*for_rpc.authorities, *issued.authorities]
         rpc = replace(rpc, verify_server_hostname=rpc.verify_server_hostname or issued.verify_server_hostname)
@@ -274,7 +274,7 @@ def load_contexts(
         rpc_native=native,
         rpc_calls=for_rpc.client(check_hostname=rpc.verify_server_hostname) if rpc.verify_outgoing else None,
         https=for_https.server(verify=https.verify_incoming, alpn=("http/1.1",)),
-        grpc=None if grpc is None else _grpc_context(_material(files, grpc), issued),
+        grpc=None if grpc is None else _grpc_context(_load_material(files, grpc), issued),
         checks=CheckTLS(for_checks, check_name) if check_name else CheckTLS(),
         rpc_certificate=for_rpc.chain[0] if for_rpc.chain else b"",
         https_certificate=for_https.chain[0] if for_https.chain else b"",
@@ -292,7 +292,7 @@ def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ss
 def file_contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
     """Return the current contents of the files, to detect whether `load_contexts` would build different contexts."""
     found = []
-    for path in sorted({path for each in settings for path in _paths(files, each)}):
+    for path in sorted({path for port_settings in settings for path in _paths(files, port_settings)}):
         try:
             found.append((path, bounded_reader(files)(path)))
         except OSError as error:
@@ -303,12 +303,12 @@ def file_contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes
 def unreadable_files(files: Files, *settings: TLSSettings) -> list[str]:
     """Return an error message for each configured file or directory that this user cannot read."""
     problems = []
-    for each in settings:
+    for port_settings in settings:
         try:
-            path = each.ca_path
-            if path and not each.ca_file:
+            path = port_settings.ca_path
+            if path and not port_settings.ca_file:
                 files.list_dir(path)
-            for path in _paths(files, each):
+            for path in _paths(files, port_settings):
                 bounded_reader(files)(path)
         except OSError as error:
             problems.append(f"open {path}: {(error.strerror or str(error)).lower()}")
@@ -320,8 +320,8 @@ def _paths(files: Files, settings: TLSSettings) -> list[str]:
     return given + (_files_below(files, settings.ca_path) if files.is_dir(settings.ca_path) else [])
 
 
-def _material(files: Files, settings: TLSSettings) -> TLSMaterial:
-    material = TLSMaterial(settings, _authorities(files, settings), *_pair(files, settings))
+def _load_material(files: Files, settings: TLSSettings) -> TLSMaterial:
+    material = TLSMaterial(settings, _load_authorities(files, settings), *_load_pair(files, settings))
     try:
         return validate_material(material)
     except ValueError as error:
@@ -336,7 +336,7 @@ def validate_material(material: TLSMaterial) -> TLSMaterial:
     return material
 
 
-def _pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
+def _load_pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
     if not (settings.cert_file and settings.key_file):
         return [], ""
     try:
@@ -345,7 +345,7 @@ def _pair(files: Files, settings: TLSSettings) -> tuple[list[bytes], str]:
         raise ConfigError(f"Failed to load cert/key pair: {error}") from None
 
 
-def _authorities(files: Files, settings: TLSSettings) -> list[bytes]:
+def _load_authorities(files: Files, settings: TLSSettings) -> list[bytes]:
     if settings.ca_file:
         return _authorities_of(files, settings.ca_file)
     if not settings.ca_path:
@@ -399,4 +399,4 @@ def load_outgoing_tls(files: Files, settings: TLSSettings, name: str) -> AgentTL
 
     The server's certificate is verified against `name` instead of the host.
     """
-    return AgentTLS(Contexts(checks=CheckTLS(_material(files, settings), name)))
+    return AgentTLS(Contexts(checks=CheckTLS(_load_material(files, settings), name)))

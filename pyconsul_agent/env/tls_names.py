@@ -39,7 +39,7 @@ def dns_name_matches(pattern: str, name: str) -> bool:
 
 def alternative_names(certificate: Mapping[str, Any] | None, kind: str) -> list[str]:
     """Return the alternative names of one kind (`DNS`, `URI`, `IP Address`) from a `getpeercert` result."""
-    return [value for each, value in (certificate or {}).get("subjectAltName", ()) if each == kind]
+    return [value for name_type, value in (certificate or {}).get("subjectAltName", ()) if name_type == kind]
 
 
 def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
@@ -141,7 +141,7 @@ class ClientContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        sent, check = self._expecting(server_hostname)
+        sent, check = self._sni_and_verifier(server_hostname)
         made: Any = super().wrap_bio(incoming, outgoing, server_side, sent, session)
         made.check = check
         connection: ssl.SSLObject = made
@@ -156,7 +156,7 @@ class ClientContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLSocket:
-        sent, check = self._expecting(server_hostname)
+        sent, check = self._sni_and_verifier(server_hostname)
         made: Any = super().wrap_socket(sock, server_side, False, suppress_ragged_eofs, sent, session)
         made.check, made.do_handshake_on_connect = check, do_handshake_on_connect
         connection: ssl.SSLSocket = made
@@ -164,7 +164,7 @@ class ClientContext(ssl.SSLContext):
             handshake_if_connected(connection)
         return connection
 
-    def _expecting(self, name: str | bytes | None) -> tuple[str | None, Check | None]:
+    def _sni_and_verifier(self, name: str | bytes | None) -> tuple[str | None, Check | None]:
         """Return the SNI name, without a trailing dot (RFC 6066), and the peer check. Raises ssl.SSLError."""
         try:
             host = name.decode("ascii") if isinstance(name, bytes) else (name or "").encode("idna").decode("ascii")

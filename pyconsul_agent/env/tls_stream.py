@@ -43,19 +43,19 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     """One end of a TLS connection."""
 
     __slots__ = (
-        "_above",
-        "_below",
         "_closing",
+        "_eof_reported",
         "_finished",
         "_greeted",
         "_in",
+        "_lower_transport",
         "_open",
         "_out",
         "_paused",
         "_peer_ended",
         "_server_side",
-        "_told_end",
         "_unread",
+        "_upper_protocol",
         "lost",
         "tls",
     )
@@ -78,8 +78,8 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self.tls = context.wrap_bio(
             self._in, self._out, server_side=server_side, server_hostname=server_name, session=session
         )
-        self._above = above
-        self._below: asyncio.Transport | None = None
+        self._upper_protocol = above
+        self._lower_transport: asyncio.Transport | None = None
         self.lost = False
         """Whether the underlying connection has closed."""
         self._finished: HandshakeCallback | None = finished
@@ -89,7 +89,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._server_side = server_side
         self._greeted = False
         self._peer_ended = False
-        self._told_end = False
+        self._eof_reported = False
         self._paused = False
         self._unread: list[bytes] = []
         """Data decrypted while the protocol above had paused reading."""
@@ -98,8 +98,8 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake."""
-        self._below = cast(asyncio.Transport, transport)
-        self._shake()
+        self._lower_transport = cast(asyncio.Transport, transport)
+        self._step_handshake()
 
     def data_received(self, data: bytes) -> None:
         if self._open:
@@ -111,14 +111,14 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
                 return
             self._greeted = True
             self._in.write(data)
-            self._shake()
+            self._step_handshake()
 
     def eof_received(self) -> bool:
         """Handle EOF. Unless the peer sent TLS close_notify first, treat the connection as cut."""
         if self._finished is not None:
             self._fail(ConnectionResetError(CUT_IN_HANDSHAKE))
         elif self._open and not self._peer_ended:
-            self._break("the TLS connection was closed unexpectedly")
+            self._abort_with_error("the TLS connection was closed unexpectedly")
         return self._open and not self._closing
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -127,19 +127,19 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         if self._finished is not None:
             self._end_handshake(exc or ConnectionResetError(CUT_IN_HANDSHAKE))
         elif was_open:
-            self._above.connection_lost(exc)
+            self._upper_protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
         if self._open:
-            self._above.pause_writing()
+            self._upper_protocol.pause_writing()
 
     def resume_writing(self) -> None:
         if self._open:
-            self._above.resume_writing()
+            self._upper_protocol.resume_writing()
 
     # --- TLS --------------------------------------------------------------------------------------------------
 
-    def _shake(self) -> None:
+    def _step_handshake(self) -> None:
         try:
             self.tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -154,18 +154,18 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._end_handshake(None)
         self._open = self._open and not self._closing  # the handshake callback may have rejected the peer
         if self._open:
-            self._above.connection_made(self)
+            self._upper_protocol.connection_made(self)
             self._read()
 
     def _fail(self, error: Exception) -> None:
         self._end_handshake(error)
-        if self._below is not None:
-            self._below.close()
+        if self._lower_transport is not None:
+            self._lower_transport.close()
 
     def send_plaintext(self, data: bytes) -> None:
         """Send unencrypted data to a client that does not speak TLS. The connection is closed afterwards."""
-        if self._below is not None:
-            self._below.write(data)
+        if self._lower_transport is not None:
+            self._lower_transport.write(data)
 
     def _end_handshake(self, error: Exception | None) -> None:
         finished, self._finished = self._finished, None
@@ -173,8 +173,8 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             finished(self, error)
 
     def _flush(self) -> None:
-        if self._out.pending and self._below is not None:
-            self._below.write(self._out.read())
+        if self._out.pending and self._lower_transport is not None:
+            self._lower_transport.write(self._out.read())
 
     def _read(self) -> None:
         """Decrypt the available data and deliver it in one piece. A single record, the usual case, is not copied."""
@@ -192,7 +192,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._peer_ended = True
         except ssl.SSLError as error:
             self._flush()
-            self._break(tls_reason(error))
+            self._abort_with_error(tls_reason(error))
             return
         if self._out.pending:  # a response to a key update
             self._flush()
@@ -204,18 +204,18 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
                 before.append(last)
             return
         if last:
-            cast(asyncio.Protocol, self._above).data_received(last)
-        if self._peer_ended and not self._told_end and self._open and not self._paused:
-            self._told_end = True
-            if not cast(asyncio.Protocol, self._above).eof_received():
+            cast(asyncio.Protocol, self._upper_protocol).data_received(last)
+        if self._peer_ended and not self._eof_reported and self._open and not self._paused:
+            self._eof_reported = True
+            if not cast(asyncio.Protocol, self._upper_protocol).eof_received():
                 self.close()
 
-    def _break(self, reason: str) -> None:
+    def _abort_with_error(self, reason: str) -> None:
         """Abort a connection that was cut or sent invalid TLS data, and notify the protocol above."""
         self._open, self._closing = False, True
-        if self._below is not None:
-            self._below.abort()
-        self._above.connection_lost(ConnectionResetError(reason))
+        if self._lower_transport is not None:
+            self._lower_transport.abort()
+        self._upper_protocol.connection_lost(ConnectionResetError(reason))
 
     # --- the transport of the protocol above ------------------------------------------------------------------
 
@@ -223,36 +223,36 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         """Return `ssl_object`, or the underlying transport's information for any other name."""
         if name == "ssl_object":
             return self.tls
-        return default if self._below is None else self._below.get_extra_info(name, default)
+        return default if self._lower_transport is None else self._lower_transport.get_extra_info(name, default)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        return self._above
+        return self._upper_protocol
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._above = protocol
+        self._upper_protocol = protocol
 
     def is_closing(self) -> bool:
-        return self._closing or self._below is None or self._below.is_closing()
+        return self._closing or self._lower_transport is None or self._lower_transport.is_closing()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not data or self._closing or not self._open or self._below is None:
+        if not data or self._closing or not self._open or self._lower_transport is None:
             return
         written = self.tls.write(data)
         if written < len(data):
             rest = memoryview(data)[written:]
             while rest:
                 rest = rest[self.tls.write(rest) :]
-        self._below.write(self._out.read())
+        self._lower_transport.write(self._out.read())
 
     def write_eof(self) -> None:
         """Half-close the connection. The peer can continue to send."""
         if self._open and not self._closing:
-            self._say_end()
+            self._send_close_notify()
 
     def can_write_eof(self) -> bool:
         return True
 
-    def _say_end(self) -> None:
+    def _send_close_notify(self) -> None:
         with contextlib.suppress(ssl.SSLError):  # unwrap would wait for the peer's close_notify
             self.tls.unwrap()
         self._flush()
@@ -262,25 +262,25 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             return
         self._closing = True
         if self._open:
-            self._say_end()
-        if self._below is not None:
-            self._below.close()
+            self._send_close_notify()
+        if self._lower_transport is not None:
+            self._lower_transport.close()
 
     def abort(self) -> None:
         self._closing = True
-        if self._below is not None:
-            self._below.abort()
+        if self._lower_transport is not None:
+            self._lower_transport.abort()
 
     def pause_reading(self) -> None:
         self._paused = True
-        if self._below is not None:
-            self._below.pause_reading()
+        if self._lower_transport is not None:
+            self._lower_transport.pause_reading()
 
     def resume_reading(self) -> None:
         self._paused = False
-        if self._below is not None and not self._below.is_closing():
-            self._below.resume_reading()
-            if self._unread or self._in.pending or (self._peer_ended and not self._told_end):
+        if self._lower_transport is not None and not self._lower_transport.is_closing():
+            self._lower_transport.resume_reading()
+            if self._unread or self._in.pending or (self._peer_ended and not self._eof_reported):
                 asyncio.get_running_loop().call_soon(self._resume)
 
     def _resume(self) -> None:
@@ -291,14 +291,14 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         return not self._paused and not self.is_closing()
 
     def get_write_buffer_size(self) -> int:
-        return 0 if self._below is None else self._below.get_write_buffer_size()
+        return 0 if self._lower_transport is None else self._lower_transport.get_write_buffer_size()
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        return (0, 0) if self._below is None else self._below.get_write_buffer_limits()
+        return (0, 0) if self._lower_transport is None else self._lower_transport.get_write_buffer_limits()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        if self._below is not None:
-            self._below.set_write_buffer_limits(high, low)
+        if self._lower_transport is not None:
+            self._lower_transport.set_write_buffer_limits(high, low)
 
 
 async def upgrade_to_tls(
