@@ -94,7 +94,7 @@ def _deregister(txn: Txn, body: bytes) -> None:
         registration.deregister(txn, request.node, request.service_id, request.check_id)
 
 
-def _kvs(txn: Txn, body: bytes) -> bool | None:
+def _apply_kvs(txn: Txn, body: bytes) -> bool | None:
     return apply_decoded_kvs(decode(KVSRequest, body), txn, body)
 
 
@@ -129,7 +129,7 @@ def _write_key(txn: Txn, request: KVSRequest) -> bool | None:
     return None
 
 
-def _session(txn: Txn, body: bytes) -> str | None:
+def _apply_session(txn: Txn, body: bytes) -> str | None:
     request = read(txn, SessionRequest, body)
     txn.op = request.op
     if request.op == "create":
@@ -142,7 +142,7 @@ def _session(txn: Txn, body: bytes) -> str | None:
     raise RPCError(f"Invalid Session operation '{request.op}'")
 
 
-def _tombstone(txn: Txn, body: bytes) -> None:
+def _apply_tombstone(txn: Txn, body: bytes) -> None:
     request = read(txn, TombstoneRequest, body)
     txn.op = request.op
     if request.op != "reap":
@@ -150,11 +150,11 @@ def _tombstone(txn: Txn, body: bytes) -> None:
     tombstone.reap(txn, request.reap_index)
 
 
-def _coordinates(txn: Txn, body: bytes) -> None:
+def _apply_coordinates(txn: Txn, body: bytes) -> None:
     coordinate.batch_update(txn, decode(list[Coordinate], body))
 
 
-def _prepared_query(txn: Txn, body: bytes) -> None:
+def _apply_prepared_query(txn: Txn, body: bytes) -> None:
     request = read(txn, PreparedQueryRequest, body)
     txn.op = request.op
     if request.query is None:
@@ -167,7 +167,7 @@ def _prepared_query(txn: Txn, body: bytes) -> None:
         raise RPCError(f"Invalid PreparedQuery operation '{request.op}'")
 
 
-def _txn(txn: Txn, body: bytes) -> transactions.Outcome | None:
+def _apply_txn(txn: Txn, body: bytes) -> transactions.Outcome | None:
     return apply_decoded_txn(read(txn, TxnRequest, body), txn, body)
 
 
@@ -184,13 +184,13 @@ def apply_decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transaction
     return None
 
 
-def _autopilot(txn: Txn, body: bytes) -> bool | None:
+def _apply_autopilot(txn: Txn, body: bytes) -> bool | None:
     request = read(txn, AutopilotSetConfigRequest, body)
     done = system.set_autopilot_config(txn, request.config, compare=request.cas)
     return done if request.cas else None
 
 
-def _config_entry(txn: Txn, body: bytes) -> bool | None:
+def _apply_config_entry(txn: Txn, body: bytes) -> bool | None:
     request = read(txn, ConfigEntryRequest, body)
     txn.op = request.op
     entry = request.entry
@@ -210,7 +210,7 @@ def _config_entry(txn: Txn, body: bytes) -> bool | None:
     raise RPCError(f"invalid config entry operation type: {request.op}")
 
 
-def _intention(txn: Txn, body: bytes) -> None:
+def _apply_intention(txn: Txn, body: bytes) -> None:
     request = read(txn, IntentionRequest, body)
     txn.op = request.op
     if request.mutation is not None:
@@ -230,7 +230,7 @@ def _intention(txn: Txn, body: bytes) -> None:
             raise RPCError(f"Invalid Intention operation '{request.op}'")
 
 
-def _acl(kind: int) -> Handler:
+def _acl_handler(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> Any:
         from pyconsul_agent.fsm import apply_acl  # imported lazily, on the first ACL command
 
@@ -245,13 +245,13 @@ def _connect_ca(txn: Txn, body: bytes) -> Any:
     return apply_connect_ca.apply(txn, body)
 
 
-def _leaf(txn: Txn, body: bytes) -> int:
+def _apply_leaf(txn: Txn, body: bytes) -> int:
     txn.op = decode(OperationOnly, body).op
     txn.set_index("connect-ca-leaf-certs")
     return txn.index
 
 
-def _federation_state(txn: Txn, body: bytes) -> bool | None:
+def _apply_federation_state(txn: Txn, body: bytes) -> bool | None:
     request = read(txn, FederationStateRequest, body)
     txn.op = request.op
     if request.state is None or request.op not in ("upsert", "delete"):
@@ -264,7 +264,7 @@ def _federation_state(txn: Txn, body: bytes) -> bool | None:
     return None
 
 
-def _system_metadata(txn: Txn, body: bytes) -> bool | None:
+def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
     request = read(txn, SystemMetadataRequest, body)
     txn.op = request.op
     if request.op == system.NODE_INDEXES:
@@ -286,7 +286,7 @@ def _manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
     return virtual_ip.set_manual(txn, read(txn, ServiceVirtualIP, body))
 
 
-def _kept(kind: int) -> Handler:
+def _opaque_handler(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> None:
         from pyconsul_agent.fsm.opaque import commands
 
@@ -298,22 +298,22 @@ def _kept(kind: int) -> Handler:
 HANDLERS: dict[int, Handler] = {
     CommandType.REGISTER: _register,
     CommandType.DEREGISTER: _deregister,
-    CommandType.KVS: _kvs,
-    CommandType.SESSION: _session,
-    CommandType.TOMBSTONE: _tombstone,
-    CommandType.COORDINATES: _coordinates,
-    CommandType.PREPARED_QUERY: _prepared_query,
-    CommandType.TXN: _txn,
-    CommandType.AUTOPILOT: _autopilot,
-    CommandType.INTENTION: _intention,
+    CommandType.KVS: _apply_kvs,
+    CommandType.SESSION: _apply_session,
+    CommandType.TOMBSTONE: _apply_tombstone,
+    CommandType.COORDINATES: _apply_coordinates,
+    CommandType.PREPARED_QUERY: _apply_prepared_query,
+    CommandType.TXN: _apply_txn,
+    CommandType.AUTOPILOT: _apply_autopilot,
+    CommandType.INTENTION: _apply_intention,
     CommandType.CONNECT_CA: _connect_ca,
-    CommandType.CONFIG_ENTRY: _config_entry,
-    CommandType.CONNECT_CA_LEAF: _leaf,
-    CommandType.FEDERATION_STATE: _federation_state,
-    CommandType.SYSTEM_METADATA: _system_metadata,
+    CommandType.CONFIG_ENTRY: _apply_config_entry,
+    CommandType.CONNECT_CA_LEAF: _apply_leaf,
+    CommandType.FEDERATION_STATE: _apply_federation_state,
+    CommandType.SYSTEM_METADATA: _apply_system_metadata,
     CommandType.UPDATE_VIRTUAL_IP: _manual_virtual_ips,
-    **{kind: _kept(kind) for kind in sorted(KEPT)},
-    **{kind: _acl(kind) for kind in sorted(ACL_COMMANDS)},
+    **{kind: _opaque_handler(kind) for kind in sorted(KEPT)},
+    **{kind: _acl_handler(kind) for kind in sorted(ACL_COMMANDS)},
 }
 
 

@@ -31,7 +31,7 @@ from pyconsul_agent.structs.commands import CommandType
 LEGACY = TokenRules(legacy=True)
 
 
-def _legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
+def _apply_legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
     """Apply a command of the pre-1.4 ACL API. Consul 1.10 still writes its sets and deletes."""
     request = read(txn, ACLRequest, body)
     match request.op:
@@ -49,12 +49,12 @@ def _legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
     raise RPCError(f"Invalid ACL operation '{request.op}'")
 
 
-def _bootstrap(txn: Txn, body: bytes) -> None:
+def _apply_bootstrap(txn: Txn, body: bytes) -> None:
     request = read(txn, ACLTokenBootstrapRequest, body)
     acl.bootstrap(txn, request.token, request.reset_index)
 
 
-def _token_set(txn: Txn, body: bytes) -> None:
+def _apply_token_set(txn: Txn, body: bytes) -> None:
     request = read(txn, ACLTokenBatchSetRequest, body)
     rules = TokenRules(
         compare=request.cas,
@@ -66,13 +66,13 @@ def _token_set(txn: Txn, body: bytes) -> None:
         acl.put_token(txn, token, rules)
 
 
-def _role_set(txn: Txn, body: bytes) -> None:
+def _apply_role_set(txn: Txn, body: bytes) -> None:
     request = read(txn, ACLRoleBatchSetRequest, body)
     for role in request.roles or ():
         acl.put_role(txn, role, allow_missing_links=request.allow_missing_links)
 
 
-def _each(form: type, field: str, change: Callable[[Txn, Any], None]) -> Callable[[Txn, bytes], None]:
+def _batch_handler(form: type, field: str, change: Callable[[Txn, Any], None]) -> Callable[[Txn, bytes], None]:
     """Return a handler for a batch command, which calls `change` for each item in the request's `field`."""
 
     def handler(txn: Txn, body: bytes) -> None:
@@ -84,20 +84,22 @@ def _each(form: type, field: str, change: Callable[[Txn, Any], None]) -> Callabl
 
 
 HANDLERS: dict[int, Callable[[Txn, bytes], Any]] = {
-    CommandType.ACL: _legacy,
-    CommandType.ACL_BOOTSTRAP: _bootstrap,
-    CommandType.ACL_TOKEN_SET: _token_set,
-    CommandType.ACL_TOKEN_DELETE: _each(ACLTokenBatchDeleteRequest, "token_ids", acl.delete_token),
-    CommandType.ACL_POLICY_SET: _each(ACLPolicyBatchSetRequest, "policies", acl.put_policy),
-    CommandType.ACL_POLICY_DELETE: _each(ACLPolicyBatchDeleteRequest, "policy_ids", acl.delete_policy),
-    CommandType.ACL_ROLE_SET: _role_set,
-    CommandType.ACL_ROLE_DELETE: _each(ACLRoleBatchDeleteRequest, "role_ids", acl.delete_role),
-    CommandType.ACL_BINDING_RULE_SET: _each(ACLBindingRuleBatchSetRequest, "binding_rules", acl.put_binding_rule),
-    CommandType.ACL_BINDING_RULE_DELETE: _each(
+    CommandType.ACL: _apply_legacy,
+    CommandType.ACL_BOOTSTRAP: _apply_bootstrap,
+    CommandType.ACL_TOKEN_SET: _apply_token_set,
+    CommandType.ACL_TOKEN_DELETE: _batch_handler(ACLTokenBatchDeleteRequest, "token_ids", acl.delete_token),
+    CommandType.ACL_POLICY_SET: _batch_handler(ACLPolicyBatchSetRequest, "policies", acl.put_policy),
+    CommandType.ACL_POLICY_DELETE: _batch_handler(ACLPolicyBatchDeleteRequest, "policy_ids", acl.delete_policy),
+    CommandType.ACL_ROLE_SET: _apply_role_set,
+    CommandType.ACL_ROLE_DELETE: _batch_handler(ACLRoleBatchDeleteRequest, "role_ids", acl.delete_role),
+    CommandType.ACL_BINDING_RULE_SET: _batch_handler(
+        ACLBindingRuleBatchSetRequest, "binding_rules", acl.put_binding_rule
+    ),
+    CommandType.ACL_BINDING_RULE_DELETE: _batch_handler(
         ACLBindingRuleBatchDeleteRequest, "binding_rule_ids", acl.delete_binding_rule
     ),
-    CommandType.ACL_AUTH_METHOD_SET: _each(ACLAuthMethodBatchSetRequest, "auth_methods", acl.put_auth_method),
-    CommandType.ACL_AUTH_METHOD_DELETE: _each(
+    CommandType.ACL_AUTH_METHOD_SET: _batch_handler(ACLAuthMethodBatchSetRequest, "auth_methods", acl.put_auth_method),
+    CommandType.ACL_AUTH_METHOD_DELETE: _batch_handler(
         ACLAuthMethodBatchDeleteRequest, "auth_method_names", acl.delete_auth_method
     ),
 }

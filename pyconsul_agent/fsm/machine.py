@@ -47,7 +47,7 @@ class Observer(Recorder, Protocol):
         """Called when a snapshot of the current state is about to be taken."""
 
 
-def _nowhere(message: str) -> None:
+def _discard_warning(message: str) -> None:
     """Discard a warning. This is the default `warn` callback."""
 
 
@@ -66,7 +66,7 @@ class StateMachine:
         store: Store,
         now: Callable[[], float],
         *,
-        warn: Callable[[str], None] = _nowhere,
+        warn: Callable[[str], None] = _discard_warning,
         measure: Measure | None = None,
     ) -> None:
         self.store = store
@@ -107,9 +107,9 @@ class StateMachine:
             return error
         if self._observer is not None:
             self._observer.applying(entry, actor, forgets)
-        return self._command(entry.index, data)
+        return self._apply_command(entry.index, data)
 
-    def _command(self, index: int, data: bytes) -> object:
+    def _apply_command(self, index: int, data: bytes) -> object:
         kind = data[0]
         handler = commands.find(kind)
         if handler is None:
@@ -117,7 +117,7 @@ class StateMachine:
                 self._warned.add(kind)
                 self._warn(f"command type {kind} is not implemented and was skipped")
             return None
-        began = self._now()
+        started_at = self._now()
         body, proposed = data[1:], self.proposed.requests
         known = proposed.pop(body, None) if proposed else None
         if kind == CommandType.TXN and type(known) is TxnRequest:
@@ -132,13 +132,13 @@ class StateMachine:
             ):
                 kv.set_value(self.store, index, request.dir_ent.key, request.dir_ent.value)
                 if self._measure is not None:
-                    self._measure(kind, "set", "", self._now() - began)
+                    self._measure(kind, "set", "", self._now() - started_at)
                 return None
             handler = partial(commands.apply_decoded_kvs, request)
-        txn = self.store.begin(index, began)
+        txn = self.store.begin(index, started_at)
         result = commands.run(txn, handler, body)
         if self._measure is not None:
-            self._measure(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - began)
+            self._measure(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)
         if isinstance(result, commands.Defect):  # only the proposer receives the result, so log it on every server
             self._warn(f"entry {index}, type {kind}: {result}")
         if txn.met_unknown:

@@ -220,11 +220,11 @@ class _Loader:
 
             snapshot_rows.load_record(self.tables, kind, value, self._build)
         elif kind in OPAQUE:
-            self._keep(kind, value)
+            self._restore_opaque(kind, value)
         else:
             raise DecodeError(f"Unrecognized msg type: {kind}")
 
-    def _keep(self, kind: int, value: Any) -> None:
+    def _restore_opaque(self, kind: int, value: Any) -> None:
         from pyconsul_agent.fsm.opaque import commands
 
         try:
@@ -240,33 +240,33 @@ class _Loader:
         self._lost.update(lost)
         return row
 
-    def _key(self, value: Any) -> None:
+    def _restore_key(self, value: Any) -> None:
         entry = build(DirEntry, value)
         self.tables.kvs.put(entry.key, entry)
         if type(value) is dict and b"ExpireAfter" in value:
             timer = build(ExpiringEntry, value)
             self.store.expiries.rows[entry.key] = Expiry(timer.expire_after, timer.expire_left, timer.expire_index)
 
-    def _session(self, value: Any) -> None:
+    def _restore_session(self, value: Any) -> None:
         session = self._build(Session, value)
         self.tables.sessions.put(row_id(session.id), session)
 
-    def _tombstone(self, value: Any) -> None:
+    def _restore_tombstone(self, value: Any) -> None:
         entry = build(DirEntry, value)
         self.tables.tombstones.put(entry.key, Tombstone(entry.key, entry.modify_index))
 
-    def _coordinates(self, value: Any) -> None:
+    def _restore_coordinates(self, value: Any) -> None:
         for row in build(list[Coordinate], value):
             self.tables.coordinates.put(join(fold(row.node), fold(row.segment)), row)
 
-    def _prepared_query(self, value: Any) -> None:
+    def _restore_prepared_query(self, value: Any) -> None:
         query = self._build(PreparedQuery, value)
         self.tables.prepared_queries.put(row_id(query.id), query)
 
-    def _autopilot(self, value: Any) -> None:
+    def _restore_autopilot(self, value: Any) -> None:
         self.tables.autopilot.put(SINGLETON, self._build(AutopilotConfig, value))
 
-    def _index(self, value: Any) -> None:
+    def _restore_index(self, value: Any) -> None:
         index = build(IndexEntry, value)
         name, peer = index.key.removeprefix(LOCAL_PEER), ""
         if name.startswith("peer.") and ":" in name:
@@ -275,7 +275,7 @@ class _Loader:
         name = peer_index(peer, name) if peer else name
         self._set_index(name, max(index.value, self.store.index(name)))
 
-    def _virtual_ip(self, value: Any) -> None:
+    def _restore_virtual_ip(self, value: Any) -> None:
         row = build(ServiceVirtualIP, value)
         if value and not row.service.service_name.name:  # before 1.13 the name was not wrapped in a PeeredServiceName
             row = replace(row, service=PeeredServiceName(service_name=build(ServiceName, value.get(b"Service"))))
@@ -285,59 +285,59 @@ class _Loader:
         row = build(FreeVirtualIP, value)
         self.tables.free_virtual_ips.put(virtual_ip.COUNTER if row.is_counter else virtual_ip.RELEASED, row)
 
-    def _acl_bootstrap(self, value: Any) -> None:
+    def _restore_acl_bootstrap(self, value: Any) -> None:
         self._set_index("acl-token-bootstrap", build(SystemMetadataEntry, value).modify_index)
 
-    def _chunks(self, value: Any) -> None:
+    def _restore_chunks(self, value: Any) -> None:
         self.assembler.restore(value)
 
-    def _federation_state(self, value: Any) -> None:
+    def _restore_federation_state(self, value: Any) -> None:
         state = self._build(FederationStateRequest, value).state or FederationState()
         self.tables.federation_states.put(fold(state.datacenter), state)
 
-    def _system_metadata(self, value: Any) -> None:
+    def _restore_system_metadata(self, value: Any) -> None:
         pair = build(SystemMetadataEntry, value)
         self.tables.system_metadata.put(fold(pair.key), pair)
 
-    def _intention(self, value: Any) -> None:
+    def _restore_intention(self, value: Any) -> None:
         row = self._build(Intention, value)
         self.tables.intentions.put(row_id(row.id), row)
 
-    def _config_entry(self, value: Any) -> None:
+    def _restore_config_entry(self, value: Any) -> None:
         if entry := self._build(ConfigEntryRequest, value).entry:
             self._entries.append(entry)
 
     def _set_index(self, name: str, value: int) -> None:
         self.tables.index.put(name.encode("utf-8", "surrogateescape"), value)
 
-    def _registration(self, value: Any) -> None:
+    def _restore_registration(self, value: Any) -> None:
         request = self._build(RegisterRequest, value)
         if request.peer_name:
-            self._imported(request)
+            self._restore_imported(request)
             return
         name = request.node
         if (request.service is None and request.check is None) or self.tables.nodes.get(fold(name)) is None:
-            self.tables.nodes.put(fold(name), self._dated(node_from_request(request)))
+            self.tables.nodes.put(fold(name), self._with_index(node_from_request(request)))
         if request.service is not None:
-            row = ServiceRow(name, self._dated(request.service))
+            row = ServiceRow(name, self._with_index(request.service))
             self.tables.services.put(service_key(name, request.service.id), row)
         for check in ((request.check,) if request.check else ()) + (request.checks or ()):
-            self.tables.checks.put(check_key(check.node, check.check_id), self._dated(check))
+            self.tables.checks.put(check_key(check.node, check.check_id), self._with_index(check))
 
-    def _imported(self, request: RegisterRequest) -> None:
+    def _restore_imported(self, request: RegisterRequest) -> None:
         tables, peer, name = self.tables, request.peer_name, request.node
         is_only_node = request.service is None and request.check is None
         if is_only_node or tables.imported_nodes.get(peer_key(peer, name)) is None:
-            tables.imported_nodes.put(peer_key(peer, name), self._dated(node_from_request(request)))
+            tables.imported_nodes.put(peer_key(peer, name), self._with_index(node_from_request(request)))
         if request.service is not None:
-            row = ServiceRow(name, self._dated(replace(request.service, peer_name=peer)))
+            row = ServiceRow(name, self._with_index(replace(request.service, peer_name=peer)))
             tables.imported_services.put(peer_key(peer, name, request.service.id), row)
         for check in checks_of(request):
             tables.imported_checks.put(
-                peer_key(peer, name, check.check_id), self._dated(replace(check, peer_name=peer))
+                peer_key(peer, name, check.check_id), self._with_index(replace(check, peer_name=peer))
             )
 
-    def _dated(self, row: RowT) -> RowT:
+    def _with_index(self, row: RowT) -> RowT:
         """Return the row, with the snapshot's index filled in if an old version stored it without indexes."""
         if row.create_index and row.modify_index:
             return row
@@ -347,7 +347,7 @@ class _Loader:
         """Run the steps that need all records to be loaded."""
         self._respell()
         self._spell_indexes()
-        self._derive()
+        self._rebuild_derived_tables()
         with self.store.begin(self.last_index) as txn:
             for name in sorted(self._lost):
                 dropped_data.record_loss(txn, f"field {name}")
@@ -359,7 +359,7 @@ class _Loader:
             if not self.store.index(name) and name.lower() in recorded:
                 self._set_index(name, recorded[name.lower()])
 
-    def _derive(self) -> None:
+    def _rebuild_derived_tables(self) -> None:
         """Rebuild the gateway and topology tables by replaying the services, then the config entries.
 
         The index table is then reset to the values from the snapshot.
@@ -392,21 +392,21 @@ class _Loader:
 
 
 _READERS: dict[int, Callable[[_Loader, Any], None]] = {
-    CommandType.REGISTER: _Loader._registration,
-    CommandType.KVS: _Loader._key,
-    CommandType.SESSION: _Loader._session,
-    CommandType.TOMBSTONE: _Loader._tombstone,
-    CommandType.COORDINATES: _Loader._coordinates,
-    CommandType.PREPARED_QUERY: _Loader._prepared_query,
-    CommandType.AUTOPILOT: _Loader._autopilot,
-    CommandType.ACL_BOOTSTRAP: _Loader._acl_bootstrap,
-    CommandType.INTENTION: _Loader._intention,
-    CommandType.INDEX: _Loader._index,
-    CommandType.CONFIG_ENTRY: _Loader._config_entry,
-    CommandType.CHUNKING: _Loader._chunks,
-    CommandType.FEDERATION_STATE: _Loader._federation_state,
-    CommandType.SYSTEM_METADATA: _Loader._system_metadata,
-    CommandType.SERVICE_VIRTUAL_IP: _Loader._virtual_ip,
+    CommandType.REGISTER: _Loader._restore_registration,
+    CommandType.KVS: _Loader._restore_key,
+    CommandType.SESSION: _Loader._restore_session,
+    CommandType.TOMBSTONE: _Loader._restore_tombstone,
+    CommandType.COORDINATES: _Loader._restore_coordinates,
+    CommandType.PREPARED_QUERY: _Loader._restore_prepared_query,
+    CommandType.AUTOPILOT: _Loader._restore_autopilot,
+    CommandType.ACL_BOOTSTRAP: _Loader._restore_acl_bootstrap,
+    CommandType.INTENTION: _Loader._restore_intention,
+    CommandType.INDEX: _Loader._restore_index,
+    CommandType.CONFIG_ENTRY: _Loader._restore_config_entry,
+    CommandType.CHUNKING: _Loader._restore_chunks,
+    CommandType.FEDERATION_STATE: _Loader._restore_federation_state,
+    CommandType.SYSTEM_METADATA: _Loader._restore_system_metadata,
+    CommandType.SERVICE_VIRTUAL_IP: _Loader._restore_virtual_ip,
     CommandType.FREE_VIRTUAL_IP: _Loader._free_virtual_ip,
 }
 """The readers for the common record types."""

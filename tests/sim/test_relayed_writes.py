@@ -30,7 +30,7 @@ def spy(owner, name):
 def applied(site):
     """Collect the KV commands that the leader applies."""
     commands = []
-    with spy(StateMachine, "_command") as calls:
+    with spy(StateMachine, "_apply_command") as calls:
         yield commands
     for machine, _, data in (call.args for call in calls.call_args_list):
         if machine is site.leader.server.machine and data[0] == CommandType.KVS:

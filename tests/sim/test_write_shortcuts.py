@@ -62,14 +62,14 @@ def stored(node):
 
 async def effects(site, *parts):
     """The answer to a PUT but for its date, and the commands that the leader applied."""
-    commands, real, line = [], StateMachine._command, await site.line(site.leader)
+    commands, real, line = [], StateMachine._apply_command, await site.line(site.leader)
 
     def command(self, index, data):
         if self is site.leader.server.machine and data[0] == CommandType.KVS:
             commands.append(data)
         return real(self, index, data)
 
-    with patch.object(StateMachine, "_command", command):
+    with patch.object(StateMachine, "_apply_command", command):
         answer = await put(line, *parts)
     line.writer.close()
     return answer.status, list({**answer.headers, "date": "date" in answer.headers}.items()), answer.body, commands

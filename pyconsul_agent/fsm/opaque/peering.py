@@ -46,7 +46,7 @@ SECRETS = MessageTable(
     CommandType.PEERING_SECRETS_WRITE,
     "",
     _id,
-    lambda row: [row_id(each) for each in secrets_of(row) if each],
+    lambda row: [row_id(secret) for secret in secrets_of(row) if secret],
 )
 
 

@@ -36,17 +36,17 @@ def apply(txn: Txn, command: RawMessage) -> None:
     operation = command.only(OPERATION, WRITE_REQUEST, DELETE_REQUEST).integer(OPERATION)
     if operation == WRITE:
         row = command.message(WRITE_REQUEST).only(1).message(1)
-        _compare(txn, row, row.text(VERSION))
+        _check_version(txn, row, row.text(VERSION))
         RESOURCES.put(txn, row.replace({VERSION: str(txn.index)}))
     elif operation == DELETE:
         request = command.message(DELETE_REQUEST).only(ID, 2)
-        _compare(txn, request, request.text(2))
+        _check_version(txn, request, request.text(2))
         RESOURCES.delete(txn, _key(request))
     else:
         raise DecodeError(f"unknown resource operation {operation}")
 
 
-def _compare(txn: Txn, holder: RawMessage, version: str) -> None:
+def _check_version(txn: Txn, holder: RawMessage, version: str) -> None:
     old = RESOURCES.get(txn, _key(holder))
     if old and old.message(ID).text(UID) != holder.message(ID).text(UID):
         raise RPCError("the resource's UID does not match")
