@@ -181,8 +181,8 @@ class Run:
             return reply
         replies: list[bytes] = []
         self.net.receive(data, PEER, replies.append)
-        while self.server._in_work:
-            await asyncio.wait([each.job for each in self.server._in_work])
+        while self.server._in_flight:
+            await asyncio.wait([each.job for each in self.server._in_flight])
         return replies[0] if replies else None
 
     async def one(self, number: int) -> None:
@@ -276,5 +276,5 @@ async def mutate(run_: Run, count: int) -> int:
         await run_.one(number)
         assert len(run_.problems) < REPORTED_MAX, run_.problems
     gc.collect()
-    assert not run_.server._in_work
+    assert not run_.server._in_flight
     return resident_bytes() - first

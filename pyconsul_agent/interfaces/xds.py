@@ -75,7 +75,7 @@ class Discovery:
     def faults(self) -> tuple[ProxyFault, ...]:
         """Return what is wrong with the registered proxies that are connected, or were refused recently."""
         now = self._now()
-        served = {each.proxy_id for each in self._streams if each.is_authorized}
+        served = {stream.proxy_id for stream in self._streams if stream.is_authorized}
         self._refused = {
             proxy: (refused_at, reason)
             for proxy, (refused_at, reason) in self._refused.items()
@@ -125,7 +125,7 @@ class Discovery:
         service = self.state.service(proxy_id)
         if service is None:
             return None
-        if not caller.authorizer.service_write(_judged_name(service)):
+        if not caller.authorizer.service_write(_name_to_authorize(service)):
             if caller.down_policy:
                 raise GRPCError(Status.UNAVAILABLE, "the servers are unavailable, so the token cannot be checked")
             raise GRPCError(Status.PERMISSION_DENIED, "permission denied")
@@ -140,13 +140,13 @@ class Discovery:
 
         def holds(caller: ResolvedToken) -> bool:
             service = self.state.service(proxy_id)
-            return service is None or caller.authorizer.service_write(_judged_name(service))
+            return service is None or caller.authorizer.service_write(_name_to_authorize(service))
 
         with suppress(PermissionRevoked):  # the next call to `authorized` reports the cause
             await self._tokens.run_while_authorized(token, holds, wait)
 
 
-def _judged_name(service: NodeService) -> str:
+def _name_to_authorize(service: NodeService) -> str:
     return service.proxy.destination_service_name if service.kind == CONNECT_PROXY else service.service
 
 

@@ -190,7 +190,7 @@ def test_a_large_answer_that_has_begun_is_not_ended_as_if_it_were_whole_when_its
         secret = await server.token(RULES)
         with monkeypatch.context() as patch:
             patch.setattr(message, "LARGE_ROW_COUNT", -1)
-            patch.setattr(message, "_in_turns", slowly)
+            patch.setattr(message, "_yield_between", slowly)
             asking = asyncio.create_task(server.ask("GET /v1/event/list", token=secret))
             await asyncio.sleep(1)
         await server.revoke(secret)

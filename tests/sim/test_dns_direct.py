@@ -79,8 +79,8 @@ async def ask(node, data):
     server, replies = node.agent._dns, []
     if server._prepared is not None and (reply := server._prepared.get(data)) is not None:
         return reply
-    server._datagram(data, ("192.0.2.7", 53), replies.append)
-    while server._in_work or (server._plain is not None and server._plain.in_work):
+    server._on_datagram(data, ("192.0.2.7", 53), replies.append)
+    while server._in_flight or (server._shortcuts is not None and server._shortcuts.in_work):
         await asyncio.sleep(0.001)
     return replies[0] if replies else None
 
@@ -148,7 +148,7 @@ def test_usual_questions_are_answered_without_the_handlers_and_counted_alike(pla
         await ask(node, question("n2.node.consul."))
         for name, counts in wanted.items():
             counted.clear()
-            with patch.object(Lookups, "_rows", None), patch.object(Lookups, "_chase", None):
+            with patch.object(Lookups, "_answer_rows", None), patch.object(Lookups, "_resolve_hosts", None):
                 assert await ask(node, question(f"{name}.consul."))
             assert counts and counted == counts
 
@@ -198,7 +198,7 @@ def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_th
             if (query := dns.parse_usual_query(data)) is not None:
                 assert replace(query, question=b"") == dns.parse_query(data)
                 read += 1
-            if (reply := site.leader.agent._dns._plain.own_address(data)) is not None:
+            if (reply := site.leader.agent._dns._shortcuts.own_address(data)) is not None:
                 answered.append((data, reply))
         assert read > 500 and len(answered) > 100
         await site.restart(shortcuts=False)

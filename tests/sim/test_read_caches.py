@@ -162,7 +162,7 @@ async def resolve(node, packet):
     server, sent = node.agent._dns, asyncio.get_running_loop().create_future()
     reply = None if server._prepared is None else server._prepared.get(packet)
     if reply is None:
-        server._datagram(packet, ("192.0.2.7", 53), sent.set_result)
+        server._on_datagram(packet, ("192.0.2.7", 53), sent.set_result)
         reply = await sent
     for soa in dns.parse_message(reply).authority:
         reply = reply.replace(soa.data[-1], b"")  # the serial is the time

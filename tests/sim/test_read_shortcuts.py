@@ -54,8 +54,8 @@ def counts(monkeypatch):
     def is_ours(arguments):
         return arguments[0].startswith("KVS.") or b"\xa3web" in arguments[1] or b"\xa2n1" in arguments[1]
 
-    spy(Connection, "_answer_all", "tasks")
-    spy(DNSServer, "_in_time", "tasks")
+    spy(Connection, "_respond_to_queue", "tasks")
+    spy(DNSServer, "_reply_before_deadline", "tasks")
     spy(Dispatcher, "serve", "tasks", is_ours)
     spy(read_shortcuts.ServerReads, "serve", "calls", is_ours)
     return found

@@ -93,7 +93,7 @@ def pack_outcome_in_steps(
     query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool
 ) -> Steps[bytes]:
     """Pack an outcome like `pack_outcome`, but pause after each large batch of records."""
-    flags = own_flags(config) | _copied(query) | outcome.rcode
+    flags = own_flags(config) | _copied_flags(query) | outcome.rcode
     message = Message(query.id, flags, _question(query), outcome.answers, outcome.authority, outcome.additional)
     if query.edns is not None:
         scope = 0
@@ -124,7 +124,9 @@ def pack_udp_outcome(
     bytes_max = untrimmed_bytes_max(count, query.edns, config.udp_answer_limit)
     if query.question and count * ANSWER_BYTES_MIN < bytes_max and not config.disable_compression:
         additional = built.additional if query.edns is None else [*built.additional, opt_record(query.edns)]
-        reply = pack_reply(query, own_flags(config) | _copied(query) | rcode, built.answers, authority, additional)
+        reply = pack_reply(
+            query, own_flags(config) | _copied_flags(query) | rcode, built.answers, authority, additional
+        )
         if len(reply) <= bytes_max:
             return reply
     outcome = Outcome(rcode, built)
@@ -134,12 +136,12 @@ def pack_udp_outcome(
 
 def refused_reply(query: Query) -> bytes:
     """Build a REFUSED reply, as for a name outside all zones when no recursors are configured."""
-    return pack(Message(query.id, QR | _copied(query) | REFUSED, _question(query), additional=opt_section(query)))
+    return pack(Message(query.id, QR | _copied_flags(query) | REFUSED, _question(query), additional=opt_section(query)))
 
 
 def servfail_reply(query: Query) -> bytes:
     """Build a SERVFAIL reply as a recursive server would: not authoritative, recursion available."""
-    flags = QR | RA | _copied(query) | SERVFAIL
+    flags = QR | RA | _copied_flags(query) | SERVFAIL
     return pack(Message(query.id, flags, _question(query), additional=opt_section(query)))
 
 
@@ -156,7 +158,7 @@ def own_flags(config: DNSConfig) -> int:
     return QR | AA | (RA if config.recursors else 0)
 
 
-def _copied(query: Query) -> int:
+def _copied_flags(query: Query) -> int:
     """Return the query flags that are copied into the reply."""
     opcode = query.flags & OPCODE
     return opcode if opcode else query.flags & COPIED_FLAGS

@@ -126,21 +126,21 @@ class Lookups:
         self._recursor = recursor
         self._log = log
         self._handlers: dict[type, Callable[..., Any]] = {
-            plans.ServiceLookup: self._service,
-            plans.NodeLookup: self._node,
-            plans.QueryLookup: self._query,
-            plans.VirtualLookup: self._virtual,
-            plans.EmptyNonTerminal: self._branch,
-            plans.PeerLookup: self._at_peer,
+            plans.ServiceLookup: self._answer_service,
+            plans.NodeLookup: self._answer_node,
+            plans.QueryLookup: self._answer_prepared_query,
+            plans.VirtualLookup: self._answer_virtual,
+            plans.EmptyNonTerminal: self._answer_branch,
+            plans.PeerLookup: self._answer_at_peer,
         }
 
     async def answer(self, query: Query, plan: plans.Plan, peer: str, depth: int = CHASE_DEPTH_MAX) -> Outcome:
         """Answer a query for the agent's zone or a reverse name. Raises Unanswered or CannotPack."""
         try:
             if isinstance(plan, plans.Reverse):
-                return await self._reverse(query, plan)
+                return await self._answer_reverse(query, plan)
             if isinstance(plan, plans.Apex):
-                return await self._apex(query, plan, depth)
+                return await self._answer_apex(query, plan, depth)
             if isinstance(plan, plans.Unsupported):
                 return Outcome(NOTIMP)
             if isinstance(plan, plans.AddressLiteral):
@@ -263,39 +263,39 @@ class Lookups:
 
     # --- kinds of names -------------------------------------------------------------------------------------------
 
-    async def _service(self, query: Query, plan: plans.ServiceLookup, peer: str, depth: int) -> Outcome:
+    async def _answer_service(self, query: Query, plan: plans.ServiceLookup, peer: str, depth: int) -> Outcome:
         if not plan.service:
             raise Failed(NXDOMAIN, by_catalog=True)
         rows = await self._instances(plan)
         ttl = resolve.service_ttl(plan.service, self.config)
         if plan.place == plans.NEAREST:
-            return await self._nearest(query, plan, rows, ttl, depth)
-        outcome = await self._rows(query, self._shuffled(rows), plan.datacenter, ttl, depth)
+            return await self._answer_nearest(query, plan, rows, ttl, depth)
+        outcome = await self._answer_rows(query, self._shuffled(rows), plan.datacenter, ttl, depth)
         if not self._is_repeatable(plan):
             outcome.made_of, outcome.is_fixed = None, False
         elif outcome.made_of is not None and not outcome.made_of.enough:
             outcome.made_of.rows = rows
         return outcome
 
-    async def _at_peer(self, query: Query, plan: plans.PeerLookup, peer: str, depth: int) -> Outcome:
+    async def _answer_at_peer(self, query: Query, plan: plans.PeerLookup, peer: str, depth: int) -> Outcome:
         lookup = plan.lookup
         if isinstance(lookup, plans.VirtualLookup):
-            return await self._virtual(query, lookup, peer, depth, plan.peer)
+            return await self._answer_virtual(query, lookup, peer, depth, plan.peer)
         if isinstance(lookup, plans.NodeLookup):
-            outcome = await self._node(query, lookup, peer, depth, plan.peer)
+            outcome = await self._answer_node(query, lookup, peer, depth, plan.peer)
         else:
             rows = await self._instances(lookup, plan.peer) if lookup.service else []
             ttl = resolve.service_ttl(lookup.service, self.config)
-            outcome = await self._rows(query, self._shuffled(rows), _site_of(plan.peer), ttl, depth)
+            outcome = await self._answer_rows(query, self._shuffled(rows), _site_of(plan.peer), ttl, depth)
         outcome.made_of, outcome.is_fixed = None, False  # the reply cache only tracks the local catalog
         return outcome
 
-    async def _nearest(
+    async def _answer_nearest(
         self, query: Query, plan: plans.ServiceLookup, rows: Sequence[CheckServiceNode], ttl: int, depth: int
     ) -> Outcome:
         """Answer with `rows` in order or, if it is empty, with the instances of the nearest datacenter that has any."""
         if rows:
-            outcome = await self._rows(query, rows, plan.datacenter, ttl, depth, is_ranked=True)
+            outcome = await self._answer_rows(query, rows, plan.datacenter, ttl, depth, is_ranked=True)
             outcome.is_fixed, outcome.made_of = outcome.is_fixed or outcome.made_of is not None, None
             return outcome
         rcode = NXDOMAIN
@@ -308,7 +308,7 @@ class Lookups:
                     rcode = SERVFAIL  # that datacenter may have instances
                 self._log.debug("a datacenter did not respond to a nearest-service lookup", datacenter=name)
             if rows:
-                outcome = await self._rows(query, self._shuffled(rows), name, ttl, depth)
+                outcome = await self._answer_rows(query, self._shuffled(rows), name, ttl, depth)
                 outcome.made_of, outcome.is_fixed = None, False
                 return outcome
         raise Failed(rcode)
@@ -322,7 +322,7 @@ class Lookups:
         except RPCError as error:
             raise self._failed(CATALOG_LIST_DATACENTERS.name, error) from error
 
-    async def _branch(self, query: Query, plan: plans.EmptyNonTerminal, peer: str, depth: int) -> Outcome:
+    async def _answer_branch(self, query: Query, plan: plans.EmptyNonTerminal, peer: str, depth: int) -> Outcome:
         """Return an empty NOERROR reply for a name that only has names below it.
 
         compat: Consul returns NXDOMAIN for such a name, which also denies every name below it.
@@ -341,7 +341,7 @@ class Lookups:
             return plan.datacenter == self.config.datacenter
         return isinstance(plan, plans.NoSuchName)
 
-    async def _rows(
+    async def _answer_rows(
         self,
         query: Query,
         rows: Sequence[CheckServiceNode],
@@ -357,9 +357,11 @@ class Lookups:
         config = plans.config_for_zone(self._zone(query), self.config) if self.config.alt_domain else self.config
         asked = RecordContext(query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked)
         if len(rows) > LARGE_ROW_COUNT:
-            return await self._many_rows(query, rows, asked, depth)
+            return await self._answer_many_rows(query, rows, asked, depth)
         hosts = resolve.hosts_to_resolve(rows, asked)
-        outcome = Outcome(NOERROR, resolve.service_answer(rows, asked, await self._chase(hosts, asked.type, depth)))
+        outcome = Outcome(
+            NOERROR, resolve.service_answer(rows, asked, await self._resolve_hosts(hosts, asked.type, depth))
+        )
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = not hosts
@@ -367,12 +369,12 @@ class Lookups:
             outcome.made_of = Instances(rows, asked)
         return outcome
 
-    async def _many_rows(
+    async def _answer_many_rows(
         self, query: Query, rows: Sequence[CheckServiceNode], asked: RecordContext, depth: int
     ) -> Outcome:
         rows = await run_paced(large.distinct_instances(rows, asked))
         hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts_to_resolve(part, asked)))
-        chased = await self._chase(list(dict.fromkeys(hosts)), asked.type, depth)
+        chased = await self._resolve_hosts(list(dict.fromkeys(hosts)), asked.type, depth)
         outcome = Outcome(
             NOERROR, await run_paced(large.service_answer(rows[: large.instances_needed(asked)], asked, chased))
         )
@@ -384,7 +386,9 @@ class Lookups:
             outcome.made_of = Instances(rows, asked, enough)
         return outcome
 
-    async def _node(self, query: Query, plan: plans.NodeLookup, peer: str, depth: int, peer_name: str = "") -> Outcome:
+    async def _answer_node(
+        self, query: Query, plan: plans.NodeLookup, peer: str, depth: int, peer_name: str = ""
+    ) -> Outcome:
         if query.type not in resolve.NODE_TYPES:
             outcome = Outcome()
             outcome.is_fixed = self._is_repeatable(plan)
@@ -396,14 +400,14 @@ class Lookups:
             raise Failed(NXDOMAIN, by_catalog=True)
         site = _site_of(peer_name) or plan.datacenter
         host = resolve.node_host(node, query.type, site, self.config) if query.type != TXT else None
-        chased = await self._chase([host] if host else [], query.type, depth)
+        chased = await self._resolve_hosts([host] if host else [], query.type, depth)
         owner = query.name or "."
         built = resolve.node_answer(node, owner, query.type, site, self.config, chased)
         outcome = Outcome(NOERROR, built)
         outcome.is_fixed = host is None and self._is_repeatable(plan)
         return outcome
 
-    async def _query(self, query: Query, plan: plans.QueryLookup, peer: str, depth: int) -> Outcome:
+    async def _answer_prepared_query(self, query: Query, plan: plans.QueryLookup, peer: str, depth: int) -> Outcome:
         config = self.config
         subnet = query.edns.ecs if query.edns is not None else None
         request = PreparedQueryExecuteRequest(
@@ -419,14 +423,14 @@ class Lookups:
         if ttl is None:
             ttl = resolve.service_ttl(reply.service, config)
         rows = [row for row in reply.nodes or () if row.node is not None and row.service is not None]
-        outcome = await self._rows(
+        outcome = await self._answer_rows(
             query, rows, _site_of(reply.peer_name) or reply.datacenter or plan.datacenter, ttl, depth
         )
         outcome.made_of, outcome.is_fixed = None, False  # the server chooses the order, which depends on the client
         outcome.uses_subnet = True
         return outcome
 
-    async def _virtual(
+    async def _answer_virtual(
         self, query: Query, plan: plans.VirtualLookup, peer: str, depth: int, peer_name: str = ""
     ) -> Outcome:
         """Look up a service's virtual IP. It belongs to the service, so instance health is ignored."""
@@ -449,7 +453,7 @@ class Lookups:
             self._add_soa(outcome, query)
         return outcome
 
-    async def _apex(self, query: Query, plan: plans.Apex, depth: int) -> Outcome:
+    async def _answer_apex(self, query: Query, plan: plans.Apex, depth: int) -> Outcome:
         zone = self._zone(query)
         try:
             servers = await self._name_servers(zone, depth)
@@ -475,10 +479,10 @@ class Lookups:
         nodes = resolve.name_servers(self._shuffled(rows))
         found = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
         return resolve.name_server_records(
-            nodes, zone, config, await self._chase([host for host in found if host is not None], ANY, depth)
+            nodes, zone, config, await self._resolve_hosts([host for host in found if host is not None], ANY, depth)
         )
 
-    async def _reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
+    async def _answer_reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
         """Answer with the node that has this address or, failing that, the service. Raises Unanswered."""
         record, is_sure = None, True
         for find in (self._node_at, self._service_at):
@@ -518,19 +522,19 @@ class Lookups:
 
     # --- host names -----------------------------------------------------------------------------------------------
 
-    async def _chase(self, hosts: Sequence[str], type_: int, depth: int) -> dict[str, Sequence[Record]]:
+    async def _resolve_hosts(self, hosts: Sequence[str], type_: int, depth: int) -> dict[str, Sequence[Record]]:
         """Resolve host names for a question of this type, one after another.
 
         compat: Consul adds A records to a response to AAAA, and the reverse. nginx discards such a response.
         """
         other_family = {A: AAAA, AAAA: A}.get(type_)
         return {
-            host: [record for record in await self._follow(host, type_, depth) if record.type != other_family]
+            host: [record for record in await self._resolve_host(host, type_, depth) if record.type != other_family]
             for host in hosts[:CHASED_HOSTS_MAX]
             if host
         }
 
-    async def _follow(self, host: str, type_: int, depth: int) -> Sequence[Record]:
+    async def _resolve_host(self, host: str, type_: int, depth: int) -> Sequence[Record]:
         name = host.lower()
         if not plans.in_zone(name, self.config):
             return await self._recursor.addresses(host, AAAA if type_ == AAAA else A) if self.config.recursors else ()

@@ -44,10 +44,10 @@ class NodeAddresses:
 
     def parse_question(self, data: bytes) -> AddressQuestion | None:
         """Parse a datagram as a query for a node's address. Return None if it is anything else."""
-        found = _QUERY.fullmatch(data)
-        if found is None:
+        match = _QUERY.fullmatch(data)
+        if match is None:
             return None
-        question, label, parent, opt = found.groups()
+        question, label, parent, opt = match.groups()
         if question[0] != len(label) or parent.lower() not in self._parents or (opt is not None) != data[11]:
             return None
         return label.lower(), question, opt

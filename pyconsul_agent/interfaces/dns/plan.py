@@ -137,25 +137,29 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
     """Decide how to answer a question. `name` must be lowercase with a trailing dot."""
     if type_ == DS and config.recursors:  # DS records belong to the parent zone
         return Recurse()
-    if _left_of("arpa.", name) is not None:
+    if _strip_domain("arpa.", name) is not None:
         return Reverse(reverse_address(name))
     zone = zone_of(name, config)
-    body = _left_of(zone, name) if zone else None
+    body = _strip_domain(zone, name) if zone else None
     if body is None:
         return Recurse() if config.recursors else Refuse()
     if type_ in (SOA, NS):
         return Apex(type_)
     if type_ == AXFR:
         return Unsupported()
-    if body.endswith("peer") and config.presented.dns_later_names and (of_peer := _at_peer(body, type_, config)):
+    if body.endswith("peer") and config.presented.dns_later_names and (of_peer := _plan_at_peer(body, type_, config)):
         return of_peer
-    plan = _by_kind(body, type_, config_for_zone(zone, config))
+    plan = _plan_by_kind(body, type_, config_for_zone(zone, config))
     if plan is _ABSENT:
-        plan = _by_place(_labels(body), config)
-    if plan is _ABSENT and body.startswith("_") and isinstance(for_srv := _by_kind(body, SRV, config), ServiceLookup):
+        plan = _plan_by_place(_labels(body), config)
+    if (
+        plan is _ABSENT
+        and body.startswith("_")
+        and isinstance(for_srv := _plan_by_kind(body, SRV, config), ServiceLookup)
+    ):
         return EmptyNonTerminal(for_srv.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
     if plan is _ABSENT or body.startswith("_tcp."):
-        return _branch(_labels(body), config) or plan
+        return _plan_branch(_labels(body), config) or plan
     if isinstance(plan, AddressLiteral) and config.presented.dns_typed_addresses and type_ != ANY:
         return plan if all(record.type == type_ for record in plan.records) else AddressLiteral((), plan.records)
     return plan
@@ -181,12 +185,12 @@ def in_zone(name: str, config: DNSConfig) -> bool:
 def zone_of(name: str, config: DNSConfig) -> str:
     """Return the agent's domain that contains a lowercase name (the longer one if both do), or "" if neither does."""
     for domain in sorted((config.domain, config.alt_domain), key=len, reverse=True):
-        if domain and _left_of(domain, name) is not None:
+        if domain and _strip_domain(domain, name) is not None:
             return domain
     return ""
 
 
-def _left_of(domain: str, name: str) -> str | None:
+def _strip_domain(domain: str, name: str) -> str | None:
     """Return the part of `name` before `domain`: "" for the domain itself, or None if the name is outside it."""
     if name == domain:
         return ""
@@ -201,7 +205,7 @@ def _labels(body: str) -> list[str]:
     return _LABEL.findall(body) if "\\" in body else body.split(".")
 
 
-def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
+def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
     labels, later = _labels(body), config.presented.dns_later_names
     kinds = KINDS_WITH_VIRTUAL if later else KINDS
     datacenter = _take_qualifier(labels, "dc") if later else ""
@@ -217,7 +221,7 @@ def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
     else:
         return _ABSENT
     if kind == "addr":
-        return _literal(parts, body, config)
+        return _plan_literal(parts, body, config)
     if not parts or len(suffix) > (0 if datacenter else 1) or (port and kind != "service"):
         return _ABSENT
     datacenter = suffix[0] if suffix else datacenter or config.datacenter
@@ -232,11 +236,11 @@ def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
             parts = [parts[0][1:], *parts[1:-1]]
         return QueryLookup(".".join(parts), datacenter)
     if kind == "service":
-        return _service(parts, datacenter, port)
+        return _plan_service(parts, datacenter, port)
     return ServiceLookup(parts[-1], "", datacenter, connect=kind == "connect", ingress=kind == "ingress")
 
 
-def _at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
+def _plan_at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     """Parse `<name>.<peer>.peer` or one of its parent names into a plan. Return None for any other name."""
     *labels, last = _labels(body)
     inner = labels[:-1]
@@ -249,11 +253,11 @@ def _at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
         return EmptyNonTerminal(config.datacenter)
     if inner[-1] not in KINDS_WITH_VIRTUAL and not inner[-1].startswith("_"):
         return _ABSENT
-    lookup = _by_kind(".".join(inner), type_, config)
+    lookup = _plan_by_kind(".".join(inner), type_, config)
     return PeerLookup(labels[-1], lookup) if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup) else _ABSENT
 
 
-def _by_place(labels: list[str], config: DNSConfig) -> Plan:
+def _plan_by_place(labels: list[str], config: DNSConfig) -> Plan:
     """Plan `[<tags>.]<service>.<place>[.<dc>[.dc]]` or its RFC 2782 form. Only `tagged` may name another datacenter."""
     datacenter = config.datacenter
     if labels[-1] == "dc" and labels[-3:-2] and labels[-3] in PLACES:
@@ -262,13 +266,13 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
         datacenter, labels = labels[-1], labels[:-1]
     if len(labels) < 2 or labels[-1] not in PLACES:
         return _ABSENT
-    lookup = replace(_service(labels[:-1], datacenter, ""), place=labels[-1])
+    lookup = replace(_plan_service(labels[:-1], datacenter, ""), place=labels[-1])
     if lookup.place == TAGGED:
         return lookup if lookup.tag else EmptyNonTerminal(datacenter)
     return lookup if datacenter == config.datacenter else _ABSENT
 
 
-def _branch(labels: list[str], config: DNSConfig) -> EmptyNonTerminal | None:
+def _plan_branch(labels: list[str], config: DNSConfig) -> EmptyNonTerminal | None:
     """Parse a partial name, `[_tcp.][<kind>][.<dc>[.dc]]`, which lacks the service, node or query label."""
     later = config.presented.dns_later_names
     if config.presented.named_ports:
@@ -296,14 +300,14 @@ def _take_qualifier(labels: list[str], word: str) -> str:
     return labels.pop()
 
 
-def _service(parts: list[str], datacenter: str, port: str) -> ServiceLookup:
+def _plan_service(parts: list[str], datacenter: str, port: str) -> ServiceLookup:
     if len(parts) == 2 and parts[0].startswith("_") and parts[1].startswith("_"):
         tag = parts[1][1:]
         return ServiceLookup(parts[0][1:], "" if tag == "tcp" else tag, datacenter, port=port)
     return ServiceLookup(parts[-1], ".".join(parts[:-1]), datacenter, port=port)
 
 
-def _literal(parts: list[str], body: str, config: DNSConfig) -> Plan:
+def _plan_literal(parts: list[str], body: str, config: DNSConfig) -> Plan:
     if len(parts) != 1:
         return _ABSENT
     digits = parts[0]

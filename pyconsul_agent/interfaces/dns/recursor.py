@@ -68,8 +68,8 @@ class Recursor:
             return None
         question = (query.name or ".", query.type, query.cls)
         size = max(UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
-        for server in self._in_order():
-            reply = await self._ask(server, data[2:], question, size, tcp=tcp)
+        for server in self._ordered_recursors():
+            reply = await self._exchange(server, data[2:], question, size, tcp=tcp)
             if reply is None or (reply.rcode not in (NOERROR, NXDOMAIN) and not reply.flags & TC):
                 continue
             reply.id = query.id
@@ -88,29 +88,29 @@ class Recursor:
         except CannotPack as error:
             self._log.debug("cannot build a DNS query for this host name", host=host, error=str(error))
             return ()
-        for server in self._in_order():
-            reply = await self._ask(server, body, (host, type_, IN), UDP_BYTES, tcp=False)
+        for server in self._ordered_recursors():
+            reply = await self._exchange(server, body, (host, type_, IN), UDP_BYTES, tcp=False)
             if reply is not None:
                 return reply.answers
         return ()
 
-    def _in_order(self) -> Sequence[Address]:
+    def _ordered_recursors(self) -> Sequence[Address]:
         """Return the recursors in configured order, or shuffled for each query if `recursor_strategy = "random"`."""
         servers = self.config.recursors
         return sorted(servers, key=lambda _: self._token_bytes(4)) if self.config.shuffle_recursors else servers
 
-    async def _ask(
+    async def _exchange(
         self, server: Address, body: bytes, question: tuple[str, int, int], size: int, *, tcp: bool
     ) -> Message | None:
         """Send `body` (a message without its ID) and return the reply, or None on an error or timeout."""
         id_ = self._token_bytes(2)
         try:
             if tcp:
-                reply = parse_message(await self._over_tcp(server, id_ + body))
-                if not _answers(reply, id_, question):
+                reply = parse_message(await self._exchange_tcp(server, id_ + body))
+                if not _matches_query(reply, id_, question):
                     raise DecodeError("the response does not match the query")
             else:
-                reply = await self._over_udp(server, id_ + body, question, size)
+                reply = await self._exchange_udp(server, id_ + body, question, size)
         except (NetError, OSError, EOFError, DecodeError, TimeoutError) as error:
             self._health.record_failure(server, "timeout" if isinstance(error, TimeoutError) else str(error))
             return None
@@ -123,7 +123,7 @@ class Recursor:
         return reply
 
     @contextmanager
-    def _asking(self, server: Address, message: bytes, local_port: int) -> Iterator[None]:
+    def _track_in_flight(self, server: Address, message: bytes, local_port: int) -> Iterator[None]:
         """Remember a question while it is in flight, to recognize it if it arrives at this agent's own port."""
         key = message[:2], local_port
         self._in_flight[key] = server
@@ -132,7 +132,9 @@ class Recursor:
         finally:
             self._in_flight.pop(key, None)
 
-    async def _over_udp(self, server: Address, message: bytes, question: tuple[str, int, int], size: int) -> Message:
+    async def _exchange_udp(
+        self, server: Address, message: bytes, question: tuple[str, int, int], size: int
+    ) -> Message:
         """Exchange a message over UDP.
 
         Raises NetError, TimeoutError, or DecodeError if the reply is malformed or larger than `size`.
@@ -149,7 +151,7 @@ class Recursor:
             except DecodeError as error:
                 arrived.set_exception(error)
                 return
-            if _answers(reply, message[:2], question):
+            if _matches_query(reply, message[:2], question):
                 arrived.set_result(reply)
 
         def failed(error: NetError) -> None:
@@ -159,7 +161,7 @@ class Recursor:
         any_host = "::" if ":" in server[0] else "0.0.0.0"  # noqa: S104 - the connected socket hears `server` only
         socket = await self._net.datagrams(receive, any_host, 0, connected=(server, failed))
         try:
-            with self._asking(server, message, socket.local[1]):
+            with self._track_in_flight(server, message, socket.local[1]):
                 socket.send(message, server)
                 async with timeout(self.config.recursor_timeout_s):
                     return await arrived
@@ -167,12 +169,12 @@ class Recursor:
             socket.close()
             arrived.cancel()
 
-    async def _over_tcp(self, server: Address, message: bytes) -> bytes:
+    async def _exchange_tcp(self, server: Address, message: bytes) -> bytes:
         """Exchange a message over TCP. Raises NetError, OSError, EOFError or TimeoutError."""
         timeout_s = self.config.recursor_timeout_s
         reader, writer = await open_stream(self._net, *server, timeout_s=timeout_s)
         try:
-            with self._asking(server, message, writer.get_extra_info("sockname")[1]):
+            with self._track_in_flight(server, message, writer.get_extra_info("sockname")[1]):
                 async with timeout(timeout_s):
                     writer.write(len(message).to_bytes(LENGTH_BYTES, "big") + message)
                     size = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
@@ -181,7 +183,7 @@ class Recursor:
             writer.close()
 
 
-def _answers(reply: Message, id_: bytes, question: tuple[str, int, int]) -> bool:
+def _matches_query(reply: Message, id_: bytes, question: tuple[str, int, int]) -> bool:
     """Return True if `reply` matches the query's ID and question."""
     if not reply.flags & QR or reply.id != int.from_bytes(id_, "big"):
         return False

@@ -147,7 +147,7 @@ def _prebuilt(instances: Instances, query: Query, grown: Callable[[int], None]) 
     return build
 
 
-def _permuted(build: Build, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
+def _permuted_builder(build: Build, instances: int, draw: random.Random, grown: Callable[[int], None]) -> Reply:
     orders = _ORDERS[instances]
     kept: list[bytes | None] = [None] * len(orders)
     uniform, count = draw.random, len(orders)
@@ -163,7 +163,9 @@ def _permuted(build: Build, instances: int, draw: random.Random, grown: Callable
     return reply
 
 
-def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]) -> Reply | None:
+def _sampled_builder(
+    instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]
+) -> Reply | None:
     """Return a builder that joins packed records, or None unless each instance yields one same-sized address record."""
     count, asked = len(instances.rows), instances.asked
     sample = instances.rows[: instances.enough or count]
@@ -203,7 +205,7 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
     return reply
 
 
-def _shortened(build: Build, instances: Instances, query: Query, draw: random.Random) -> Reply | None:
+def _shortened_builder(build: Build, instances: Instances, query: Query, draw: random.Random) -> Reply | None:
     """Return a reply builder that uses only the first few instances.
 
     Return None unless only a few SRV records fit in the reply and each instance yields exactly one.
@@ -225,14 +227,18 @@ def _shortened(build: Build, instances: Instances, query: Query, draw: random.Ra
 
 def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]) -> Reply:
     count = len(instances.rows)
-    if query.name is not None and query.type in (A, AAAA) and (sampled := _sampled(instances, query, draw, grown)):
+    if (
+        query.name is not None
+        and query.type in (A, AAAA)
+        and (sampled := _sampled_builder(instances, query, draw, grown))
+    ):
         return sampled
     if enough := instances.enough:
         return lambda: instances.reply(query, random_indexes(draw, count, enough))[2:]
     build = (_prebuilt(instances, query, grown) if count <= PREBUILT_MAX else None) or partial(instances.reply, query)
     if count <= PERMUTED_MAX:
-        return _permuted(build, count, draw, grown)
-    return _shortened(build, instances, query, draw) or (lambda: build(random_indexes(draw, count, count))[2:])
+        return _permuted_builder(build, count, draw, grown)
+    return _shortened_builder(build, instances, query, draw) or (lambda: build(random_indexes(draw, count, count))[2:])
 
 
 class FixedReply:
@@ -308,7 +314,7 @@ class PreparedReplies:
         """The keys of the entries that depend on network coordinates."""
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
-        self._asked_once = BoundedCache[bytes, bytes](QUESTIONS_MAX)
+        self._first_replies = BoundedCache[bytes, bytes](QUESTIONS_MAX)
         """Complete replies without their ID, by question. A reply is promoted to an entry on the second query."""
         self.unknown: Callable[[bytes], bytes | None] = lambda data: None
         """A fallback that may answer a datagram on a cache miss."""
@@ -340,7 +346,7 @@ class PreparedReplies:
         """Drop all entries, because the catalog or the configuration has changed."""
         self._stamp.valid = False
         self._stamp = ValidityStamp()
-        self._asked_once.clear()
+        self._first_replies.clear()
         self._forget_distances()
         if self._entries:
             self._entries.clear()
@@ -369,7 +375,7 @@ class PreparedReplies:
         """Return the cached reply to a datagram, or None if the caller must build it."""
         entry = self._entries.get(data[2:])
         if entry is None:
-            if data[2:] not in self._asked_once:
+            if data[2:] not in self._first_replies:
                 return self.unknown(data)
             self._promote(data)
             return self.get(data)
@@ -392,14 +398,14 @@ class PreparedReplies:
     def _promote(self, data: bytes) -> None:
         query = parse_query(data)
         assert isinstance(query, Query), "a query that was already answered must be parsable"
-        self.put(data, self._stamp, query, FixedReply(self._asked_once.pop(data[2:]), None))
+        self.put(data, self._stamp, query, FixedReply(self._first_replies.pop(data[2:]), None))
 
     def _prepare(self, entry: _Entry) -> Reply:
         def grown(size: int) -> None:
             if entry.stamp.valid:
                 entry.bytes += size
                 self._bytes += size
-                self._make_room()
+                self._evict()
 
         entry.reply = prepare_reply(entry.source, entry.query, self._draw, self._clock, grown)
         return entry.reply
@@ -419,15 +425,15 @@ class PreparedReplies:
         self._entries[key] = entry
         if stamp is self._distance_stamp:
             self._by_distance[key] = None
-        self._make_room()
+        self._evict()
 
     def put_whole(self, data: bytes, body: bytes) -> None:
         """Cache a fixed reply while `is_current` is true. This is cheaper than `put` if the query is never repeated."""
-        self._asked_once.put(data[2:], body)
+        self._first_replies.put(data[2:], body)
         if len(body) > UDP_BYTES:
             self._promote(data)  # entries are bounded in bytes too
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         """Evict the oldest entries that have not been used since they were added or last spared."""
         while self._entries and (len(self._entries) > QUESTIONS_MAX or self._bytes > BYTES_MAX):
             key, entry = self._entries.popitem(last=False)

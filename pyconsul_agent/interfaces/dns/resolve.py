@@ -207,8 +207,8 @@ def at_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNod
     for row in rows:
         service = row.service
         assert service is not None, "Health.ServiceNodes rows must have a service"
-        if port := next((each.port for each in service.ports or () if each.name.lower() == name), 0):
-            tagged = {tag: replace(each, port=port) for tag, each in (service.tagged_addresses or {}).items()}
+        if port := next((port.port for port in service.ports or () if port.name.lower() == name), 0):
+            tagged = {tag: replace(address, port=port) for tag, address in (service.tagged_addresses or {}).items()}
             found.append(replace(row, service=replace(service, port=port, tagged_addresses=tagged)))
     return found
 
@@ -226,7 +226,7 @@ def weight(row: CheckServiceNode) -> int:
     """Return an instance's weight for the status of its checks, truncated to 16 bits."""
     service = row.service
     assert service is not None, "Health.ServiceNodes rows must have a service"
-    state = _aggregate([check for check in row.checks or () if check.service_name in ("", service.service)])
+    state = _worst_status([check for check in row.checks or () if check.service_name in ("", service.service)])
     weights = service.weights
     if state in ("passing", "warning"):
         if weights is None:
@@ -235,7 +235,7 @@ def weight(row: CheckServiceNode) -> int:
     return 0 if state == "critical" else 1
 
 
-def _aggregate(checks: Sequence[HealthCheck]) -> str:
+def _worst_status(checks: Sequence[HealthCheck]) -> str:
     """Return the worst status of the checks. Maintenance counts as critical, and a nonstandard status as ""."""
     worst = "passing"
     for check in checks:
@@ -261,7 +261,7 @@ class RecordContext(MutableRecord):
     """True if the order of the nodes matters, in which case each gets its own SRV priority."""
 
 
-class _Place(MutableRecord):
+class _Location(MutableRecord):
     """An instance's location: a packed address with its SRV target name, or a host name.
 
     The name is empty if the host is not a valid DNS name. compat: in Consul, such a host breaks replies for its whole
@@ -272,7 +272,7 @@ class _Place(MutableRecord):
     packed: bytes | None
 
 
-def _place(row: CheckServiceNode, asked: RecordContext) -> _Place:
+def _locate(row: CheckServiceNode, asked: RecordContext) -> _Location:
     node, config = row.node, asked.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
     own, _ = service_address(row, asked.type, asked.datacenter, config)
@@ -283,11 +283,11 @@ def _place(row: CheckServiceNode, asked: RecordContext) -> _Place:
         host = fqdn(address)
         node_packed = packed_address(at_node)
         if own and host == asked.name and node_packed is not None and is_name(_node_name(node, asked)):
-            return _Place(_node_name(node, asked), node_packed)
-        return _Place(host if is_name(host) else "", None)
+            return _Location(_node_name(node, asked), node_packed)
+        return _Location(host if is_name(host) else "", None)
     if not own and at_node == node.address and is_name(name := _node_name(node, asked)):
-        return _Place(name, packed)
-    return _Place(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
+        return _Location(name, packed)
+    return _Location(f"{packed.hex()}.addr.{asked.datacenter}.{config.domain}", packed)
 
 
 def _node_name(node: Node, asked: RecordContext) -> str:
@@ -295,12 +295,12 @@ def _node_name(node: Node, asked: RecordContext) -> str:
 
 
 def hosts_to_resolve(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
-    """Return the distinct host names to resolve before these instances' records can be built. See `_Place`."""
-    places = (_place(row, asked) for row in rows)
+    """Return the distinct host names to resolve before these instances' records can be built. See `_Location`."""
+    places = (_locate(row, asked) for row in rows)
     return list(dict.fromkeys(place.target for place in places if place.packed is None))
 
 
-def _beyond(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
+def _chased_records(host: str, asked: RecordContext, chased: ResolvedHosts) -> list[Record]:
     """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
     found = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
     return found if asked.has_edns else found[:CHASED_WITHOUT_EDNS_MAX]
@@ -310,7 +310,7 @@ def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
     """Return a key shared by instances that yield the same answer: None for no answer, or ALIAS_KEY for a CNAME."""
     if asked.type == SRV:
         return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
-    place = _place(row, asked)
+    place = _locate(row, asked)
     if (packed := place.packed) is None:
         return ALIAS_KEY if place.target else None
     return packed if asked.type in ADDRESS_TYPES or asked.type == TYPE_BY_SIZE[len(packed)] else None
@@ -334,11 +334,11 @@ def _address_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chas
     seen: set[Record] = set()
     given = 0
     for row in rows:
-        place = _place(row, asked)
+        place = _locate(row, asked)
         if place.packed is None:
             if place.target and not alias:
                 first = Record(asked.name, CNAME, asked.ttl, (place.target,))
-                alias = [first, *_beyond(place.target, asked, chased)]
+                alias = [first, *_chased_records(place.target, asked, chased)]
             continue
         for record in address_records(asked.name, place.packed, asked.type, asked.ttl):
             if record in seen:
@@ -364,14 +364,14 @@ def _srv_answer(
         if key in seen:
             continue
         seen.add(key)
-        place = _place(row, asked)
+        place = _locate(row, asked)
         if not place.target:
             continue
         priority = min(ranks.setdefault(node.node, len(ranks) + 1), 0xFFFF) if asked.is_ranked else 1
         fixed = _SRV.pack(priority, weight(row), port & 0xFFFF)
         built.answers.append(Record(asked.name, SRV, asked.ttl, (fixed, place.target)))
         if place.packed is None:
-            built.additional += _beyond(place.target, asked, chased)
+            built.additional += _chased_records(place.target, asked, chased)
         else:
             built.additional += address_records(place.target, place.packed, SRV, asked.ttl)
         if asked.config.node_meta_txt and node.meta and is_name(name := _node_name(node, asked)):

@@ -104,14 +104,16 @@ class DNSServer:
         self._lookups = Lookups(
             caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.record_stale
         )
-        self._plain: DNSShortcuts | None = None
+        self._shortcuts: DNSShortcuts | None = None
         if reads is not None:
-            self._plain = DNSShortcuts(reads, rows, config, clock, random, log, meter, self._prepared, self._again)
+            self._shortcuts = DNSShortcuts(
+                reads, rows, config, clock, random, log, meter, self._prepared, self._answer_on_general_path
+            )
             if self._prepared is not None:
-                self._prepared.unknown = self._plain.own_address
+                self._prepared.unknown = self._shortcuts.own_address
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []
-        self._in_work: dict[_PendingQuery, None] = {}
+        self._in_flight: dict[_PendingQuery, None] = {}
         self._deadlines = Deadlines()
         self._connections: set[asyncio.Task[None]] = set()
         self._clients = PeerQuotas(TCP_CLIENTS_MAX, TCP_CLIENTS_PER_ADDRESS_MAX)
@@ -131,19 +133,19 @@ class DNSServer:
         self._config = self._lookups.config = self._recursor.config = config
         if self._prepared is not None:
             self._prepared.set_config(config)
-        if self._plain is not None:
-            self._plain.set_config(config)
+        if self._shortcuts is not None:
+            self._shortcuts.set_config(config)
 
     async def start(self, addresses: list[tuple[str, int]]) -> None:
         """Listen on UDP and TCP. Raises NetError if an address cannot be bound; `stop` cleans up a partial start."""
         for host, port in addresses:
-            listener = await serve_streams(self._net, self._connection, host, port, limit=TCP_BUFFER_BYTES)
+            listener = await serve_streams(self._net, self._serve_connection, host, port, limit=TCP_BUFFER_BYTES)
             self._listeners.append(listener)
             await self._listen_udp(host, listener.local[1])
 
     async def _listen_udp(self, host: str, port: int) -> None:
-        quick = self._prepared.get if self._prepared is not None else _never
-        self._sockets.append(await self._net.questions(quick, self._datagram, host, port))
+        quick = self._prepared.get if self._prepared is not None else _always_miss
+        self._sockets.append(await self._net.questions(quick, self._on_datagram, host, port))
 
     async def stop(self) -> None:
         """Stop listening, drop the queries in progress and close all connections. Idempotent."""
@@ -153,34 +155,34 @@ class DNSServer:
         for socket in self._sockets:
             socket.close()
         self._sockets.clear()
-        if self._plain is not None:
-            self._plain.clear()
-        tasks = [*(each.job for each in self._in_work if each.job is not None), *self._connections]
+        if self._shortcuts is not None:
+            self._shortcuts.clear()
+        tasks = [*(pending.job for pending in self._in_flight if pending.job is not None), *self._connections]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # --- UDP ------------------------------------------------------------------------------------------------------
 
-    def _datagram(self, data: bytes, from_: Address, send: Send) -> None:
+    def _on_datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """Handle one datagram without blocking."""
-        plain = self._plain if self._has_room else None
+        plain = self._shortcuts if self._has_room else None
         query = parse_usual_query(data) or parse_query(data)
         if plain is None or not isinstance(query, Query) or not plain.try_handle(query, data, from_, send):
-            self._answer(query, data, from_, partial(_unless_none, send), tcp=False)
+            self._answer(query, data, from_, partial(_send_if_any, send), tcp=False)
 
     @property
     def _has_room(self) -> bool:
-        return len(self._in_work) + (0 if self._plain is None else self._plain.in_work) < QUERIES_MAX
+        return len(self._in_flight) + (0 if self._shortcuts is None else self._shortcuts.in_work) < QUERIES_MAX
 
-    def _again(self, data: bytes, from_: Address, send: Send) -> None:
+    def _answer_on_general_path(self, data: bytes, from_: Address, send: Send) -> None:
         """Answer a datagram on the general path after the fast path forwarded it without success."""
         if self._sockets:
-            self._answer(parse_query(data), data, from_, partial(_unless_none, send), tcp=False)
+            self._answer(parse_query(data), data, from_, partial(_send_if_any, send), tcp=False)
 
     # --- TCP ------------------------------------------------------------------------------------------------------
 
-    async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve a client's TCP connection until it closes."""
         task = asyncio.current_task()
         assert task is not None
@@ -238,10 +240,12 @@ class DNSServer:
         elif not self._has_room:
             replied(servfail_reply(query))
         else:
-            self._in_work[work := _PendingQuery()] = None
-            work.job = inline.start(asyncio.get_running_loop(), self._in_time(work, query, data, peer, replied, tcp))
+            self._in_flight[work := _PendingQuery()] = None
+            work.job = inline.start(
+                asyncio.get_running_loop(), self._reply_before_deadline(work, query, data, peer, replied, tcp)
+            )
 
-    async def _in_time(
+    async def _reply_before_deadline(
         self, work: _PendingQuery, query: Query, data: bytes, peer: Address, replied: ReplyCallback, tcp: bool
     ) -> None:
         """Deliver the reply before the deadline, or SERVFAIL if the deadline passes."""
@@ -260,7 +264,7 @@ class DNSServer:
         except Exception as error:  # last-resort handler for this query
             self._log.error("DNS query failed", error=f"{type(error).__name__}: {error}")
         finally:
-            del self._in_work[work]
+            del self._in_flight[work]
             self._deadlines.remove(work, instant)
         replied(reply)
 
@@ -272,26 +276,26 @@ class DNSServer:
         if isinstance(plan, plans.Refuse):
             return refused_reply(query)
         if isinstance(plan, plans.Recurse):
-            return await self._recursed(query, data, peer, tcp=tcp)
+            return await self._recurse(query, data, peer, tcp=tcp)
         by_distance = plans.is_by_distance(plan)
         # Take the stamp before the lookup. A commit after the catalog is read, but before the reply is cached, then
         # invalidates it. A stamp taken afterwards would mark the outdated reply as current.
         stamp = self._prepared.stamp(by_distance=by_distance) if self._prepared is not None and not tcp else None
-        reverse, began = isinstance(plan, plans.Reverse), self._now()
+        reverse, started_at = isinstance(plan, plans.Reverse), self._now()
         try:
             outcome = await self._lookups.answer(query, plan, peer[0])
         except Unanswered as unanswered:
-            theirs = await self._recursed(query, data, peer, tcp=tcp)
+            theirs = await self._recurse(query, data, peer, tcp=tcp)
             # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
             return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else servfail_reply(query)
         finally:
-            self._meter.record_query(self._now() - began, reverse=reverse)
+            self._meter.record_query(self._now() - started_at, reverse=reverse)
         reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
         if self._prepared is not None and stamp is not None and (source := reply_source(outcome, reply)) is not None:
             self._prepared.put(data, stamp, query, source, reverse=reverse)
         return reply
 
-    async def _recursed(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes:
+    async def _recurse(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes:
         """Return the recursors' reply, or REFUSED if the client may not use recursion."""
         if self._config.recursors and not may_recurse(peer[0], self._config):
             self._log.debug("recursion refused", peer=peer[0], name=query.name)
@@ -316,11 +320,11 @@ def _take_messages(unread: bytearray, most: int) -> list[bytes]:
     return found
 
 
-def _unless_none(send: Send, reply: bytes | None) -> None:
+def _send_if_any(send: Send, reply: bytes | None) -> None:
     if reply is not None:
         send(reply)
 
 
-def _never(data: bytes) -> bytes | None:
+def _always_miss(data: bytes) -> bytes | None:
     """Report a cache miss. This replaces the reply cache on an agent without a local catalog."""
     return None

@@ -132,7 +132,7 @@ class DNSShortcuts:
 
     def try_handle(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
         """Answer or forward a query. Return False if the fast path cannot handle it."""
-        config, began = self._config, self._clock.monotonic()
+        config, started_at = self._config, self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX:
             return False
         plan = self._direct.plan(query.name.lower(), query.type)
@@ -145,12 +145,12 @@ class DNSShortcuts:
                     read = self._read(query, plan)
                     lookup.call = read.method, read.encoded()
                 method, body = lookup.call
-                answered = partial(self._answered, lookup, config, query, data, from_, send, began)
+                answered = partial(self._on_rpc_reply, lookup, config, query, data, from_, send, started_at)
                 self._reads.forward(method.name, body, config.allow_stale, answered)
                 self.in_work += 1
                 return True
             stamp = None if self._prepared is None else self._prepared.stamp(by_distance=plans.is_by_distance(plan))
-            answer = self._answer_here(query, plan)
+            answer = self._answer_locally(query, plan)
         except (NotPlain, CannotPack):
             return False
         if answer is None:
@@ -158,7 +158,7 @@ class DNSShortcuts:
         reply, source = answer
         if self._prepared is not None and stamp is not None and source is not None:
             self._prepared.put(data, stamp, query, source)
-        self._meter.record_query(self._clock.monotonic() - began, reverse=False)
+        self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
         send(reply)
         return True
 
@@ -169,18 +169,18 @@ class DNSShortcuts:
         asked, rows, prepared = self._addresses.parse_question(data), self._rows, self._prepared
         if asked is None or rows is None or prepared is None:
             return None
-        began = self._clock.monotonic()
+        started_at = self._clock.monotonic()
         node = rows.named(asked[0], self._config.token)
         if node is None or not prepared.is_current() or (body := self._addresses.reply(data, asked, node)) is None:
             return None
         prepared.put_whole(data, body)
         rows.count_read()
-        self._meter.record_query(self._clock.monotonic() - began, reverse=False)
+        self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
         return data[:2] + body
 
     # --- at this agent --------------------------------------------------------------------------------------------
 
-    def _answer_here(self, query: Query, plan: plans.Plan) -> Answer | None:
+    def _answer_locally(self, query: Query, plan: plans.Plan) -> Answer | None:
         """Answer a query from this agent's own data if possible. Raises NotPlain or CannotPack."""
         config, direct, rows = self._config, self._direct, self._rows
         if not isinstance(plan, Lookup):
@@ -188,7 +188,7 @@ class DNSShortcuts:
         if rows is None or not direct.covers(plan, query.type) or self._reads.last_contact() > self._fresh_max:
             read = self._read(query, plan)
             reply = self._reads.answer(read.method, read.request)
-            return None if reply is None else self._by_handler(query, read, reply)
+            return None if reply is None else self._answer_by_handler(query, read, reply)
         if isinstance(plan, plans.NodeLookup):
             if (nodes := rows.node(plan.node, config.token, config.allow_stale)) is None:
                 return None
@@ -201,7 +201,7 @@ class DNSShortcuts:
             if (answer := self._own_service(query, plan, instances)) is not None:
                 return answer
             reply = IndexedCheckServiceNodes(nodes=tuple(instances))
-        return self._by_handler(query, self._read(query, plan), reply)  # a host name must be resolved
+        return self._answer_by_handler(query, self._read(query, plan), reply)  # a host name must be resolved
 
     def _own_service(
         self, query: Query, plan: plans.ServiceLookup, instances: Sequence[CheckServiceNode]
@@ -220,7 +220,7 @@ class DNSShortcuts:
         """Return the read that the general path would make for this query. Raises NotPlain."""
         return PlainRead(partial(self._lookups.answer, query, plan, ""), self._reads.datacenter)
 
-    def _by_handler(self, query: Query, read: PlainRead[Outcome], reply: Any) -> Answer | None:
+    def _answer_by_handler(self, query: Query, read: PlainRead[Outcome], reply: Any) -> Answer | None:
         """Build the answer with the general path's handler, or return None if `reply` is too old.
 
         Raises NotPlain or CannotPack.
@@ -233,7 +233,7 @@ class DNSShortcuts:
 
     # --- forwarded ------------------------------------------------------------------------------------------------
 
-    def _answered(
+    def _on_rpc_reply(
         self,
         lookup: _KnownLookup,
         config: DNSConfig,
@@ -254,7 +254,7 @@ class DNSShortcuts:
             except (NotPlain, CannotPack):
                 # A nearest lookup only needs failover until a local instance is healthy again.
                 lookup.is_plain = plans.is_by_distance(lookup.plan)
-                self._keep(lookup)
+                self._cache_lookup(lookup)
         if reply is None:
             self._general(data, from_, send)
             return
@@ -273,8 +273,8 @@ class DNSShortcuts:
                 return prepared()
         assert lookup.call is not None, "the call was sent"
         result = decode_outcome(lookup.call[0], outcome)
-        answer = self._directly(lookup, query, result)
-        answer = answer or self._by_handler(query, self._read(query, lookup.plan), result)
+        answer = self._answer_directly(lookup, query, result)
+        answer = answer or self._answer_by_handler(query, self._read(query, lookup.plan), result)
         if answer is None:
             return None
         if lookup.is_repeated and isinstance(outcome, bytes) and not isinstance(result, RPCError):
@@ -283,7 +283,7 @@ class DNSShortcuts:
             self._prepare(lookup, query, answer[1])
         return answer[0][2:]
 
-    def _directly(self, lookup: _KnownLookup, query: Query, result: Any) -> Answer | None:
+    def _answer_directly(self, lookup: _KnownLookup, query: Query, result: Any) -> Answer | None:
         """Build the answer without the handler, or return None if the result is unusual. Raises CannotPack."""
         if not lookup.is_direct or isinstance(result, RPCError) or result.last_contact > self._fresh_max:
             return None
@@ -299,7 +299,7 @@ class DNSShortcuts:
 
     def _prepare(self, lookup: _KnownLookup, query: Query, source: Source | None) -> Reply | None:
         """Keep a repeated lookup, and prepare the further replies to its question. Raises CannotPack."""
-        self._keep(lookup)
+        self._cache_lookup(lookup)
         question = _question_key(query)
         if source is None or len(lookup.replies) >= QUESTIONS_MAX:
             return None
@@ -314,8 +314,8 @@ class DNSShortcuts:
     def _grow(self, key: Hashable, size: int) -> None:
         if (lookup := self._known.get(key)) is not None:
             lookup.size += size
-            self._keep(lookup)
+            self._cache_lookup(lookup)
 
-    def _keep(self, lookup: _KnownLookup) -> None:
+    def _cache_lookup(self, lookup: _KnownLookup) -> None:
         if lookup.is_repeated:
             self._known.put((lookup.plan, lookup.is_direct), lookup, lookup.size)

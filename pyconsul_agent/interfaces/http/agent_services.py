@@ -133,7 +133,7 @@ class AgentServices(Handlers):
         if rights.services.highest < READ:
             return self._none_of(state.services.values(), request, filtered_services)
         every = state.live_services()
-        live = [each for each in every.values() if rights.service_read(each.service)]
+        live = [service for service in every.values() if rights.service_read(service.service)]
         shown = {
             service.id: service_json(service, self._defaults.datacenter) for service in filtered_services(request, live)
         }
@@ -145,7 +145,7 @@ class AgentServices(Handlers):
         identity = request.path.removeprefix("/v1/agent/service/")
         fields = read_fields(request, self._defaults)
         if known := request.query.get("hash"):
-            await self._until_changed(identity, known, seconds(fields["max_query_time"] or WAIT_DEFAULT))
+            await self._wait_for_change(identity, known, seconds(fields["max_query_time"] or WAIT_DEFAULT))
         service = self._registry.state.service(identity)
         if service is None:
             raise HTTPError(404, f"unknown service ID: {identity}")
@@ -153,7 +153,7 @@ class AgentServices(Handlers):
         shown = service_json(service, self._defaults.datacenter, with_hash=True)
         return self._json(shown, request, headers={"X-Consul-Contenthash": shown["ContentHash"]})
 
-    async def _until_changed(self, identity: str, known: str, limit_s: float) -> None:
+    async def _wait_for_change(self, identity: str, known: str, limit_s: float) -> None:
         """Wait until the service's hash differs from `known`, within the usual limits of a blocking query."""
         state = self._registry.state
         changes = Notifier()
@@ -206,7 +206,7 @@ class AgentServices(Handlers):
             require_service_write(rights, service.service)
             sidecar = self._registry.sidecar_of(service, token)
         except ValueError as error:
-            raise _refused(error, self._defaults) from None
+            raise _rejection_error(error, self._defaults) from None
         sidecar_rights = rights
         if sidecar is not None and sidecar.token != token:
             sidecar_rights = (await self._tokens.resolve(sidecar.token)).authorizer
@@ -221,7 +221,7 @@ class AgentServices(Handlers):
         if not identity and not self._defaults.presented.unknown_id_is_404:
             raise HTTPError(500, "ServiceID missing")
         self._require_service(request, identity)
-        await self._durably(lambda: self._registry.remove_service(identity))
+        await self._apply_and_persist(lambda: self._registry.remove_service(identity))
         return Response()
 
     # --- maintenance ------------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ class AgentServices(Handlers):
         """Put this node in or out of maintenance."""
         enable = _enable(request)
         reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
-        await self._durably(lambda: self._registry.set_node_maintenance(enable, reason, token))
+        await self._apply_and_persist(lambda: self._registry.set_node_maintenance(enable, reason, token))
         return Response()
 
     async def service_maintenance(self, request: Request) -> Response:
@@ -240,7 +240,9 @@ class AgentServices(Handlers):
         reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
         self._require_service(request, identity)
         try:
-            await self._durably(lambda: self._registry.set_service_maintenance(identity, enable, reason, token))
+            await self._apply_and_persist(
+                lambda: self._registry.set_service_maintenance(identity, enable, reason, token)
+            )
         except KeyError:
             raise HTTPError(404, f"No service registered with ID {quote(identity)}") from None
         return Response()
@@ -254,7 +256,7 @@ class AgentServices(Handlers):
         if max(rights.services.highest, rights.nodes.highest) < READ:
             return self._none_of(state.checks.values(), request, filtered_checks)
         every = state.live_checks()
-        live = [each for each in every.values() if can_see_local_check(rights, each)]
+        live = [service for service in every.values() if can_see_local_check(rights, service)]
         shown = {check.check_id: check_json(check) for check in filtered_checks(request, live)}
         return self._json(shown, request, headers=filtered_headers(request, self._defaults, len(live), len(every)))
 
@@ -284,22 +286,22 @@ class AgentServices(Handlers):
         if not identity and not self._defaults.presented.unknown_id_is_404:
             raise HTTPError(500, "CheckID missing")
         self._require_check(request, identity)
-        await self._durably(lambda: self._registry.remove_check(identity))
+        await self._apply_and_persist(lambda: self._registry.remove_check(identity))
         return Response()
 
     async def check_pass(self, request: Request) -> Response:
         """Mark a TTL check as passing."""
-        return await self._ttl(request, "/v1/agent/check/pass/", "passing")
+        return await self._update_ttl(request, "/v1/agent/check/pass/", "passing")
 
     async def check_warn(self, request: Request) -> Response:
         """Mark a TTL check as warning."""
-        return await self._ttl(request, "/v1/agent/check/warn/", "warning")
+        return await self._update_ttl(request, "/v1/agent/check/warn/", "warning")
 
     async def check_fail(self, request: Request) -> Response:
         """Mark a TTL check as critical."""
-        return await self._ttl(request, "/v1/agent/check/fail/", "critical")
+        return await self._update_ttl(request, "/v1/agent/check/fail/", "critical")
 
-    async def _ttl(self, request: Request, prefix: str, status: str) -> Response:
+    async def _update_ttl(self, request: Request, prefix: str, status: str) -> Response:
         refuse_namespaces(request)
         return await self._update(request, request.path.removeprefix(prefix), status, request.query.get("note"))
 
@@ -327,7 +329,7 @@ class AgentServices(Handlers):
     async def _update(self, request: Request, identity: str, status: str, output: str) -> Response:
         self._require_check(request, identity)
         try:
-            await self._durably(lambda: self._registry.update_ttl(identity, status, output))
+            await self._apply_and_persist(lambda: self._registry.update_ttl(identity, status, output))
         except NotTTL as error:
             raise HTTPError(500, str(error)) from None
         return Response()
@@ -402,15 +404,15 @@ class AgentServices(Handlers):
 
     def _require_service(self, request: Request, identity: str) -> None:
         if self._defaults.presented.unknown_id_is_404 and self._registry.state.service(identity) is None:
-            raise _unknown("service", identity)
+            raise _not_found_error("service", identity)
         require_known_service(request, self._registry.state, identity)
 
     def _require_check(self, request: Request, identity: str) -> None:
         if self._defaults.presented.unknown_id_is_404 and self._registry.state.check(identity) is None:
-            raise _unknown("check", identity)
+            raise _not_found_error("check", identity)
         require_known_check(request, self._registry.state, self._defaults.node_name, identity)
 
-    async def _durably(self, work: Callable[[], object]) -> None:
+    async def _apply_and_persist(self, work: Callable[[], object]) -> None:
         """Apply a change and return once it is saved to disk."""
         try:
             await self._registry.run_durably(work)
@@ -419,9 +421,9 @@ class AgentServices(Handlers):
 
     async def _run(self, work: Callable[[], None]) -> None:
         try:
-            await self._durably(work)
+            await self._apply_and_persist(work)
         except ValueError as error:
-            raise _refused(error, self._defaults) from None
+            raise _rejection_error(error, self._defaults) from None
 
 
 def _refuse_native_without_port(body: ServiceDefinition) -> None:
@@ -434,7 +436,7 @@ def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:
         raise HTTPError(400, "Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical")
 
 
-def _refused(error: ValueError, defaults: Defaults) -> HTTPError:
+def _rejection_error(error: ValueError, defaults: Defaults) -> HTTPError:
     """Return the HTTP error for a definition that the registry rejected."""
     if isinstance(error, NoSidecarPort) and not defaults.presented.plain_sidecar_port_error:
         return HTTPError(500, f"Invalid SidecarService: {error}", prefixed=True)
@@ -442,7 +444,7 @@ def _refused(error: ValueError, defaults: Defaults) -> HTTPError:
     return HTTPError(400 if text.startswith("Invalid check: ") else 500, text)
 
 
-def _unknown(kind: str, identity: str) -> HTTPError:
+def _not_found_error(kind: str, identity: str) -> HTTPError:
     text = f"Unknown {kind} ID {quote(identity)}. Ensure that the {kind} ID is passed, not the {kind} name."
     return HTTPError(404, text)
 

@@ -98,7 +98,7 @@ def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
     if not shown.get("Mode"):
         shown.pop("Mode", None)
     if proxy.upstreams:
-        shown["Upstreams"] = [_upstream_json(each) for each in proxy.upstreams]
+        shown["Upstreams"] = [_upstream_json(upstream) for upstream in proxy.upstreams]
     if paths := (shown.get("Expose") or {}).get("Paths"):
         rows = [Ordered(path, ParsedFromCheck=path.get("ParsedFromCheck", False)) for path in paths]
         shown["Expose"] = Ordered(shown["Expose"], Paths=rows)

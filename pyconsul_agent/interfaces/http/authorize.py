@@ -49,19 +49,19 @@ class Authorization:
         require_allowed(request.rights.service_write(body.target), "service:write", body.target)
         source = _service_of(body.client_cert_uri)
         target = IntentionMatchEntry(namespace="default", name=body.target)
-        asked = IntentionQueryRequest(
+        rpc_request = IntentionQueryRequest(
             datacenter=request_datacenter(request, self._defaults),
             token=request_token(request, self._defaults),
             match=IntentionQueryMatch(type="destination", entries=(target,)),
         )
-        found = await self._cache.get(MATCHES, asked)
+        found = await self._cache.get(MATCHES, rpc_request)
         rows = enforceable_intentions((found.value.matches or ((),))[0] or ())
         row = next((row for row in rows if row.source_name in ("*", source)), None)
-        allowed, reason = self._by_default(request) if row is None else _by_intention(row)
+        allowed, reason = self._decide_by_default(request) if row is None else _decide_by_intention(row)
         answer = Ordered(Authorized=allowed, Reason=reason)
         return json_response(answer, request, pretty=self._defaults.pretty, headers=found.headers)
 
-    def _by_default(self, request: Request) -> tuple[bool, str]:
+    def _decide_by_default(self, request: Request) -> tuple[bool, str]:
         if policy := self._defaults.intention_policy:
             return policy == "allow", "Default intention policy"
         if request.caller is not UNRESTRICTED or self._defaults.presented.authorize_reason_names_acls:
@@ -84,7 +84,7 @@ def _service_of(uri: str) -> str:
     return identity.name
 
 
-def _by_intention(row: Intention) -> tuple[bool, str]:
+def _decide_by_intention(row: Intention) -> tuple[bool, str]:
     """Return an intention's decision and the reason.
 
     L7 permissions apply to HTTP requests, so they deny a connection.

@@ -177,20 +177,22 @@ class Catalog(CachingHandlers):
 
     async def nodes(self, request: Request) -> Response:
         """List all nodes."""
-        asked = self._datacenter_request(request)
+        rpc_request = self._datacenter_request(request)
         reply = translate_addresses(
-            await read(self._caller, CATALOG_LIST_NODES, asked), translation_datacenter(asked), self._defaults
+            await read(self._caller, CATALOG_LIST_NODES, rpc_request),
+            translation_datacenter(rpc_request),
+            self._defaults,
         )
-        return self._answer(request, reply.nodes or (), reply, asked)
+        return self._respond(request, reply.nodes or (), reply, rpc_request)
 
     async def services(self, request: Request) -> Response:
         """List the service names with their tags."""
-        asked = self._datacenter_request(request)
-        if asked.filter and self._defaults.presented.filters_service_names:
+        rpc_request = self._datacenter_request(request)
+        if rpc_request.filter and self._defaults.presented.filters_service_names:
             require_of_servers("filters_service_names", "filter", self._defaults)
-        reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICES, asked)
+        reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICES, rpc_request)
         services = {name: tags or () for name, tags in (reply.services or {}).items()}
-        response = self._answer(request, services, reply, asked, headers)
+        response = self._respond(request, services, reply, rpc_request, headers)
         response.is_current = is_current
         return response
 
@@ -203,54 +205,59 @@ class Catalog(CachingHandlers):
         return await self._instances(request, "/v1/catalog/connect/", connect=True)
 
     async def _instances(self, request: Request, prefix: str, *, connect: bool) -> Response:
-        asked = service_request(request, self._defaults, prefix, connect=connect)
-        reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICE_NODES, asked)
+        rpc_request = service_request(request, self._defaults, prefix, connect=connect)
+        reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICE_NODES, rpc_request)
         rows = [
             row
             if row.service_tags is not None and row.service_meta is not None
             else replace(row, service_tags=row.service_tags or (), service_meta=row.service_meta or {})
-            for row in translate_addresses(reply, translation_datacenter(asked), self._defaults).service_nodes or ()
+            for row in translate_addresses(reply, translation_datacenter(rpc_request), self._defaults).service_nodes
+            or ()
         ]
         each = full_service_node_json if self._defaults.presented.empty_peer_fields else None
-        if asked.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
+        if rpc_request.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
             rows = [row for row in rows if row.peer_name]
-        response = self._answer(request, rows, reply, asked, headers, each)
+        response = self._respond(request, rows, reply, rpc_request, headers, each)
         response.is_current = is_current
         return response
 
     async def node(self, request: Request) -> Response:
         """Read a node with its services by ID; null if the node is unknown."""
-        asked = self._node_request(request, "/v1/catalog/node/")
+        rpc_request = self._node_request(request, "/v1/catalog/node/")
         reply = translate_addresses(
-            await read(self._caller, CATALOG_NODE_SERVICES, asked), translation_datacenter(asked), self._defaults
+            await read(self._caller, CATALOG_NODE_SERVICES, rpc_request),
+            translation_datacenter(rpc_request),
+            self._defaults,
         )
         found = reply.node_services
         if found is None or found.node is None:
-            return self._answer(request, None, reply, asked)
+            return self._respond(request, None, reply, rpc_request)
         services = {identity: self._service(service) for identity, service in (found.services or {}).items()}
-        return self._answer(request, Ordered(Node=found.node, Services=services), reply, asked)
+        return self._respond(request, Ordered(Node=found.node, Services=services), reply, rpc_request)
 
     async def node_services(self, request: Request) -> Response:
         """Read a node with its services as a list."""
-        asked = self._node_request(request, "/v1/catalog/node-services/")
+        rpc_request = self._node_request(request, "/v1/catalog/node-services/")
         reply = translate_addresses(
-            await read(self._caller, CATALOG_NODE_SERVICE_LIST, asked), translation_datacenter(asked), self._defaults
+            await read(self._caller, CATALOG_NODE_SERVICE_LIST, rpc_request),
+            translation_datacenter(rpc_request),
+            self._defaults,
         )
         found = reply.node_services
         services = None if found.services is None else [self._service(service) for service in found.services]
         if services is None and found.node is not None and reply.results_filtered_by_acls:
             services = []  # compat: this reveals no more than the response's ACL filtering header
-        return self._answer(request, Ordered(Node=found.node, Services=services), reply, asked)
+        return self._respond(request, Ordered(Node=found.node, Services=services), reply, rpc_request)
 
     async def gateway_services(self, request: Request) -> Response:
         """List the services that a gateway serves."""
         fields = read_fields(request, self._defaults, discovery=True)
         name = name_in_path(request, "/v1/catalog/gateway-services/", "Missing gateway name")
-        asked = ServiceSpecificRequest(service_name=name, **fields)
-        reply = await read(self._caller, CATALOG_GATEWAY_SERVICES, asked)
+        rpc_request = ServiceSpecificRequest(service_name=name, **fields)
+        reply = await read(self._caller, CATALOG_GATEWAY_SERVICES, rpc_request)
         if self._defaults.presented.complete_empty_answers:
-            return self._answer(request, reply.services or (), reply, asked)
-        return self._answer(request, reply.services, reply, asked)
+            return self._respond(request, reply.services or (), reply, rpc_request)
+        return self._respond(request, reply.services, reply, rpc_request)
 
     def _service(self, service: NodeService) -> object:
         return (
@@ -274,7 +281,7 @@ class Catalog(CachingHandlers):
         peer = known_peer(request, self._defaults)
         return NodeSpecificRequest(node=node, peer_name=peer, merge_central_config=MERGE in request.query, **fields)
 
-    def _answer(
+    def _respond(
         self,
         request: Request,
         value: object,

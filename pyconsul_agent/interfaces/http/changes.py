@@ -101,14 +101,14 @@ class Changes(ServerHandlers):
 
     async def rollback(self, request: Request) -> Response:
         """Restore a tree of keys to its state at an earlier index."""
-        _refuse_others(request, "prefix", "index", "history", "dry-run", "cas", "values")
+        _reject_unknown_params(request, "prefix", "index", "history", "dry-run", "cas", "values")
         query = request.query
         if "prefix" not in query or "index" not in query:
             raise bad_request("a rollback needs index and prefix (use an empty prefix for all keys)")
         planned_at = _number(query.get("cas"), "cas") if "cas" in query else 0
         if "cas" in query and not planned_at:
             raise bad_request("cas must be the Index of a dry run")
-        asked = RollbackRequest(
+        rpc_request = RollbackRequest(
             prefix=_raw(query.get("prefix")),
             index=_number(query.get("index"), "index"),
             history=query.get("history"),
@@ -117,7 +117,7 @@ class Changes(ServerHandlers):
             **self._write_fields(request),
         )
         try:
-            reply = await self._caller.call(HISTORY_ROLLBACK, asked)
+            reply = await self._caller.call(HISTORY_ROLLBACK, rpc_request)
         except UnknownMethod:
             reply = RollbackReply(gone=NO_JOURNAL)
         if reply.gone:
@@ -126,7 +126,7 @@ class Changes(ServerHandlers):
 
     async def forget(self, request: Request) -> Response:
         """Erase the values of a key, or of all keys with a prefix, from all journals."""
-        _refuse_others(request, "key", "prefix")
+        _reject_unknown_params(request, "key", "prefix")
         is_tree = "prefix" in request.query
         if is_tree and "key" in request.query:
             raise bad_request("specify key or prefix, not both")
@@ -142,23 +142,23 @@ class Changes(ServerHandlers):
 
     async def get_kept_prefixes(self, request: Request) -> Response:
         """List the key prefixes whose values are recorded in the journal."""
-        asked = DCSpecificRequest(**self._read_fields(request))
+        rpc_request = DCSpecificRequest(**self._read_fields(request))
         try:
-            reply = await read(self._caller, HISTORY_KEPT, asked, error_headers=False)
+            reply = await read(self._caller, HISTORY_KEPT, rpc_request, error_headers=False)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER) from None
         return self._json(_kept_json(reply), request)
 
     async def set_kept_prefixes(self, request: Request) -> Response:
         """Set the key prefixes whose values are recorded in the journal, on all servers."""
-        _refuse_others(request)
+        _reject_unknown_params(request)
         body = decode_body(request, KeepBody)
         if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
             raise bad_request("the body must have either Prefixes or Reset")
         prefixes = tuple(map(_raw, body.prefixes or ()))
-        asked = KeepRequest(prefixes=prefixes, reset=body.reset, erase=body.erase, **self._write_fields(request))
+        rpc_request = KeepRequest(prefixes=prefixes, reset=body.reset, erase=body.erase, **self._write_fields(request))
         try:
-            reply = await self._caller.call(HISTORY_KEEP, asked)
+            reply = await self._caller.call(HISTORY_KEEP, rpc_request)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER) from None
         return self._json(_kept_json(reply), request, status=409 if reply.would_erase else 200)
@@ -166,12 +166,12 @@ class Changes(ServerHandlers):
     async def get(self, request: Request) -> Response:
         """List the changes to keys, the catalog, config entries and ACLs after an index."""
         streams = EVENT_STREAM in request.headers.get("accept", "").lower()
-        asked = self._asked(request, streams)
-        style = RenderOptions(asked.values, "history" in request.query, self._defaults.presented)
+        rpc_request = self._parse_request(request, streams)
+        style = RenderOptions(rpc_request.values, "history" in request.query, self._defaults.presented)
         if streams and (last_id := request.headers.get("last-event-id")):
             position, _, history = last_id.partition("@")
             try:
-                reply = await self._resumed(replace(asked, history=history), *_position(position))
+                reply = await self._read_after(replace(rpc_request, history=history), *_parse_event_id(position))
             except ConsulError as error:
                 if status_for_error(error) == HTTPStatus.FORBIDDEN:
                     raise
@@ -179,18 +179,18 @@ class Changes(ServerHandlers):
                 # event.
                 return Response(200, _failure(error), EVENT_STREAM, dict(STREAM_HEADERS))
         else:
-            reply = await self._call(_at_once(asked) if streams else asked)
+            reply = await self._call(_non_blocking(rpc_request) if streams else rpc_request)
         headers, pretty = meta_headers(reply), self._defaults.pretty
         if reply.gone:
-            return json_response(_gone(reply), request, status=410, headers=headers, pretty=pretty)
+            return json_response(_gone_json(reply), request, status=410, headers=headers, pretty=pretty)
         if streams:
-            return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(asked, reply, style))
+            return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(rpc_request, reply, style))
         form = _pretty_page if pretty or "pretty" in request.query else _page
         if _is_large(reply, SLICE_ROWS if form is _page else LARGE_ROW_COUNT):
-            return Response(200, b"", JSON, headers, self._document(asked, reply, style), finite=True)
-        return Response(200, await self._rendered(form, reply, style), JSON, headers)
+            return Response(200, b"", JSON, headers, self._document(rpc_request, reply, style), finite=True)
+        return Response(200, await self._render(form, reply, style), JSON, headers)
 
-    async def _rendered(self, form: Form, reply: IndexedChanges, style: RenderOptions) -> bytes:
+    async def _render(self, form: Form, reply: IndexedChanges, style: RenderOptions) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if count_rows(reply.changes) > FEW_ROWS:
             await self._pacer.wait_turn()
@@ -199,7 +199,7 @@ class Changes(ServerHandlers):
             last = self._last[how] = reply, form(reply, style)
         return last[1]
 
-    def _asked(self, request: Request, streams: bool) -> ChangesRequest:
+    def _parse_request(self, request: Request, streams: bool) -> ChangesRequest:
         """Parse and validate the query parameters. Raises HTTPError."""
         refuse_namespaces(request)
         query, fields = request.query, read_fields(request, self._defaults)
@@ -238,7 +238,7 @@ class Changes(ServerHandlers):
             newest=_is_on(request, "newest"),
             values=_is_on(request, "values"),
             before=before,
-            **_narrowing(request, kinds),
+            **_parse_newer_filters(request, kinds),
             **fields,
         )
 
@@ -260,26 +260,28 @@ class Changes(ServerHandlers):
             raise RPCError(EARLIER_SERVER)
         return reply
 
-    async def _rest(self, asked: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
+    async def _read_next_part(self, asked: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
         """Read the next part of a commit that deleted more keys than fit in one reply."""
-        return await self._call(replace(_behind(asked, cut.index), history=cut.history, rest=cut.rest, limit=REST_ROWS))
+        return await self._call(
+            replace(_request_after(asked, cut.index), history=cut.history, rest=cut.rest, limit=REST_ROWS)
+        )
 
-    async def _resumed(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
+    async def _read_after(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
         """Read the changes that follow commit `index`, or that follow the change identified by `mark` within it."""
         if not mark:
-            return await self._call(_behind(asked, index))
-        reply = await self._call(replace(_behind(asked, index - 1), allow_stale=False))
+            return await self._call(_request_after(asked, index))
+        reply = await self._call(replace(_request_after(asked, index - 1), allow_stale=False))
         while not reply.gone:
             if reply.index < index:
                 raise RPCError(f"the leader has not applied index {index} yet")
             changes = reply.changes or ()
             await self._pacer.wait_turn()
-            for at, change in enumerate(changes):
-                if change.index == index and _mark(change) == mark:
-                    return replace(reply, changes=changes[at + 1 :])
+            for position, change in enumerate(changes):
+                if change.index == index and _change_hash(change) == mark:
+                    return replace(reply, changes=changes[position + 1 :])
             if reply.index > index or not reply.rest:
                 return replace(reply, gone=NO_SUCH_EVENT)
-            reply = await self._rest(asked, reply)
+            reply = await self._read_next_part(asked, reply)
         return reply
 
     async def _document(
@@ -298,7 +300,7 @@ class Changes(ServerHandlers):
                 comma = b","
             if not reply.rest:
                 break
-            reply = await self._rest(asked, reply)
+            reply = await self._read_next_part(asked, reply)
             if reply.gone:
                 raise RPCError(reply.gone)
         yield b"]}"
@@ -314,17 +316,17 @@ class Changes(ServerHandlers):
                     yield piece
                     await self._pacer.wait_turn()
             else:
-                yield await self._rendered(_events, reply, style)
+                yield await self._render(_events, reply, style)
             try:
                 if reply.rest:
-                    reply = await self._rest(asked, reply)
+                    reply = await self._read_next_part(asked, reply)
                 else:
                     position = replace(asked, after=reply.index, history=reply.history, min_query_index=reply.index)
                     reply = await self._call(position)
             except ConsulError as error:
                 yield _failure(error)
                 return
-        yield b"event: gone\ndata: %s\n\n" % _line(_gone(reply))
+        yield b"event: gone\ndata: %s\n\n" % _line(_gone_json(reply))
 
 
 def _raw(text: str) -> bytes:
@@ -349,7 +351,7 @@ def _refuse_repeated(request: Request, names: tuple[str, ...]) -> None:
             raise bad_request(f"{name} is given more than once")
 
 
-def _refuse_others(request: Request, *names: str) -> None:
+def _reject_unknown_params(request: Request, *names: str) -> None:
     """Reject unknown parameters, so that a write with a misspelled `dry-run` or `cas` is not carried out."""
     refuse_namespaces(request)
     _refuse_repeated(request, names)
@@ -358,7 +360,7 @@ def _refuse_others(request: Request, *names: str) -> None:
             raise bad_request(f"unknown parameter {quote(name)}: the parameters are {', '.join(names)}")
 
 
-def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
+def _parse_newer_filters(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
     """Parse the newer filter parameters, which older servers ignore, into request fields. Raises HTTPError."""
     query = request.query
     texts = {name: query.get(name) for name in ("history", "type", "name", "op", "actor")}
@@ -402,15 +404,15 @@ def _is_on(request: Request, name: str) -> bool:
     return name in request.query and request.query.get(name).lower() not in ("false", "0")
 
 
-def _at_once(asked: ChangesRequest) -> ChangesRequest:
+def _non_blocking(asked: ChangesRequest) -> ChangesRequest:
     return replace(asked, min_query_index=0, max_query_time=Duration(0))
 
 
-def _behind(asked: ChangesRequest, index: int) -> ChangesRequest:
-    return replace(_at_once(asked), follows=True, after=index, newest=False)
+def _request_after(asked: ChangesRequest, index: int) -> ChangesRequest:
+    return replace(_non_blocking(asked), follows=True, after=index, newest=False)
 
 
-def _gone(reply: IndexedChanges) -> Ordered:
+def _gone_json(reply: IndexedChanges) -> Ordered:
     if reply.disabled:
         return Ordered(Index=0, Reason=reply.gone)
     return Ordered(Index=reply.index, History=reply.history, Reason=reply.gone)
@@ -452,18 +454,18 @@ def _event_pieces(reply: IndexedChanges, style: RenderOptions) -> Iterator[bytes
         yield b"event: unattributed\ndata: %s\n\n" % _line(Ordered(Index=reply.index))
     following = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
     for batch in batches(changes):
-        yield b"".join(_event(each, style, history, ends=next(following) != each.index) for each in batch)
+        yield b"".join(_event(change, style, history, ends=next(following) != change.index) for change in batch)
     if not reply.rest and (not changes or changes[-1].index != reply.index):
         yield b"id: %d%s\n\n" % (reply.index, history)
 
 
 def _event(change: Change, style: RenderOptions, history: bytes, *, ends: bool) -> bytes:
     """Render one event. `ends` says whether the change is the last of its commit."""
-    inside = b"" if ends else b"-" + _mark(change)
+    inside = b"" if ends else b"-" + _change_hash(change)
     return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _line(change_json(change, style)))
 
 
-def _mark(change: Change) -> bytes:
+def _change_hash(change: Change) -> bytes:
     """Return a hash that identifies a change within its commit, and is the same on every server.
 
     The change's position cannot be used, because it depends on which changes the caller may see.
@@ -473,7 +475,7 @@ def _mark(change: Change) -> bytes:
     return hashlib.blake2s(text, digest_size=MARK_BYTES).hexdigest().encode()
 
 
-def _position(event_id: str) -> tuple[int, bytes]:
+def _parse_event_id(event_id: str) -> tuple[int, bytes]:
     """Parse an event ID into a commit index and a change hash, which may be empty."""
     number, has_mark, mark = event_id.partition("-")
     index = _number(number, "Last-Event-ID")

@@ -56,7 +56,7 @@ UNSET_GATEWAY_KEYS: dict[str, Any] = {
 """The values that the current Go client sends for unset post-1.16 fields of API gateways and HTTP routes."""
 
 
-def _form(kind: str, presented: Presented) -> type[ConfigEntry] | None:
+def _struct_for_kind(kind: str, presented: Presented) -> type[ConfigEntry] | None:
     """Return the struct for a kind.
 
     Newer kinds are decoded under 1.16 too, so the error can name the version they need.
@@ -79,7 +79,7 @@ def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
         raise ValueError("Payload does not contain a kind/Kind key at the top level")
     if not isinstance(kind, str):
         raise ValueError("Kind value in payload is not a string")
-    form = _form(kind, presented)
+    form = _struct_for_kind(kind, presented)
     if form is None:
         raise ValueError(f"invalid config entry kind: {kind}")
     derived = ["hash"]
@@ -97,7 +97,7 @@ def decode_entry(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
     if foreign:
-        raise ValueError(multi_error([_invalid(name, presented) for name in foreign]))
+        raise ValueError(multi_error([_invalid_key_message(name, presented) for name in foreign]))
     # compat: a null in `Config` crashes every Consul 1.10 server in the cluster, and again on each restart.
     if isinstance(entry, ProxyConfigEntry) and _has_null(entry.config or {}):
         raise ValueError("Config may not contain null")
@@ -113,7 +113,7 @@ def _without_unset(value: Any, depth: int = 0) -> Any:
     return [_without_unset(item, depth + 1) for item in value] if isinstance(value, list) else value
 
 
-def _invalid(key: str, presented: Presented) -> str:
+def _invalid_key_message(key: str, presented: Presented) -> str:
     is_namespace = presented.reworded_entry_errors and key.lower().endswith("namespace")
     return f"invalid config key {quote(key)}" + (", namespaces are a consul enterprise feature" if is_namespace else "")
 
@@ -135,7 +135,9 @@ def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
         return _with_member(shown, "AccessLogs", {}, after="Expose")
     upstreams = shown.get("UpstreamConfig", {})
     if "Overrides" in upstreams:
-        upstreams["Overrides"] = [_with_member(each, "Peer", "", after="Name") for each in upstreams["Overrides"]]
+        upstreams["Overrides"] = [
+            _with_member(override, "Peer", "", after="Name") for override in upstreams["Overrides"]
+        ]
     if "Defaults" in upstreams:
         upstreams["Defaults"] = _with_member(upstreams["Defaults"], "Peer", "", after="Name")
     return shown
@@ -178,8 +180,8 @@ class ConfigEntries(ServerHandlers):
         if text := request.query.get("cas"):
             entry = replace(entry, modify_index=parse_parameter(parse_uint, text, 500))
             op = "upsert-cas"
-        asked = ConfigEntryRequest(op=op, entry=entry, **self._write_fields(request))
-        done = await self._caller.call(CONFIG_ENTRY_APPLY, asked)
+        rpc_request = ConfigEntryRequest(op=op, entry=entry, **self._write_fields(request))
+        done = await self._caller.call(CONFIG_ENTRY_APPLY, rpc_request)
         return self._json(done, request)
 
     def _require_stored(self, entry: ConfigEntry) -> None:
@@ -193,15 +195,15 @@ class ConfigEntries(ServerHandlers):
         """Read an entry, or list the entries of one kind or of all kinds."""
         kind, slash, name = request.path[len(PREFIX) :].partition("/")
         fields = self._read_fields(request)
-        asked = ConfigEntryQuery(kind=kind, name=name, **fields)
+        rpc_request = ConfigEntryQuery(kind=kind, name=name, **fields)
         presented = self._defaults.presented
         if _is_hidden(kind, presented):
             raise HTTPError(500, f"invalid config entry kind: {kind}")
         if not slash:
-            listed = await self._list(asked)
+            listed = await self._list(rpc_request)
             rows = [entry_json(entry, presented) for entry in listed.entries or () if entry is not None]
             return self._json(rows, request, meta_headers(listed))
-        reply = await read(self._caller, CONFIG_ENTRY_GET, asked, error_headers=False)
+        reply = await read(self._caller, CONFIG_ENTRY_GET, rpc_request, error_headers=False)
         if reply.entry is None:
             words = f"Config entry not found for {quote(kind)} / {quote(name)}"
             return text_response(words, status=404, headers=meta_headers(reply))
@@ -227,15 +229,17 @@ class ConfigEntries(ServerHandlers):
         kind, slash, name = request.path[len(PREFIX) :].partition("/")
         if not slash:
             raise HTTPError(404, "Must provide both a kind and name to delete")
-        form = _form(kind, self._defaults.presented)
+        form = _struct_for_kind(kind, self._defaults.presented)
         if form is None:
             raise HTTPError(400, f"invalid config entry kind: {kind}")
         entry: ConfigEntry = MeshConfigEntry() if form is MeshConfigEntry else _named(form, name)
         if cas := self._defaults.presented.config_delete_cas and request.query.get("cas"):
             require_of_servers("config_delete_cas", "deleting with cas", self._defaults)
             entry = replace(entry, modify_index=parse_parameter(parse_uint, cas, 500))
-        asked = ConfigEntryRequest(op="delete-cas" if cas else "delete", entry=entry, **self._write_fields(request))
-        reply = await self._caller.call(CONFIG_ENTRY_DELETE, asked)
+        rpc_request = ConfigEntryRequest(
+            op="delete-cas" if cas else "delete", entry=entry, **self._write_fields(request)
+        )
+        reply = await self._caller.call(CONFIG_ENTRY_DELETE, rpc_request)
         return self._json(reply.deleted if cas else {}, request)
 
 

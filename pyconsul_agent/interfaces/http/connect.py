@@ -54,17 +54,17 @@ class Connect(ServerHandlers):
         """Return the compiled discovery chain of a service, with overrides in the body of a POST."""
         fields = self._read_fields(request)
         name = name_in_path(request, CHAIN, "Missing chain name", prefixed=True)
-        asked = DiscoveryChainRequest(
+        rpc_request = DiscoveryChainRequest(
             name=name,
             evaluate_in_datacenter=request.query.get("compile-dc"),
             evaluate_in_partition="default" if self._defaults.presented.chains_name_partition else None,
             **fields,
         )
         if request.method == "POST":
-            asked = _with_overrides(asked, request.body)
-        reply = await read(self._caller, DISCOVERY_CHAIN_GET, asked)
-        headers = meta_headers(reply, asked)
-        if asked.use_cache:
+            rpc_request = _with_overrides(rpc_request, request.body)
+        reply = await read(self._caller, DISCOVERY_CHAIN_GET, rpc_request)
+        headers = meta_headers(reply, rpc_request)
+        if rpc_request.use_cache:
             headers["X-Cache"] = "MISS"
         return self._json(Ordered(Chain=_chain_json(reply.chain)), request, headers)
 
@@ -84,8 +84,8 @@ class Connect(ServerHandlers):
         """Read the federation state of one datacenter."""
         fields: ReadFields = read_fields(request, self._defaults)
         name = name_in_path(request, FEDERATION, "Missing datacenter name", prefixed=True)
-        asked = FederationStateQuery(target_datacenter=name, **fields)
-        reply = await read(self._caller, FEDERATION_STATE_GET, asked)
+        rpc_request = FederationStateQuery(target_datacenter=name, **fields)
+        reply = await read(self._caller, FEDERATION_STATE_GET, rpc_request)
         if reply.state is None:
             raise HTTPError(404, f"Federation state not found: {name}", headers=meta_headers(reply))
         # `State` comes before the query metadata.
@@ -100,7 +100,7 @@ def _chain_json(chain: CompiledDiscoveryChain | None) -> object:
     """Return the JSON form of a chain. In the Consul 1.16 format, both lists of virtual IPs are always present."""
     if chain is None or not chain.partition:
         return chain
-    members = {each.metadata["wire"]: getattr(chain, each.name) for each in fields_of(chain)}
+    members = {field.metadata["wire"]: getattr(chain, field.name) for field in fields_of(chain)}
     shown = Ordered({name: item for name, item in members.items() if item and not name.endswith("VirtualIPs")})
     return Ordered(shown, AutoVirtualIPs=chain.auto_virtual_ips, ManualVirtualIPs=chain.manual_virtual_ips)
 

@@ -92,15 +92,15 @@ class CAEndpoints(CachingHandlers):
 
     async def leaf(self, request: Request) -> Response:
         """Return a service's certificate and private key."""
-        name, asked = request.path.removeprefix(LEAF), datacenter_read(request, self._defaults)
+        name, rpc_request = request.path.removeprefix(LEAF), datacenter_read(request, self._defaults)
         if not name:
             raise HTTPError(500, "URI must be either service or agent")
         try:
             # As in Consul, any request starts caching the roots. An ACL denial takes precedence over their errors.
-            await self._cache.get(CA_ROOTS, DCSpecificRequest(datacenter=asked.datacenter))
+            await self._cache.get(CA_ROOTS, DCSpecificRequest(datacenter=rpc_request.datacenter))
         finally:
             require_allowed(request.rights.service_write(name), "service:write", name)
-        found = await self._leaves(name, asked)
+        found = await self._leaves(name, rpc_request)
         return self._json(found.value, request, {**found.headers, "X-Consul-Index": str(found.value.modify_index)})
 
 

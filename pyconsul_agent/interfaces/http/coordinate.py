@@ -52,8 +52,8 @@ class Coordinates(ServerHandlers):
     async def nodes(self, request: Request) -> Response:
         """List the coordinates of every node, or of those in a segment."""
         self._refuse_if_disabled()
-        asked = datacenter_read(request, self._defaults)
-        reply = await read(self._caller, COORDINATE_LIST_NODES, asked)
+        rpc_request = datacenter_read(request, self._defaults)
+        reply = await read(self._caller, COORDINATE_LIST_NODES, rpc_request)
         rows = self._of_segment(request, reply.coordinates or ())
         return self._json(rows, request, meta_headers(reply))
 
@@ -62,8 +62,8 @@ class Coordinates(ServerHandlers):
         self._refuse_if_disabled()
         fields = read_fields(request, self._defaults)
         node = request.path.removeprefix("/v1/coordinate/node/")
-        asked = NodeSpecificRequest(node=node, **fields)
-        reply = await read(self._caller, COORDINATE_NODE, asked)
+        rpc_request = NodeSpecificRequest(node=node, **fields)
+        reply = await read(self._caller, COORDINATE_NODE, rpc_request)
         rows = self._of_segment(request, reply.coordinates or ())
         if not rows:
             return Response(404, headers=meta_headers(reply) if self._defaults.presented.coordinate_404_index else {})

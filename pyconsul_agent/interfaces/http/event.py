@@ -57,9 +57,9 @@ class EventEndpoints(ServerHandlers):
         )
         if problem := filter_problem(event):
             raise HTTPError(500, problem)
-        asked = EventFireRequest(name=name, payload=event.encode(), **self._write_fields(request))
+        rpc_request = EventFireRequest(name=name, payload=event.encode(), **self._write_fields(request))
         try:
-            await self._caller.call(INTERNAL_EVENT_FIRE, asked)
+            await self._caller.call(INTERNAL_EVENT_FIRE, rpc_request)
         except RPCError as error:
             # compat: a denial always has the bare error text, wherever it came from. An unknown token is not treated as
             # a denial here.

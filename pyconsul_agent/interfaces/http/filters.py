@@ -21,7 +21,7 @@ def filtered_services(request: Request, services: Collection[NodeService]) -> Co
     """Return the local services that match the request's filter. Raises HTTPError."""
     if not request.query.get("filter"):
         return services
-    weighted = [each if each.weights else replace(each, weights=DEFAULT_WEIGHTS) for each in services]
+    weighted = [service if service.weights else replace(service, weights=DEFAULT_WEIGHTS) for service in services]
     return filter_rows(request, NodeService, weighted)
 
 

@@ -62,9 +62,9 @@ class Health(CachingHandlers):
 
     async def external(self, request: Request) -> Response:
         """List the checks of nodes without an agent, which agent runs each, and when it last ran."""
-        asked = NodeSpecificRequest(node=request.query.get("node"), **self._read_fields(request))
+        rpc_request = NodeSpecificRequest(node=request.query.get("node"), **self._read_fields(request))
         try:
-            reply = await read(self._caller, HEALTH_EXTERNAL_CHECKS, asked)
+            reply = await read(self._caller, HEALTH_EXTERNAL_CHECKS, rpc_request)
         except HTTPError as error:
             if isinstance(error.__cause__, UnknownMethod):
                 raise HTTPError(501, NO_EXTERNAL_CHECKS) from None
@@ -75,27 +75,27 @@ class Health(CachingHandlers):
         """List the checks of a node."""
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, "/v1/health/node/", "Missing node name")
-        asked = NodeSpecificRequest(node=node, peer_name=known_peer(request, self._defaults), **fields)
-        return self._checks(request, await read(self._caller, HEALTH_NODE_CHECKS, asked), asked)
+        rpc_request = NodeSpecificRequest(node=node, peer_name=known_peer(request, self._defaults), **fields)
+        return self._checks(request, await read(self._caller, HEALTH_NODE_CHECKS, rpc_request), rpc_request)
 
     async def checks(self, request: Request) -> Response:
         """List the checks of a service."""
-        asked = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
-        asked = replace(asked, peer_name=known_peer(request, self._defaults))
-        return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, asked), asked)
+        rpc_request = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
+        rpc_request = replace(rpc_request, peer_name=known_peer(request, self._defaults))
+        return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, rpc_request), rpc_request)
 
     async def state(self, request: Request) -> Response:
         """List the checks in the given state, or all checks for `any`."""
         fields = self._read_fields(request, discovery=True)
         state = name_in_path(request, "/v1/health/state/", "Missing check state")
-        asked = ChecksInStateRequest(
+        rpc_request = ChecksInStateRequest(
             node_meta_filters=parse_node_meta(request),
             source=parse_source(request, self._defaults),
             state=state,
             peer_name=known_peer(request, self._defaults),
             **fields,
         )
-        return self._checks(request, await read(self._caller, HEALTH_CHECKS_IN_STATE, asked), asked)
+        return self._checks(request, await read(self._caller, HEALTH_CHECKS_IN_STATE, rpc_request), rpc_request)
 
     async def service(self, request: Request) -> Response:
         """List the instances of a service with their checks."""
@@ -103,16 +103,16 @@ class Health(CachingHandlers):
 
     async def connect(self, request: Request) -> Response:
         """List the Connect-capable instances of a service."""
-        asked = service_request(request, self._defaults, "/v1/health/connect/", connect=True)
-        return await self._instances(request, asked)
+        rpc_request = service_request(request, self._defaults, "/v1/health/connect/", connect=True)
+        return await self._instances(request, rpc_request)
 
     async def ingress(self, request: Request) -> Response:
         """List the ingress gateways of a service."""
-        asked = service_request(request, self._defaults, "/v1/health/ingress/")
-        return await self._instances(request, replace(asked, ingress=True))
+        rpc_request = service_request(request, self._defaults, "/v1/health/ingress/")
+        return await self._instances(request, replace(rpc_request, ingress=True))
 
     async def _instances(self, request: Request, asked: ServiceSpecificRequest) -> Response:
-        streamed = self._streamed(asked)
+        streamed = self._is_streamed(asked)
         # Consistent reads go to the leader, although Consul 1.10 serves them from the subscription.
         if asked.use_cache or (streamed and self._cache.streams and not asked.require_consistent):
             found = await self._cache.get(cache.HEALTH_NODES, asked)
@@ -127,7 +127,7 @@ class Health(CachingHandlers):
         headers = {**meta_headers(reply, asked), **more}
         nodes = of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
-        each = _later_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
+        each = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:
             rows = await run_paced(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=each)
@@ -135,7 +135,7 @@ class Health(CachingHandlers):
         body = rendering.get((bool(nodes), passing, pretty), render)
         return Response(200, body, JSON, headers, is_current=is_current)
 
-    def _streamed(self, asked: ServiceSpecificRequest) -> bool:
+    def _is_streamed(self, asked: ServiceSpecificRequest) -> bool:
         """Return True if Consul would serve this read from a subscription, which has no leader information.
 
         compat: a client agent does the same. A server uses a blocking query, with an identical response.
@@ -159,7 +159,7 @@ def _instance_json(node: CheckServiceNode) -> CheckServiceNode:
     return replace(node, service=service, checks=tuple(map(check_json, node.checks or ())))
 
 
-def _later_instance_json(node: CheckServiceNode) -> object:
+def _newer_instance_json(node: CheckServiceNode) -> object:
     return full_instance_json(_instance_json(node))
 
 

@@ -58,8 +58,8 @@ class Intentions(ServerHandlers):
     async def list(self, request: Request) -> Response:
         """List all intentions, highest precedence first."""
         fields = self._read_fields(request)
-        asked = IntentionListRequest(**fields)
-        reply = await read(self._caller, INTENTION_LIST, asked)
+        rpc_request = IntentionListRequest(**fields)
+        reply = await read(self._caller, INTENTION_LIST, rpc_request)
         return self._json(reply.intentions or (), request, meta_headers(reply))
 
     async def match(self, request: Request) -> Response:
@@ -76,20 +76,20 @@ class Intentions(ServerHandlers):
             IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name, knows_header_fields=True)
             for name in names
         )
-        asked = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
-        reply = await read(self._caller, INTENTION_MATCH, asked)
+        rpc_request = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
+        reply = await read(self._caller, INTENTION_MATCH, rpc_request)
         none = None if self._defaults.presented.empty_intention_match_is_null else ()  # compat: `null` in 1.10 too
         rows = {text: found or none for text, found in zip(given, reply.matches or (), strict=False)}
-        headers = meta_headers(reply, asked)
-        if asked.use_cache:
+        headers = meta_headers(reply, rpc_request)
+        if rpc_request.use_cache:
             headers["X-Cache"] = "MISS"
         return self._json(rows, request, headers)
 
     async def check(self, request: Request) -> Response:
         """Check whether a source may connect to a destination."""
         fields = self._read_fields(request)
-        source, destination = _pair(request, self._defaults, is_check=True)
-        asked = IntentionQueryRequest(
+        source, destination = _source_and_destination(request, self._defaults, is_check=True)
+        rpc_request = IntentionQueryRequest(
             check=IntentionQueryCheck(
                 source_ns=NAMESPACE,
                 source_name=source,
@@ -99,29 +99,29 @@ class Intentions(ServerHandlers):
             ),
             **fields,
         )
-        reply = await self._caller.call(INTENTION_CHECK, asked)
+        reply = await self._caller.call(INTENTION_CHECK, rpc_request)
         return self._json(reply, request)
 
     async def read_exact(self, request: Request) -> Response:
         """Read an intention by source and destination."""
         fields = self._read_fields(request)
-        source, destination = _pair(request, self._defaults)
-        asked = IntentionQueryRequest(
+        source, destination = _source_and_destination(request, self._defaults)
+        rpc_request = IntentionQueryRequest(
             exact=IntentionQueryExact(
                 source_ns=NAMESPACE, source_name=source, destination_ns=NAMESPACE, destination_name=destination
             ),
             **fields,
         )
-        return self._one(request, await self._get(asked))
+        return self._single_response(request, await self._get(rpc_request))
 
     async def read_by_id(self, request: Request) -> Response:
         """Read an intention by ID."""
         fields = self._read_fields(request)
         identity = name_in_path(request, PREFIX, NOT_FOUND, 404)
-        asked = IntentionQueryRequest(intention_id=identity, **fields)
+        rpc_request = IntentionQueryRequest(intention_id=identity, **fields)
         # compat: 1.16 compares the whole text, so an error that another server has passed on stays a 500.
-        return self._one(
-            request, await self._get(asked, whole_text=self._defaults.presented.forwarded_unknown_intention_500)
+        return self._single_response(
+            request, await self._get(rpc_request, whole_text=self._defaults.presented.forwarded_unknown_intention_500)
         )
 
     async def _get(self, asked: IntentionQueryRequest, *, whole_text: bool = False) -> IndexedIntentions:
@@ -135,7 +135,7 @@ class Intentions(ServerHandlers):
                 raise bad_request(text) from error
             raise
 
-    def _one(self, request: Request, reply: IndexedIntentions) -> Response:
+    def _single_response(self, request: Request, reply: IndexedIntentions) -> Response:
         rows = reply.intentions or ()
         if len(rows) != 1:
             raise HTTPError(404, NOT_FOUND)
@@ -156,14 +156,14 @@ class Intentions(ServerHandlers):
 
     async def put(self, request: Request) -> Response:
         """Update an intention by ID."""
-        row = replace(self._decoded(request), id=request.path[len(PREFIX) :])
+        row = replace(self._decode_intention(request), id=request.path[len(PREFIX) :])
         await self._apply(request, "update", _plain_names(row))
         return self._json(Ordered(ID=row.id), request)
 
     async def put_exact(self, request: Request) -> Response:
         """Create or update an intention by source and destination; names in the body are ignored."""
-        source, destination = _pair(request, self._defaults)
-        row = replace(self._decoded(request), source_name=source, destination_name=destination, precedence=0)
+        source, destination = _source_and_destination(request, self._defaults)
+        row = replace(self._decode_intention(request), source_name=source, destination_name=destination, precedence=0)
         await self._apply(request, "upsert", replace(row, source_ns=NAMESPACE, destination_ns=NAMESPACE))
         return self._json(True, request)
 
@@ -174,12 +174,12 @@ class Intentions(ServerHandlers):
 
     async def delete_exact(self, request: Request) -> Response:
         """Delete an intention by source and destination; it need not exist."""
-        source, destination = _pair(request, self._defaults)
+        source, destination = _source_and_destination(request, self._defaults)
         row = Intention(source_ns=NAMESPACE, source_name=source, destination_ns=NAMESPACE, destination_name=destination)
         await self._apply(request, "delete", row)
         return self._json(True, request)
 
-    def _decoded(self, request: Request) -> Intention:
+    def _decode_intention(self, request: Request) -> Intention:
         try:
             return _body(request)
         except ValueError as error:
@@ -189,8 +189,8 @@ class Intentions(ServerHandlers):
         refuse_namespaces(request)
         if field := newer_header_field(row.permissions or ()):
             require_of_servers("later_mesh_fields", field, self._defaults)
-        asked = IntentionRequest(op=op, intention=row, **self._write_fields(request))
-        return await self._caller.call(INTENTION_APPLY, asked)
+        rpc_request = IntentionRequest(op=op, intention=row, **self._write_fields(request))
+        return await self._caller.call(INTENTION_APPLY, rpc_request)
 
 
 def _body(request: Request) -> Intention:
@@ -215,7 +215,7 @@ def _required(request: Request, name: str) -> str:
     return value
 
 
-def _pair(request: Request, defaults: Defaults, *, is_check: bool = False) -> tuple[str, str]:
+def _source_and_destination(request: Request, defaults: Defaults, *, is_check: bool = False) -> tuple[str, str]:
     """Return the names in the `source` and `destination` parameters."""
     source, destination = (
         _name_of(side, _required(request, side), defaults, side if is_check else "")

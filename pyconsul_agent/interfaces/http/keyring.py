@@ -41,7 +41,7 @@ class Keyring:
     async def list(self, request: Request) -> Response:
         """List the keys of every pool, with the number of members that have each."""
         answers = await self._operate(request, "list")
-        return json_response([_shown(each) for each in answers], request, pretty=self._defaults.pretty)
+        return json_response([_keyring_json(answer) for answer in answers], request, pretty=self._defaults.pretty)
 
     async def install(self, request: Request) -> Response:
         """Install a key on every member."""
@@ -60,7 +60,7 @@ class Keyring:
 
     async def _operate(self, request: Request, operation: str) -> Sequence[KeyringResponse]:
         key = "" if operation == "list" else decode_body(request, _Body, prefixed=True).key
-        asked = KeyringRequest(
+        rpc_request = KeyringRequest(
             operation=operation,
             key=key,
             datacenter=self._defaults.datacenter,
@@ -70,7 +70,7 @@ class Keyring:
         )
         if not (self._delegate.is_server or self._defaults.presented.keyring_at_clients):
             raise RPCError("keyring operations must run against a server node")
-        reply = await self._delegate.call(INTERNAL_KEYRING_OPERATION, asked)
+        reply = await self._delegate.call(INTERNAL_KEYRING_OPERATION, rpc_request)
         answers = reply.responses or ()
         if problems := _problems(answers):
             raise HTTPError(500, problems)
@@ -105,15 +105,15 @@ def _local_only(request: Request, operation: str) -> bool:
 def _problems(answers: Sequence[KeyringResponse]) -> str | None:
     """Return the failures of all pools as one message, or None if there are none."""
     lines = []
-    for each in answers:
-        if each.error:
-            pool = "WAN" if each.wan else f"{each.datacenter} (LAN)"
-            lines.append(f"{pool} error: {each.error}")
-            lines += [f"{node}: {text}" for node, text in (each.messages or {}).items()]
+    for answer in answers:
+        if answer.error:
+            pool = "WAN" if answer.wan else f"{answer.datacenter} (LAN)"
+            lines.append(f"{pool} error: {answer.error}")
+            lines += [f"{node}: {text}" for node, text in (answer.messages or {}).items()]
     return multi_error(lines) if lines else None
 
 
-def _shown(response: KeyringResponse) -> Ordered:
+def _keyring_json(response: KeyringResponse) -> Ordered:
     shown = Ordered(WAN=response.wan, Datacenter=response.datacenter, Segment=response.segment)
     if response.messages:
         shown["Messages"] = dict(response.messages)

@@ -98,13 +98,13 @@ class KV:
         """Return the expiry time of a key, or of the keys under a prefix (`recurse`). Permanent keys are not listed."""
         fields = read_fields(request, self._defaults)
         refuse_namespaces(request)
-        asked = KeyExpiryRequest(key=_key(request, self._defaults), recurse="recurse" in request.query, **fields)
+        rpc_request = KeyExpiryRequest(key=_key(request, self._defaults), recurse="recurse" in request.query, **fields)
         try:
-            reply = await read(self._caller, KVS_EXPIRIES, asked, error_headers=False)
+            reply = await read(self._caller, KVS_EXPIRIES, rpc_request, error_headers=False)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
         # The response has no X-Consul-Index, because a renewal changes the expiry without changing any index.
-        rows = [_expiry_json(each) for each in reply.expiries or ()]
+        rows = [_expiry_json(expiry) for expiry in reply.expiries or ()]
         return json_response(rows, request, pretty=self._defaults.pretty)
 
     async def put_expiring(self, request: Request) -> Response:
@@ -126,15 +126,15 @@ class KV:
         method = KVS_LIST if "recurse" in request.query else KVS_GET
         if method is KVS_GET and not key:
             raise HTTPError(400, "Missing key name")
-        asked = KeyRequest(key=key, **fields)
+        rpc_request = KeyRequest(key=key, **fields)
         del fields  # saves memory, since thousands of requests may block here
-        reply = await read(self._caller, method, asked, error_headers=False)
+        reply = await read(self._caller, method, rpc_request, error_headers=False)
         headers = meta_headers(reply)
         if not reply.entries:
             return Response(404, headers=headers)
         if "raw" in request.query and method is KVS_GET:
             return Response(200, reply.entries[0].value or b"", "text/plain", {**headers, **RAW_HEADERS})
-        return json_response(reply.entries, request, headers=headers, pretty=self._defaults.pretty, each=_shown)
+        return json_response(reply.entries, request, headers=headers, pretty=self._defaults.pretty, each=_entry_json)
 
     async def _keys(self, request: Request, prefix: bytes, asked: KeyListRequest) -> Response:
         asked = replace(asked, seperator=_separator(request))
@@ -155,7 +155,7 @@ class KV:
         reply = await read_page(self._caller, asked)
         headers, pretty = meta_headers(reply), self._defaults.pretty
         if reply.entries:
-            return json_response(reply.entries, request, headers=headers, pretty=pretty, each=_shown)
+            return json_response(reply.entries, request, headers=headers, pretty=pretty, each=_entry_json)
         if reply.keys or (asked.names_only and not asked.prefix):
             return json_response(reply.keys or (), request, headers=headers, pretty=pretty)
         return Response(404, headers=headers)
@@ -193,7 +193,7 @@ class KV:
         return await self._apply(request, operation, entry)
 
     async def _apply_expiring(self, request: Request, operation: str, entry: DirEntry) -> Response:
-        asked = KVSRequest(
+        rpc_request = KVSRequest(
             datacenter=request_datacenter(request, self._defaults),
             op=operation,
             dir_ent=entry,
@@ -201,7 +201,7 @@ class KV:
             token=request_token(request, self._defaults),
         )
         try:
-            changed = await self._caller.call(KVS_APPLY_EXPIRING, asked)
+            changed = await self._caller.call(KVS_APPLY_EXPIRING, rpc_request)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
         except Unsupported as error:
@@ -266,7 +266,7 @@ def _separator(request: Request) -> bytes:
     return (request.query.get("separator") or request.query.get("seperator")).encode("utf-8", "surrogateescape")
 
 
-def _shown(entry: DirEntry) -> DirEntry:
+def _entry_json(entry: DirEntry) -> DirEntry:
     return replace(entry, value=None) if entry.value == b"" else entry
 
 
@@ -300,13 +300,13 @@ async def read_page(caller: Caller, asked: KeyPageRequest) -> KeyPage:
         return await read(caller, KVS_PAGE, asked, error_headers=False)
     if asked.names_only:
         names = await read(caller, KVS_LIST_KEYS, convert_struct(asked, KeyListRequest), error_headers=False)
-        keys = _cut(names.keys, asked, lambda name: name.encode("utf-8", "surrogateescape"))
+        keys = _paginate(names.keys, asked, lambda name: name.encode("utf-8", "surrogateescape"))
         return convert_struct(names, KeyPage, keys=keys)
     whole = convert_struct(asked, KeyRequest, key=asked.prefix)
     tree = await read(caller, KVS_LIST, whole, error_headers=False)
-    return convert_struct(tree, KeyPage, entries=_cut(tree.entries, asked, lambda entry: entry.key))
+    return convert_struct(tree, KeyPage, entries=_paginate(tree.entries, asked, lambda entry: entry.key))
 
 
-def _cut(rows: tuple[RowT, ...] | None, asked: KeyPageRequest, key: Callable[[RowT], bytes]) -> tuple[RowT, ...]:
+def _paginate(rows: tuple[RowT, ...] | None, asked: KeyPageRequest, key: Callable[[RowT], bytes]) -> tuple[RowT, ...]:
     start = bisect_right(rows or (), asked.after, key=key)
     return (rows or ())[start : start + asked.limit if asked.limit else None]

@@ -42,18 +42,20 @@ class NodeOperationEndpoints(ServerHandlers):
         # An empty `service`, as from an unset variable in a script, must not drain the whole node.
         service_id = _required(request, "service") if "service" in request.query else ""
         action = ENABLE_MAINTENANCE if enable else DISABLE_MAINTENANCE
-        return await self._give(request, Order(action=action, service_id=service_id, reason=reason))
+        return await self._submit(request, Order(action=action, service_id=service_id, reason=reason))
 
     async def deregister(self, request: Request) -> Response:
         """Deregister a service from a node."""
-        return await self._give(request, Order(action=DEREGISTER, service_id=_required(request, "service")))
+        return await self._submit(request, Order(action=DEREGISTER, service_id=_required(request, "service")))
 
-    async def _give(self, request: Request, order: Order) -> Response:
-        asked = OrderRequest(node=_required(request, "node"), order=order, **self._write_fields(request))
+    async def _submit(self, request: Request, order: Order) -> Response:
+        rpc_request = OrderRequest(node=_required(request, "node"), order=order, **self._write_fields(request))
         try:
-            outcome = await self._caller.call(ORDER_GIVE, asked)
+            outcome = await self._caller.call(ORDER_GIVE, rpc_request)
         except UnknownMethod:
-            text = f"The servers run Consul or an earlier pyconsul. Run the command on {asked.node}, without -node."
+            text = (
+                f"The servers run Consul or an earlier pyconsul. Run the command on {rpc_request.node}, without -node."
+            )
             raise HTTPError(409, text) from None
         if outcome.problem:
             raise HTTPError(409, outcome.problem)

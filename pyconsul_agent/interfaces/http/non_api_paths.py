@@ -68,7 +68,7 @@ class NonAPIPaths:
             return text_response(UI_OFF, status=404) if path == "/ui" or path.startswith("/ui/") else None
         base = ui.content_path
         if path in ("/", base[:-1]) and path != base:
-            return _moved(base, request.method)
+            return _redirect(base, request.method)
         if path.startswith(base):
             return ui.answer(request)
         if path == "/robots.txt":
@@ -86,7 +86,7 @@ class NonAPIPaths:
         return response
 
 
-def _moved(to: str, method: str) -> Response:
+def _redirect(to: str, method: str) -> Response:
     response = Response(301, headers={"Location": quote(to, safe="/")})
     if method in ("GET", "HEAD"):
         response.body = f'<a href="{quote(to, safe="/")}">Moved Permanently</a>.\n\n'.encode()

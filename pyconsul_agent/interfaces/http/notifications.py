@@ -38,9 +38,9 @@ class Notifications(ServerHandlers):
 
     async def test(self, request: Request) -> Response:
         """Send a test message to every receiver, and return the results."""
-        asked = NotificationTestRequest(**self._write_fields(request))
+        rpc_request = NotificationTestRequest(**self._write_fields(request))
         try:
-            tested = await self._caller.call(NOTIFICATION_TEST, asked)
+            tested = await self._caller.call(NOTIFICATION_TEST, rpc_request)
         except UnknownMethod:
             raise Unsupported(OLDER_LEADER) from None
         return self._json(tested, request)
@@ -65,9 +65,9 @@ class Notifications(ServerHandlers):
         fields = self._write_fields(request)
         if self._tokens.is_recovery(fields["token"]):  # the servers do not know this token
             fields["token"] = self._tokens.agent
-        asked = NodeSpecificRequest(node=self._defaults.node_name, allow_stale=True, **fields)
+        rpc_request = NodeSpecificRequest(node=self._defaults.node_name, allow_stale=True, **fields)
         try:
-            listed = await self._caller.call(PROBLEM_LIST, asked)
+            listed = await self._caller.call(PROBLEM_LIST, rpc_request)
         except UnknownMethod:
             text = "The servers run Consul or an earlier release"
             raise HTTPError(HTTPStatus.NOT_FOUND, text, code=ErrorCode.UNSUPPORTED) from None

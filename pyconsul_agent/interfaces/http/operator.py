@@ -79,28 +79,30 @@ class Operator(ServerHandlers):
             raise bad_request("Must specify either ?id with the server's ID or ?address with IP:port of peer to remove")
         if by_id and by_address:
             raise bad_request("Must specify only one of ?id or ?address")
-        asked = RaftRemovePeerRequest(
+        rpc_request = RaftRemovePeerRequest(
             id=request.query.get("id"), address=request.query.get("address"), **self._write_fields(request)
         )
         method = OPERATOR_RAFT_REMOVE_PEER_BY_ID if by_id else OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS
-        await self._caller.call(method, asked)
+        await self._caller.call(method, rpc_request)
         return Response()
 
     async def transfer_leader(self, request: Request) -> Response:
         """Transfer leadership to the server with `id`, or to any voter."""
-        asked = TransferLeaderRequest(id=request.query.get("id"), **self._write_fields(request))
-        await self._delegate.transfer_leader(asked)
+        rpc_request = TransferLeaderRequest(id=request.query.get("id"), **self._write_fields(request))
+        await self._delegate.transfer_leader(rpc_request)
         return self._json(Ordered(Success=True), request)
 
     async def usage(self, request: Request) -> Response:
         """Count nodes, services and instances; with `global`, in every datacenter."""
-        asked = OperatorUsageRequest(all_datacenters="global" in request.query, **read_fields(request, self._defaults))
+        rpc_request = OperatorUsageRequest(
+            all_datacenters="global" in request.query, **read_fields(request, self._defaults)
+        )
         reply = replace(
-            await read(self._caller, OPERATOR_USAGE, asked, error_headers=False),
-            consistency_level=effective_consistency(asked),
+            await read(self._caller, OPERATOR_USAGE, rpc_request, error_headers=False),
+            consistency_level=effective_consistency(rpc_request),
         )
         shown = Rendered(render(reply), ResultsFilteredByACLs=False)
-        return self._json(shown, request, meta_headers(reply, asked))
+        return self._json(shown, request, meta_headers(reply, rpc_request))
 
     async def autopilot(self, request: Request) -> Response:
         """Read autopilot's configuration."""
@@ -120,10 +122,10 @@ class Operator(ServerHandlers):
                     )
         except ValueError as error:
             raise bad_request(f"Error parsing autopilot config: {error}") from None
-        asked = AutopilotSetConfigRequest(
+        rpc_request = AutopilotSetConfigRequest(
             config=replace(config, create_index=0, modify_index=index), cas=conditional, **self._write_fields(request)
         )
-        stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, asked)
+        stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, rpc_request)
         return self._json(stored if conditional else True, request)
 
     async def health(self, request: Request) -> Response:
@@ -164,22 +166,22 @@ def state_json(reply: AutopilotState) -> Ordered:
     """Return the JSON form of autopilot's state."""
     servers = {
         server_id: Ordered(
-            ID=one.server.id,
-            Name=one.server.name,
-            Address=one.server.address,
-            NodeStatus=one.server.node_status,
-            Version=one.server.version,
-            LastContact=format_duration(one.stats.last_contact),
-            LastTerm=one.stats.last_term,
-            LastIndex=one.stats.last_index,
-            Healthy=one.health.healthy,
-            StableSince=one.health.stable_since,
+            ID=server.server.id,
+            Name=server.server.name,
+            Address=server.server.address,
+            NodeStatus=server.server.node_status,
+            Version=server.server.version,
+            LastContact=format_duration(server.stats.last_contact),
+            LastTerm=server.stats.last_term,
+            LastIndex=server.stats.last_index,
+            Healthy=server.health.healthy,
+            StableSince=server.health.stable_since,
             ReadReplica=False,
-            Status=one.state,
-            Meta=one.server.meta,
-            NodeType=one.server.node_type,
+            Status=server.state,
+            Meta=server.server.meta,
+            NodeType=server.server.node_type,
         )
-        for server_id, one in sorted((reply.servers or {}).items())
+        for server_id, server in sorted((reply.servers or {}).items())
     }
     return Ordered(
         Healthy=reply.healthy,

@@ -146,8 +146,8 @@ def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False
         stale_if_error=Duration(0),
         filter=request.query.get("filter"),
     )
-    _consistency(request, defaults, fields, discovery)
-    _cache_control(request, defaults, fields)
+    _parse_consistency(request, defaults, fields, discovery)
+    _parse_cache_control(request, defaults, fields)
     _wait(request, defaults, fields)
     return fields
 
@@ -157,7 +157,7 @@ def datacenter_read(request: Request, defaults: Defaults) -> DCSpecificRequest:
     return DCSpecificRequest(**read_fields(request, defaults))
 
 
-def _consistency(request: Request, defaults: Defaults, fields: ReadFields, discovery: bool) -> None:
+def _parse_consistency(request: Request, defaults: Defaults, fields: ReadFields, discovery: bool) -> None:
     query = request.query
     if not query.pairs and not (discovery and defaults.discovery_max_stale > 0):
         return
@@ -190,7 +190,7 @@ def _consistency(request: Request, defaults: Defaults, fields: ReadFields, disco
         raise HTTPError(400, "Cannot specify ?cached with ?consistent, conflicting semantics.")
 
 
-def _cache_control(request: Request, defaults: Defaults, fields: ReadFields) -> None:
+def _parse_cache_control(request: Request, defaults: Defaults, fields: ReadFields) -> None:
     header = request.headers.get("cache-control", "")
     if not header or not defaults.use_cache:
         return

@@ -70,17 +70,19 @@ class PeeringEndpoints(ServerHandlers):
 
     async def generate_token(self, request: Request) -> Response:
         """Generate a token, with which another cluster can peer with this one."""
-        asked = self._arguments(request, "generating a new peering token")
-        token = await self._write(methods.PEERING_GENERATE_TOKEN, replace(asked, peering_token=""))
+        rpc_request = self._arguments(request, "generating a new peering token")
+        token = await self._write(methods.PEERING_GENERATE_TOKEN, replace(rpc_request, peering_token=""))
         return self._json(Ordered(PeeringToken=token), request)
 
     async def establish(self, request: Request) -> Response:
         """Establish a peering with the cluster that generated the token."""
-        asked = self._arguments(request, "establishing a peering")
-        if not asked.peering_token:
+        rpc_request = self._arguments(request, "establishing a peering")
+        if not rpc_request.peering_token:
             raise HTTPError(400, "PeeringToken is required in the payload when establishing a peering.")
         try:
-            await self._write(methods.PEERING_ESTABLISH, replace(asked, await_imports="await-imports" in request.query))
+            await self._write(
+                methods.PEERING_ESTABLISH, replace(rpc_request, await_imports="await-imports" in request.query)
+            )
         except RPCError as error:
             if has_code(error, ErrorCode.PEERING_TOKEN_REFUSED):
                 raise HTTPError(403, str(error)) from None
@@ -99,13 +101,13 @@ class PeeringEndpoints(ServerHandlers):
         reply = await self._peerings(request)
         for peering in reply.peerings:
             if peering.name.lower() == name.lower():
-                return self._json(_shown(peering), request, meta_headers(reply))
+                return self._json(_peering_json(peering), request, meta_headers(reply))
         raise HTTPError(404, f"Peering not found for {quote(name)}", headers=meta_headers(reply))
 
     async def list_peerings(self, request: Request) -> Response:
         """List all peerings with their state."""
         reply = await self._peerings(request)
-        return self._json([_shown(peering) for peering in reply.peerings], request, meta_headers(reply))
+        return self._json([_peering_json(peering) for peering in reply.peerings], request, meta_headers(reply))
 
     async def exports(self, request: Request) -> Response:
         """List the exported services with their peers."""
@@ -152,7 +154,7 @@ class PeeringEndpoints(ServerHandlers):
         return convert_struct(given, PeeringRequest, **self._write_fields(request))
 
 
-def _shown(peering: Peering) -> Rendered:
+def _peering_json(peering: Peering) -> Rendered:
     complete = replace(
         peering, stream_status=peering.stream_status or StreamStatus(), remote=peering.remote or RemoteInfo()
     )

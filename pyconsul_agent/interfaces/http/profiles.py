@@ -39,9 +39,9 @@ class Profiles:
         """Return the profile that the path names."""
         name = request.path.removeprefix("/debug/pprof/")
         if name == "profile":
-            return self._timed(request.query.get("seconds"), SECONDS_DEFAULT, self._measured)
+            return self._timed_response(request.query.get("seconds"), SECONDS_DEFAULT, self._profile_loop)
         if name == "trace":
-            return self._timed(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _delays)
+            return self._timed_response(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _delays)
         plain = {
             "": lambda: INDEX,
             "cmdline": _cmdline,
@@ -55,7 +55,7 @@ class Profiles:
             return text_response(NOT_HERE, status=404)
         return Response(200, make().encode("utf-8", "replace"), TEXT, {"X-Content-Type-Options": "nosniff"})
 
-    def _timed(self, text: str, default_s: float, record: Callable[[float], AsyncIterator[bytes]]) -> Response:
+    def _timed_response(self, text: str, default_s: float, record: Callable[[float], AsyncIterator[bytes]]) -> Response:
         try:
             seconds = float(text) if text else default_s
         except ValueError:
@@ -66,7 +66,7 @@ class Profiles:
             return text_response(BUSY, status=500)
         return Response(200, content_type=TEXT, stream=record(seconds))
 
-    async def _measured(self, seconds: float) -> AsyncIterator[bytes]:
+    async def _profile_loop(self, seconds: float) -> AsyncIterator[bytes]:
         """Profile the event loop's thread for `seconds`, and yield the report."""
         if self._running:  # another profile started between the request and the first byte
             yield BUSY.encode()
@@ -92,11 +92,11 @@ class Profiles:
 async def _delays(seconds: float) -> AsyncIterator[bytes]:
     """Yield one line per time step with how late a timer fired, which shows how long the event loop was blocked."""
     now = asyncio.get_running_loop().time
-    began = now()
+    started_at = now()
     yield b"seconds late_ms\n"
-    while (before := now()) - began < seconds:
+    while (before := now()) - started_at < seconds:
         await sleep(TRACE_STEP_S)
-        yield b"%.3f %.1f\n" % (before - began, max(0.0, now() - before - TRACE_STEP_S) * 1000)
+        yield b"%.3f %.1f\n" % (before - started_at, max(0.0, now() - before - TRACE_STEP_S) * 1000)
 
 
 def _cmdline() -> str:
@@ -104,7 +104,7 @@ def _cmdline() -> str:
 
 
 def _heap() -> str:
-    found = Counter(type(each).__qualname__ for each in gc.get_objects())
+    found = Counter(type(tracked).__qualname__ for tracked in gc.get_objects())
     rows = [f"{count:>10} {name}" for name, count in found.most_common(ROWS_MAX)]
     return f"{sum(found.values())} objects known to the garbage collector\n" + "\n".join(rows) + "\n"
 
@@ -116,14 +116,14 @@ def _tasks() -> str:
     print(f"{len(tasks)} tasks", file=out)
     by_stack: dict[tuple[tuple[str, int, str], ...], list[str]] = {}
     for task in tasks:
-        by_stack.setdefault(tuple(islice(_awaiting(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
+        by_stack.setdefault(tuple(islice(_await_chain(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
     for stack, names in sorted(by_stack.items(), key=lambda group: -len(group[1])):
         print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:NAMES_MAX])}", file=out)
         out.writelines(traceback.format_list([(*place, None) for place in stack]))
     return out.getvalue() + _threads()
 
 
-def _awaiting(work: object) -> Iterator[tuple[str, int, str]]:
+def _await_chain(work: object) -> Iterator[tuple[str, int, str]]:
     """Yield the file, line and function of a coroutine and of everything it awaits.
 
     `Task.print_stack` shows only the first.

@@ -74,9 +74,9 @@ class PreparedQueries(CachingHandlers):
 
     async def list(self, request: Request) -> Response:
         """List the prepared queries of the datacenter."""
-        asked = datacenter_read(request, self._defaults)
-        reply = await read(self._caller, PREPARED_QUERY_LIST, asked)
-        return self._shown(request, [self._query(each) for each in reply.queries or ()], reply, asked)
+        rpc_request = datacenter_read(request, self._defaults)
+        reply = await read(self._caller, PREPARED_QUERY_LIST, rpc_request)
+        return self._respond(request, [self._query(query) for query in reply.queries or ()], reply, rpc_request)
 
     async def create(self, request: Request) -> Response:
         """Store a query; the response is its ID."""
@@ -103,65 +103,70 @@ class PreparedQueries(CachingHandlers):
     async def get(self, request: Request) -> Response:
         """Read a query, as a list; `/execute` returns its instances, and `/explain` the rendered template."""
         fields = read_fields(request, self._defaults)
-        asked = PreparedQuerySpecificRequest(query_id=_identity(request), **fields)
-        reply = await self._found(PREPARED_QUERY_GET, asked)
-        return self._shown(request, [self._query(each) for each in reply.queries or ()], reply, asked)
+        rpc_request = PreparedQuerySpecificRequest(query_id=_query_id(request), **fields)
+        reply = await self._read_or_404(PREPARED_QUERY_GET, rpc_request)
+        return self._respond(request, [self._query(query) for query in reply.queries or ()], reply, rpc_request)
 
     async def update(self, request: Request) -> Response:
         """Replace a query."""
-        await self._apply(request, "update", replace(decode_body(request, PreparedQuery), id=_identity(request)))
+        await self._apply(request, "update", replace(decode_body(request, PreparedQuery), id=_query_id(request)))
         return Response()
 
     async def delete(self, request: Request) -> Response:
         """Delete a query."""
-        await self._apply(request, "delete", PreparedQuery(id=_identity(request)))
+        await self._apply(request, "delete", PreparedQuery(id=_query_id(request)))
         return Response()
 
     async def execute(self, request: Request) -> Response:
         """Execute a query and return the instances it finds."""
-        asked = self._execution(request, EXECUTE)
+        rpc_request = self._execute_request(request, EXECUTE)
         if connect := request.query.get("connect"):
-            asked = replace(asked, connect=parse_parameter(parse_bool, connect, 500, "Error parsing 'connect' value: "))
+            rpc_request = replace(
+                rpc_request, connect=parse_parameter(parse_bool, connect, 500, "Error parsing 'connect' value: ")
+            )
         try:
-            reply, headers, _ = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, asked)
+            reply, headers, _ = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, rpc_request)
         except HTTPError as error:
             raise self._not_found(error) from None
         nodes = translate_addresses(reply, translation_datacenter(reply), self._defaults).nodes or ()
         shown = Ordered(
             Service=reply.service,
-            Nodes=[full_instance_json(each) for each in nodes] if self._defaults.presented.empty_peer_fields else nodes,
+            Nodes=[full_instance_json(node) for node in nodes] if self._defaults.presented.empty_peer_fields else nodes,
             DNS=reply.dns,
             Datacenter=reply.datacenter,
             **({"PeerName": reply.peer_name} if self._defaults.presented.empty_peer_fields or reply.peer_name else {}),
             Failovers=reply.failovers,
-            **_meta(reply, asked, self._defaults),
+            **_meta(reply, rpc_request, self._defaults),
         )
-        response = self._shown(request, shown, reply, asked)
+        response = self._respond(request, shown, reply, rpc_request)
         response.headers.update(headers)
         return response
 
     async def explain(self, request: Request) -> Response:
         """Return the query that would run for a name."""
-        asked = self._execution(request, EXPLAIN)
-        reply = await self._found(PREPARED_QUERY_EXPLAIN, asked)
-        return self._shown(
-            request, Ordered(Query=self._query(reply.query), **_meta(reply, asked, self._defaults)), reply, asked
+        rpc_request = self._execute_request(request, EXPLAIN)
+        reply = await self._read_or_404(PREPARED_QUERY_EXPLAIN, rpc_request)
+        return self._respond(
+            request,
+            Ordered(Query=self._query(reply.query), **_meta(reply, rpc_request, self._defaults)),
+            reply,
+            rpc_request,
         )
 
-    def _execution(self, request: Request, end: str) -> PreparedQueryExecuteRequest:
+    def _execute_request(self, request: Request, end: str) -> PreparedQueryExecuteRequest:
         fields = read_fields(request, self._defaults)
         text = request.query.get("limit")
         limit = parse_parameter(parse_int, text, 500, "Bad limit: ") if text else 0
         defaults, datacenter = self._defaults, fields["datacenter"]
         return PreparedQueryExecuteRequest(
-            query_id_or_name=_identity(request).removesuffix(end),
+            query_id_or_name=_query_id(request).removesuffix(end),
             limit=limit,
             source=replace(parse_source(request, defaults), datacenter=datacenter, ip=client_address(request)),
             agent=QuerySource(datacenter=defaults.datacenter, node=defaults.node_name),
             **fields,
         )
 
-    async def _found(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
+    async def _read_or_404(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
         try:
             return await read(self._caller, method, asked)
         except HTTPError as error:
@@ -176,10 +181,10 @@ class PreparedQueries(CachingHandlers):
         return full_query_json(query) if self._defaults.presented.empty_peer_fields else query
 
     async def _apply(self, request: Request, operation: str, query: PreparedQuery) -> str:
-        asked = PreparedQueryRequest(op=operation, query=query, **self._write_fields(request))
-        return await self._caller.call(PREPARED_QUERY_APPLY, asked)
+        rpc_request = PreparedQueryRequest(op=operation, query=query, **self._write_fields(request))
+        return await self._caller.call(PREPARED_QUERY_APPLY, rpc_request)
 
-    def _shown(self, request: Request, value: object, reply: QueryMeta, asked: QueryOptions) -> Response:
+    def _respond(self, request: Request, value: object, reply: QueryMeta, asked: QueryOptions) -> Response:
         return self._json(value, request, meta_headers(reply, asked))
 
 
@@ -194,7 +199,7 @@ def client_address(request: Request) -> str:
     return ""
 
 
-def _identity(request: Request) -> str:
+def _query_id(request: Request) -> str:
     return request.path.removeprefix(PREFIX)
 
 

@@ -66,7 +66,7 @@ class Sessions(ServerHandlers):
     async def destroy(self, request: Request) -> Response:
         """Destroy a session; returns true even if it does not exist."""
         identity = name_in_path(request, "/v1/session/destroy/", "Missing session")
-        await self._apply(request, "destroy", Session(id=self._looked_up(identity)))
+        await self._apply(request, "destroy", Session(id=self._lookup_id(identity)))
         return self._json(True, request)
 
     async def renew(self, request: Request) -> Response:
@@ -75,7 +75,7 @@ class Sessions(ServerHandlers):
         reply = await self._caller.call(
             SESSION_RENEW,
             SessionSpecificRequest(
-                session_id=self._looked_up(identity), session=self._looked_up(identity), **self._write_fields(request)
+                session_id=self._lookup_id(identity), session=self._lookup_id(identity), **self._write_fields(request)
             ),
         )
         if not reply.sessions:
@@ -86,24 +86,24 @@ class Sessions(ServerHandlers):
         """Read a session, as a list that is empty if the session does not exist."""
         fields = read_fields(request, self._defaults)
         identity = name_in_path(request, "/v1/session/info/", "Missing session")
-        identity = self._looked_up(identity)
-        asked = SessionSpecificRequest(session_id=identity, session=identity, **fields)
-        return self._listed(request, await read(self._caller, SESSION_GET, asked))
+        identity = self._lookup_id(identity)
+        rpc_request = SessionSpecificRequest(session_id=identity, session=identity, **fields)
+        return self._list_response(request, await read(self._caller, SESSION_GET, rpc_request))
 
     async def list(self, request: Request) -> Response:
         """List all sessions in the datacenter."""
         fields = read_fields(request, self._defaults)
-        asked = SessionSpecificRequest(**fields)
-        return self._listed(request, await read(self._caller, SESSION_LIST, asked))
+        rpc_request = SessionSpecificRequest(**fields)
+        return self._list_response(request, await read(self._caller, SESSION_LIST, rpc_request))
 
     async def node(self, request: Request) -> Response:
         """List the sessions of a node."""
         fields = read_fields(request, self._defaults)
         node = name_in_path(request, "/v1/session/node/", "Missing node name")
-        asked = NodeSpecificRequest(node=node, **fields)
-        return self._listed(request, await read(self._caller, SESSION_NODE_SESSIONS, asked))
+        rpc_request = NodeSpecificRequest(node=node, **fields)
+        return self._list_response(request, await read(self._caller, SESSION_NODE_SESSIONS, rpc_request))
 
-    def _looked_up(self, identity: str) -> str:
+    def _lookup_id(self, identity: str) -> str:
         """Return the session ID to look up. Later versions treat a malformed ID as an unknown session, not an error."""
         return (
             NO_SESSION
@@ -111,7 +111,7 @@ class Sessions(ServerHandlers):
             else identity
         )
 
-    def _listed(self, request: Request, reply: Any) -> Response:
+    def _list_response(self, request: Request, reply: Any) -> Response:
         headers = meta_headers(reply)
         return self._json(reply.sessions or (), request, headers)
 
@@ -166,7 +166,7 @@ def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
         if not isinstance(item, str | None):
             raise type_mismatch_error(item, name, "types.CheckID")
     # compat: the list is decoded on top of its default, and a null item keeps the default at that position.
-    return tuple(("" if at else "serfHealth") if item is None else item for at, item in enumerate(value))
+    return tuple(("" if position else "serfHealth") if item is None else item for position, item in enumerate(value))
 
 
 def _lock_delay(value: Any, default: Duration) -> Duration:

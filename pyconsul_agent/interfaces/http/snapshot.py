@@ -23,7 +23,7 @@ class Snapshot:
         methods = (("GET", self.save), ("PUT", self.restore))
         return [Route("/v1/snapshot", methods, checked_by_servers("acl:write"), body_bytes_max=None)]
 
-    def _asked(self, request: Request, op: int) -> SnapshotRequest:
+    def _build_request(self, request: Request, op: int) -> SnapshotRequest:
         return SnapshotRequest(
             datacenter=request_datacenter(request, self._defaults),
             token=request_token(request, self._defaults),
@@ -34,14 +34,14 @@ class Snapshot:
 
     async def save(self, request: Request) -> Response:
         """Return a snapshot of the whole state; with `stale`, from any server."""
-        answer = await self._snapshotter.snapshot(self._asked(request, SAVE), empty_archive())
+        answer = await self._snapshotter.snapshot(self._build_request(request, SAVE), empty_archive())
         headers = meta_headers(answer.response)
         return Response(200, content_type="application/x-gzip", headers=headers, stream=answer.archive, finite=True)
 
     async def restore(self, request: Request) -> Response:
         """Replace the whole state with a snapshot. `X-Pyconsul-Backup` names the backup of the replaced state."""
         assert request.body_stream is not None, "this route must have a streaming body"
-        answer = await self._snapshotter.snapshot(self._asked(request, RESTORE), request.body_stream)
+        answer = await self._snapshotter.snapshot(self._build_request(request, RESTORE), request.body_stream)
         await answer.archive.aclose()
         # compat: match Consul's response, unless the caller asks for the backup's name or the cluster uses enrollment,
         # which Consul does not have.

@@ -87,10 +87,10 @@ class Transactions:
         datacenter = request_datacenter(request, self._defaults)
         if writes:
             refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
-            asked = TxnRequest(datacenter=datacenter, ops=ops, token=request_token(request, self._defaults))
-            reply = await self._caller.call(TXN_APPLY, asked)
+            rpc_request = TxnRequest(datacenter=datacenter, ops=ops, token=request_token(request, self._defaults))
+            reply = await self._caller.call(TXN_APPLY, rpc_request)
             shown = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
-            return self._answer(request, shown, {})
+            return self._respond(request, shown, {})
         fields = read_fields(request, self._defaults)
         read = await self._caller.call(TXN_READ, TxnReadRequest(ops=ops, **fields))
         if (
@@ -115,14 +115,14 @@ class Transactions:
             "X-Consul-Knownleader": "true" if read.known_leader else "false",
             "X-Consul-Lastcontact": str(read.last_contact // 1_000_000),
         }
-        return self._answer(request, shown, headers)
+        return self._respond(request, shown, headers)
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Return each result under the name of its kind, or None if the transaction failed."""
         shown = partial(_result, self._defaults.presented.empty_peer_fields)
         return None if reply.errors else await run_paced(map_in_slices(reply.results or (), shown))
 
-    def _answer(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
+    def _respond(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if shown["Errors"] else 200
         return json_response(shown, request, status=status, headers=headers, pretty=self._defaults.pretty)
 
@@ -143,11 +143,11 @@ class Transactions:
                     key = quote(body.kv.key.decode("utf-8", "surrogateescape"))
                     raise HTTPError(413, f"Value for key {key} is too large ({size} > {self._value_bytes_max} bytes)")
                 writes = writes or body.kv.verb in KV_WRITES
-                ops.append(TxnOp(kv=_kv(body.kv)))
+                ops.append(TxnOp(kv=_convert_kv_op(body.kv)))
             elif (other := body.node or body.service or body.check) is not None:
                 writes = writes or other.verb != "get"
                 reject_unsupported_fields(other, self._defaults)
-                ops.append(_one(body, self._defaults.datacenter))
+                ops.append(_convert_op(body, self._defaults.datacenter))
         return tuple(ops), writes
 
 
@@ -164,7 +164,7 @@ def _bodies(value: Any, most: int) -> list[OpBody]:
     return [decode(OpBody, item, snake=False) for item in value]
 
 
-def _kv(body: KVBody) -> TxnKVOp:
+def _convert_kv_op(body: KVBody) -> TxnKVOp:
     """Convert a KV operation. Raises HTTPError for a number that a Consul server could not read from the log."""
     for name, number in (("Flags", body.flags), ("Index", body.index)):
         if number < 0:
@@ -173,7 +173,7 @@ def _kv(body: KVBody) -> TxnKVOp:
     return TxnKVOp(verb=body.verb, dir_ent=entry)
 
 
-def _one(body: OpBody, datacenter: str) -> TxnOp:
+def _convert_op(body: OpBody, datacenter: str) -> TxnOp:
     if body.node is not None:
         node = replace(body.node.node, datacenter=body.node.node.datacenter or datacenter)
         return TxnOp(node=replace(body.node, node=node))

@@ -60,7 +60,7 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
 
     def imported(found: re.Match[str]) -> str:
         other = _add(posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, inside)
-        return f"const {{{_renamed(found[1])}}}={other};" if found[1] else ""
+        return f"const {{{_to_destructuring(found[1])}}}={other};" if found[1] else ""
 
     inside = (*above, path)
     text = _IMPORT.sub(imported, _without_comments(read(path)))
@@ -75,9 +75,11 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
     return name
 
 
-def _renamed(imports: str) -> str:
+def _to_destructuring(imports: str) -> str:
     """Convert the import list `a, b as c` to the destructuring pattern `a,b:c`."""
-    return ",".join(" ".join(each.split()).replace(" as ", ":") for each in imports.split(",") if each.strip())
+    return ",".join(
+        " ".join(imported.split()).replace(" as ", ":") for imported in imports.split(",") if imported.strip()
+    )
 
 
 def _without_needless_break(line: str) -> str:

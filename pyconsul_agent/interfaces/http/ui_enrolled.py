@@ -49,7 +49,7 @@ class EnrolledUI(ServerHandlers):
         super().__init__(caller, defaults)
         self._uuid = uuid
         self._monotonic = monotonic
-        self._certificate_ends = certificate_ends
+        self._certificate_expiry = certificate_ends
         self._codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(CODES_MAX)
         """For each code's hash: its expiry time, the token that created it, and the user's name."""
 
@@ -62,7 +62,7 @@ class EnrolledUI(ServerHandlers):
 
     async def certificates(self, request: Request) -> Response:
         """On an enrolled agent: list when each responding machine's certificate expires, in Unix seconds."""
-        return self._json(await self._certificate_ends(), request)
+        return self._json(await self._certificate_expiry(), request)
 
     async def make_code(self, request: Request) -> Response:
         """On an enrolled agent: create a `Code` for one login at this agent, valid for `TTL` seconds."""
@@ -83,9 +83,11 @@ class EnrolledUI(ServerHandlers):
         if ends is None or ends <= self._monotonic():
             raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")
         token = replace(LOGIN_TOKEN, description=f"{person} (login by pyconsul ui)") if person else LOGIN_TOKEN
-        asked = ACLTokenSetRequest(datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker)
+        rpc_request = ACLTokenSetRequest(
+            datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker
+        )
         try:
-            made = await self._caller.call(TOKEN_SET, asked)
+            made = await self._caller.call(TOKEN_SET, rpc_request)
         except NoLeader:  # no token was created, so the code can be used again
             self._codes.put(digest, (ends, maker, person))
             raise

@@ -37,7 +37,7 @@ SECURITY_HEADERS = {
 """The security headers for a file that is opened directly. `style-src` is needed for SVG images."""
 FOR_EVER = "public, max-age=31536000, immutable"
 
-_PLACE = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
+_PLACEHOLDER = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
 
 
 class File(Record):
@@ -68,10 +68,10 @@ class UIFiles:
         """Return the requested file, falling back to the HTML page. Return None if `folder` contains neither."""
         name = request.path.removeprefix(self.content_path)
         if self._folder is not None:
-            return self._of_folder(self._folder, name)
+            return self._serve_from_directory(self._folder, name)
         file = built_in().get(name)
         if file is None:
-            self._page = self._page or self._filled(_source(PAGE), versions=True)
+            self._page = self._page or self._fill_placeholders(_source(PAGE), versions=True)
             return self._response(self._page, HTML, "no-cache")
         is_current = request.query.get("v") == file.version
         if not accepts_gzip(request.headers.get("accept-encoding", "")):
@@ -83,7 +83,7 @@ class UIFiles:
         response.headers.update(SECURITY_HEADERS)
         return response
 
-    def _of_folder(self, folder: Path, name: str) -> Response | None:
+    def _serve_from_directory(self, folder: Path, name: str) -> Response | None:
         """Read a file on every request, so that changes show immediately. Nothing outside the directory is read."""
         for wanted in (name, PAGE):
             try:
@@ -95,11 +95,11 @@ class UIFiles:
             if body is None:
                 continue
             if path.name == PAGE:
-                body = self._filled(body.decode("utf-8", "surrogateescape"), versions=False)
+                body = self._fill_placeholders(body.decode("utf-8", "surrogateescape"), versions=False)
             return Response(200, body, _type_of(path.name), {"Last-Modified": changed, "Cache-Control": "no-cache"})
         return None
 
-    def _filled(self, page: str, *, versions: bool) -> bytes:
+    def _fill_placeholders(self, page: str, *, versions: bool) -> bytes:
         from html import escape
 
         base, settings = escape(quote(self.content_path, safe="/")), escape(self._settings)
@@ -108,7 +108,7 @@ class UIFiles:
             file = built_in().get(found[1]) if versions else None
             return f"{base}{found[1]}" + (f"?v={file.version}" if file else "")
 
-        return _PLACE.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
+        return _PLACEHOLDER.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
 
     def _response(self, body: bytes, content_type: str, kept: str) -> Response:
         headers = {"Accept-Ranges": "bytes", **self.dated}

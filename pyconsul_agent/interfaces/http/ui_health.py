@@ -75,9 +75,9 @@ class _Catalog:
         own.alone = own.alone or place not in self._places
         self._sidecar_checks.setdefault(place, []).extend(check for check in failing if check.service_id)
         self.services.get(own.destination, own).upstreams.update(
-            (each.destination_name, each.datacenter, _type_of(each))
-            for each in proxy.upstreams or ()
-            if each.destination_name != "*"
+            (upstream.destination_name, upstream.datacenter, _type_of(upstream))
+            for upstream in proxy.upstreams or ()
+            if upstream.destination_name != "*"
         )
 
     def judge(self, instance: Instance) -> None:

@@ -88,24 +88,24 @@ class InternalUI(ServerHandlers):
 
     async def nodes(self, request: Request) -> Response:
         """List all nodes with their services and checks."""
-        reply = await self._ask(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**self._fields(request)))
-        return self._answer([self._node(row) for row in reply.dump or ()], request, reply)
+        reply = await self._read_with_fallback(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**self._fields(request)))
+        return self._respond([self._node(row) for row in reply.dump or ()], request, reply)
 
     async def node(self, request: Request) -> Response:
         """Read a node with its services and checks; 404 if it does not exist."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "node/", "Missing node name")
-        reply = await self._ask(methods.INTERNAL_NODE_INFO, NodeSpecificRequest(**fields, node=name))
+        reply = await self._read_with_fallback(methods.INTERNAL_NODE_INFO, NodeSpecificRequest(**fields, node=name))
         if not reply.dump:
             return Response(404)
-        return self._answer(self._node(reply.dump[0]), request, reply)
+        return self._respond(self._node(reply.dump[0]), request, reply)
 
     async def services(self, request: Request) -> Response:
         """List all services, with counts of their instances and checks."""
         fields = self._fields(request)
-        reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
+        reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         found = await _summarize(request, self._service_summaries, reply.nodes or (), reply.gateways or ())
-        return self._answer(found, request, reply)
+        return self._respond(found, request, reply)
 
     def _service_summaries(
         self, instances: Sequence[CheckServiceNode], links: Sequence[GatewayService]
@@ -126,13 +126,13 @@ class InternalUI(ServerHandlers):
         fields["filter"] = ""
         if request.query.get("rights") not in ("", current):
             fields["min_query_index"] = 0
-        reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
+        reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         # Nodes without services are not in the dump, but its index covers their checks.
         fields.update({"min_query_index": 0, "filter": 'ServiceID == ""'})
         node_checks: list[Ordered] = []
         for state in ("critical", "warning"):
-            asked = ChecksInStateRequest(**fields, state=state)
-            found = await self._ask(methods.HEALTH_CHECKS_IN_STATE, asked)
+            rpc_request = ChecksInStateRequest(**fields, state=state)
+            found = await self._read_with_fallback(methods.HEALTH_CHECKS_IN_STATE, rpc_request)
             node_checks += await run_paced(map_in_slices(found.health_checks or (), check_json))
         shown = Ordered(await _summarize(request, service_health, reply.nodes or ()))
         shown.update(NodeChecks=node_checks, **rights)
@@ -140,16 +140,16 @@ class InternalUI(ServerHandlers):
 
     async def leader_history(self, request: Request) -> Response:
         """Return the leader's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""
-        asked = DCSpecificRequest(**self._fields(request))
-        reply = await self._delegate.call(methods.INTERNAL_METRICS_HISTORY, asked)
+        rpc_request = DCSpecificRequest(**self._fields(request))
+        reply = await self._delegate.call(methods.INTERNAL_METRICS_HISTORY, rpc_request)
         return self._json(reply, request)
 
     async def gateway_services(self, request: Request) -> Response:
         """List the services behind a gateway, with counts of their instances and checks."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "gateway-services-nodes/", "Missing gateway name")
-        asked = ServiceSpecificRequest(**fields, service_name=name)
-        reply = await self._ask(methods.INTERNAL_GATEWAY_SERVICE_DUMP, asked)
+        rpc_request = ServiceSpecificRequest(**fields, service_name=name)
+        reply = await self._read_with_fallback(methods.INTERNAL_GATEWAY_SERVICE_DUMP, rpc_request)
         rows = [
             CheckServiceNode(node=row.node, service=row.service, checks=row.checks)
             for row in reply.dump or ()
@@ -159,20 +159,20 @@ class InternalUI(ServerHandlers):
         linked = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
         found = await run_paced(summarize_services(rows, presented=self._defaults.presented, also=linked))
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
-        for each in found:
-            del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
-            if known := addresses.get(each["Name"]):
-                each["GatewayConfig"] = Ordered(Addresses=list(known))
-        return self._answer(found, request, reply)
+        for summary in found:
+            del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]
+            if known := addresses.get(summary["Name"]):
+                summary["GatewayConfig"] = Ordered(Addresses=list(known))
+        return self._respond(found, request, reply)
 
     async def gateway_intentions(self, request: Request) -> Response:
         """List the intentions whose destination is a service behind a gateway."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "gateway-intentions/", "Missing gateway name")
         match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name=name),))
-        asked = IntentionQueryRequest(**fields, match=match)
-        reply = await self._ask(methods.INTERNAL_GATEWAY_INTENTIONS, asked)
-        return self._answer(list(reply.intentions or ()), request, reply)
+        rpc_request = IntentionQueryRequest(**fields, match=match)
+        reply = await self._read_with_fallback(methods.INTERNAL_GATEWAY_INTENTIONS, rpc_request)
+        return self._respond(list(reply.intentions or ()), request, reply)
 
     async def service_topology(self, request: Request) -> Response:
         """Return the upstreams and downstreams of a mesh service."""
@@ -183,8 +183,8 @@ class InternalUI(ServerHandlers):
         kind = request.query.get("kind")
         if kind not in ("", "ingress-gateway", "api-gateway"):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
-        asked = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
-        reply = await self._ask(methods.INTERNAL_SERVICE_TOPOLOGY, asked)
+        rpc_request = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
+        reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_TOPOLOGY, rpc_request)
         found, presented = reply.service_topology or ServiceTopology(), self._defaults.presented
         shown = Ordered(
             Protocol=found.metrics_protocol,
@@ -193,12 +193,12 @@ class InternalUI(ServerHandlers):
             Downstreams=_neighbors(found.downstreams, found.downstream_sources, found.downstream_decisions, presented),
             FilteredByACLs=reply.filtered_by_acls,
         )
-        return self._answer(shown, request, reply)
+        return self._respond(shown, request, reply)
 
     async def catalog_overview(self, request: Request) -> Response:
         """Count the nodes, instances and checks in each status."""
-        asked = DCSpecificRequest(**self._fields(request))
-        reply = await self._delegate.call(methods.INTERNAL_CATALOG_OVERVIEW, asked)
+        rpc_request = DCSpecificRequest(**self._fields(request))
+        reply = await self._delegate.call(methods.INTERNAL_CATALOG_OVERVIEW, rpc_request)
         return self._json(reply, request)
 
     async def metrics_proxy(self, request: Request) -> Response:
@@ -212,7 +212,7 @@ class InternalUI(ServerHandlers):
         refuse_namespaces(request)
         return read_fields(request, self._defaults)
 
-    async def _ask(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
+    async def _read_with_fallback(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
         """Perform a read, falling back to a stale read if there is no leader and consistency is not required.
 
         Errors carry the headers of an empty reply. A server that knows of no leader falls back immediately, because a
@@ -225,7 +225,7 @@ class InternalUI(ServerHandlers):
         if not asked.allow_stale and getattr(asked, "datacenter", "") == self._defaults.datacenter:
             known = self._delegate.diagnosis(brief=True)
             if not known.leader and known.role != "Client":  # clients never track the leader
-                return await self._without_leader(method, stale, known.reason)
+                return await self._read_stale(method, stale, known.reason)
         try:
             return await read(self._delegate, method, asked)
         except HTTPError as error:
@@ -233,7 +233,7 @@ class InternalUI(ServerHandlers):
                 raise
             return await read(self._delegate, method, stale)
 
-    async def _without_leader(self, method: Method[RequestT, ReplyT], asked: RequestT, reason: str) -> ReplyT:
+    async def _read_stale(self, method: Method[RequestT, ReplyT], asked: RequestT, reason: str) -> ReplyT:
         try:
             # A blocking query waits for a change, but a client's first request must not wait.
             async with timeout(None if asked.min_query_index else LEADERLESS_S):
@@ -242,7 +242,7 @@ class InternalUI(ServerHandlers):
             text = f"{NoLeader()}: {reason}" if reason else str(NoLeader())
             raise HTTPError(500, text, headers=meta_headers(QueryMeta())) from None
 
-    def _answer(self, value: object, request: Request, reply: QueryMeta) -> Response:
+    def _respond(self, value: object, request: Request, reply: QueryMeta) -> Response:
         return self._json(value, request, meta_headers(reply))
 
 
@@ -288,7 +288,7 @@ def summarize_services(
 
 def _note_gateways(found: Sequence[Ordered], links: Sequence[GatewayService]) -> Steps[list[None]]:
     """Count the services of each gateway, and mark those that have an instance and a listed gateway."""
-    by_name = {each["Name"]: each for each in found}
+    by_name = {summary["Name"]: summary for summary in found}
 
     def note(link: GatewayService) -> None:
         if (gateway := by_name.get(link.gateway.name)) is not None:
@@ -328,10 +328,10 @@ def _neighbors(
         for each in run_steps(summarize_services(rows or (), presented=presented))
         if each.get("Kind") != "connect-proxy"
     ]
-    for each in found:
-        del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
-        each["Source"] = (sources or {}).get(each["Name"], "")
-        each["Intention"] = (decisions or {}).get(each["Name"], IntentionDecisionSummary())
+    for summary in found:
+        del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]
+        summary["Source"] = (sources or {}).get(summary["Name"], "")
+        summary["Intention"] = (decisions or {}).get(summary["Name"], IntentionDecisionSummary())
     return found
 
 
@@ -350,10 +350,10 @@ def _summary(
     out.update(
         Name=name,
         Datacenter=nodes[-1].datacenter if nodes else "",
-        Tags=sorted({tag for each in services for tag in each.tags or ()}) or None,
+        Tags=sorted({tag for service in services for tag in service.tags or ()}) or None,
         # compat: Consul 1.10 repeats the node name for each instance.
         Nodes=sorted(set(names) if presented.is_later else names) or None,
-        ExternalSources=sorted({(each.meta or {}).get(EXTERNAL_SOURCE, "") for each in services} - {""}) or None,
+        ExternalSources=sorted({(service.meta or {}).get(EXTERNAL_SOURCE, "") for service in services} - {""}) or None,
         InstanceCount=len(rows),
         ChecksPassing=counts["passing"],
         ChecksWarning=counts["warning"],
@@ -361,7 +361,7 @@ def _summary(
         GatewayConfig={},
         TransparentProxy={row.service.proxy.mode for row in proxies if row.service is not None} == {"transparent"},
         **(
-            {"ConnectNative": any(each.connect.native for each in services)}
+            {"ConnectNative": any(service.connect.native for service in services)}
             if presented.summary_has_connect_native
             else {}
         ),

@@ -20,11 +20,11 @@ class VirtualIPs(ServerHandlers):
         """Replace the manual virtual IPs of a service."""
         refuse_namespaces(request)
         body = decode_body(request, ManualIPsRequest)
-        asked = ManualIPsRequest(
+        rpc_request = ManualIPsRequest(
             datacenter=body.datacenter or request_datacenter(request, self._defaults),
             token=request_token(request, self._defaults),
             service=body.service,
             addresses=body.addresses,
         )
-        reply = await self._caller.call(INTERNAL_ASSIGN_MANUAL_IPS, asked)
+        reply = await self._caller.call(INTERNAL_ASSIGN_MANUAL_IPS, rpc_request)
         return self._json(reply, request)

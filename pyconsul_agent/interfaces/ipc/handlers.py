@@ -189,10 +189,12 @@ def _members(members: Sequence[Member], peer: Peer) -> Members:
 def keyring_response(responses: Sequence[KeyringResponse]) -> KeyringAnswer:
     """Convert the pools' responses to rows. An empty list of rows is encoded as nil."""
     info, keys, messages = [], [], []
-    for each in responses:
-        pool = "WAN" if each.wan else "LAN"
-        where = {"datacenter": each.datacenter, "pool": pool}
-        info.append(KeyringInfo(**where, num_nodes=each.num_nodes, error=each.error))
-        keys += [KeyringEntry(**where, key=key, count=count) for key, count in (each.keys or {}).items()]
-        messages += [KeyringMessage(**where, node=node, message=text) for node, text in (each.messages or {}).items()]
+    for response in responses:
+        pool = "WAN" if response.wan else "LAN"
+        where = {"datacenter": response.datacenter, "pool": pool}
+        info.append(KeyringInfo(**where, num_nodes=response.num_nodes, error=response.error))
+        keys += [KeyringEntry(**where, key=key, count=count) for key, count in (response.keys or {}).items()]
+        messages += [
+            KeyringMessage(**where, node=node, message=text) for node, text in (response.messages or {}).items()
+        ]
     return KeyringAnswer(info=tuple(info) or None, keys=tuple(keys) or None, messages=tuple(messages) or None)

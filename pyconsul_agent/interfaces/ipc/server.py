@@ -80,7 +80,7 @@ class IPCServer:
     ) -> None:
         self._net = net
         self._log = log
-        self._shares = PeerQuotas(connections_max)
+        self._quotas = PeerQuotas(connections_max)
         self._shared = SharedServerState(handlers, actions, log, gate)
         self._listeners: list[Listener] = []
         self._connections: set[asyncio.Task[Any]] = set()
@@ -135,7 +135,7 @@ class IPCServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
         address = name.rpartition(":")[0]
-        if self._stopping or not self._shares.try_acquire(address):
+        if self._stopping or not self._quotas.try_acquire(address):
             self._log.debug("Connection refused", from_=name, connections=len(self._connections))
             await _close(writer)
             return
@@ -158,7 +158,7 @@ class IPCServer:
             await session.end_monitor()
             await _close(writer)
             self._connections.discard(task)
-            self._shares.release(address)
+            self._quotas.release(address)
 
 
 async def _close(writer: asyncio.StreamWriter) -> None:
@@ -217,16 +217,16 @@ class Session:
         try:
             async with timeout(HANDSHAKE_TIMEOUT_S) as limit:
                 while not self._handshake_done:
-                    await self._request()
+                    await self._handle_request()
                 limit.reschedule(None)
                 while True:
-                    await self._request()
+                    await self._handle_request()
         except _Ended:
             return
 
-    async def _request(self) -> None:
+    async def _handle_request(self) -> None:
         try:
-            value = await self._value()
+            value = await self._read_value()
             if self._body_may_follow and not is_header(value):
                 # compat: a 0.7 client sends a body with `list-keys`, older ones do not, and nothing tells them apart.
                 self._body_may_follow = False
@@ -247,29 +247,29 @@ class Session:
 
     async def _dispatch(self, name: str) -> None:
         if name == "handshake":
-            await self._answer(self._handshake(decode_body(Handshake, await self._body())))
+            await self._respond(self._handshake(decode_body(Handshake, await self._read_body())))
         elif name == "monitor":
-            await self._monitor(decode_body(Monitor, await self._body()))
+            await self._monitor(decode_body(Monitor, await self._read_body()))
         elif name == "stop":
-            await self._stop(decode_body(Stop, await self._body()))
+            await self._stop(decode_body(Stop, await self._read_body()))
         else:
-            await self._command(name)
+            await self._handle_command(name)
 
-    async def _command(self, name: str) -> None:
+    async def _handle_command(self, name: str) -> None:
         command = self._shared.handlers.table.get(name)
         if command is None:
             await self._refuse(UNSUPPORTED_COMMAND, f"command '{name}' not recognized")
             return
-        body = None if command.form is None else decode_body(command.form, await self._body())
+        body = None if command.form is None else decode_body(command.form, await self._read_body())
         # The process exits right after the response to `leave`, so nothing may come between the two.
         try:
-            answer = await command.run(body, await self._admit(command.access))
+            answer = await command.run(body, await self._authorize(command.access))
         except ConsulError as error:
             answer = CommandResult(command.empty, str(error))
         self._body_may_follow = name == LIST_KEYS
-        await self._answer(answer)
+        await self._respond(answer)
 
-    async def _admit(self, access: Access) -> Peer:
+    async def _authorize(self, access: Access) -> Peer:
         """Authorize the current request and return its sender. Raises RPCError if it is denied."""
         gate, header = self._shared.gate, self._header
         return Peer(header.token, MANAGE) if gate is None else await gate.admit(header.command, access, header.token)
@@ -287,9 +287,9 @@ class Session:
     async def _monitor(self, body: Monitor) -> None:
         shared, level = self._shared, body.log_level.upper()
         try:
-            peer = await self._admit(AGENT_READ)
+            peer = await self._authorize(AGENT_READ)
         except ConsulError as error:
-            await self._answer(CommandResult(error=str(error)))
+            await self._respond(CommandResult(error=str(error)))
             return
         problem = ""
         if level not in LEVELS:
@@ -298,16 +298,16 @@ class Session:
             problem = "Monitor already exists"
         elif shared.monitors >= MONITORS_MAX:
             problem = TOO_MANY_MONITORS
-        await self._answer(CommandResult(error=problem))
+        await self._respond(CommandResult(error=problem))
         if problem:
             return
         wake = asyncio.Event()
         monitor = shared.actions.monitor(level, wake.set)
         shared.monitors += 1
         self._stream = _Stream(self._header.seq, monitor)
-        self._tasks.start(self._pump(self._header.seq, monitor, wake, peer), "monitor")
+        self._tasks.start(self._stream_logs(self._header.seq, monitor, wake, peer), "monitor")
 
-    async def _pump(self, seq: int, monitor: LogMonitor, wake: asyncio.Event, peer: Peer) -> None:
+    async def _stream_logs(self, seq: int, monitor: LogMonitor, wake: asyncio.Event, peer: Peer) -> None:
         """Write log lines as fast as the client reads them, and log how many are dropped.
 
         That warning is itself a log line that this client may lose, so it is logged once per batch, not once per line.
@@ -347,7 +347,7 @@ class Session:
     async def _stop(self, body: Stop) -> None:
         if self._stream is not None and self._stream.seq == body.stop:
             await self.end_monitor()
-        await self._answer(CommandResult())
+        await self._respond(CommandResult())
 
     async def end_monitor(self) -> None:
         """End this connection's monitor, if there is one."""
@@ -360,15 +360,15 @@ class Session:
 
     # --- bytes ------------------------------------------------------------------------------------------------
 
-    async def _value(self) -> object:
+    async def _read_value(self) -> object:
         """Read the next object. The wait for its first byte has no timeout, but the rest does."""
         if (value := self._messages.next_value()) is not None:
             return value[0]
         if not len(self._messages):
             await self._read()
-        return await self._body()
+        return await self._read_body()
 
-    async def _body(self) -> object:
+    async def _read_body(self) -> object:
         """Read the next object, which must arrive within MESSAGE_TIMEOUT_S."""
         async with timeout(MESSAGE_TIMEOUT_S):
             while (value := self._messages.next_value()) is None:
@@ -381,7 +381,7 @@ class Session:
             raise _Ended
         self._messages.feed(data)
 
-    async def _answer(self, answer: CommandResult) -> None:
+    async def _respond(self, answer: CommandResult) -> None:
         header = ResponseHeader(seq=self._header.seq, error=answer.error)
         self._writer.write(encode(header) if answer.body is None else encode(header, answer.body))
         async with timeout(WRITE_TIMEOUT_S):
@@ -389,6 +389,6 @@ class Session:
 
     async def _refuse(self, error: str, reason: str) -> None:
         """Send a response that has only a header, and end the session."""
-        await self._answer(CommandResult(error=error))
+        await self._respond(CommandResult(error=error))
         self._shared.log.error("Failed to evaluate request", error=reason, from_=self.peer)
         raise _Ended

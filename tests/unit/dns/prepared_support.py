@@ -67,8 +67,8 @@ class Asker:
             return reply
         replies = []
         self._receive(data, PEER, replies.append)
-        while self.server._in_work:
-            await asyncio.wait([each.job for each in self.server._in_work])
+        while self.server._in_flight:
+            await asyncio.wait([each.job for each in self.server._in_flight])
         return replies[0] if replies else None
 
 

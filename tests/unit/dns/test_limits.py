@@ -156,7 +156,7 @@ def test_mutated_messages_get_a_reply_by_the_rules_or_none(seed):
         for number in range(300):
             await asked.one(number)
         assert not asked.problems
-        assert not asked.server._in_work
+        assert not asked.server._in_flight
 
     run(main())
 

@@ -125,8 +125,8 @@ def test_each_way_is_taken_where_it_is_meant_to_be():
         reply = reply_cache._strategy(Instances(rows, asked), query, random.Random(1), lambda size: None)
         return reply.__qualname__.split(".")[0]
 
-    assert (way(4, dns.A), way(4, dns.SRV)) == ("_sampled", "_permuted")
-    assert (way(5, dns.A), way(100, dns.SRV)) == ("_sampled", "_shortened")
+    assert (way(4, dns.A), way(4, dns.SRV)) == ("_sampled_builder", "_permuted_builder")
+    assert (way(5, dns.A), way(100, dns.SRV)) == ("_sampled_builder", "_shortened_builder")
 
 
 def request_for(service):

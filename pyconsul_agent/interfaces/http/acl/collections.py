@@ -168,7 +168,7 @@ class CollectionHandlers(ServerHandlers):
         """List all objects of this kind."""
         kind = self._kind
         narrowed = {kind.by_field: request.query.get(kind.by)} if kind.by else {}
-        reply = await read(self._caller, kind.list, self._asked(kind.list, request, narrowed))
+        reply = await read(self._caller, kind.list, self._build_request(kind.list, request, narrowed))
         return self._json(getattr(reply, kind.rows) or (), request, meta_headers(reply))
 
     async def get(self, request: Request) -> Response:
@@ -187,7 +187,7 @@ class CollectionHandlers(ServerHandlers):
 
     async def _read(self, request: Request, field: str, key: str) -> Response:
         kind = self._kind
-        reply = await read(self._caller, kind.read, self._asked(kind.read, request, {field: key}))
+        reply = await read(self._caller, kind.read, self._build_request(kind.read, request, {field: key}))
         row = getattr(reply, kind.row)
         if row is None:
             if self._defaults.presented.missing_policy_404:
@@ -231,7 +231,7 @@ class CollectionHandlers(ServerHandlers):
             raise bad_request(f"Missing {kind.said} {kind.key_said if kind.key == 'id' else kind.key}")
         return key
 
-    def _asked(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
+    def _build_request(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
         fields = read_fields(request, self._defaults)
         return method.request(**fields, **more)
 

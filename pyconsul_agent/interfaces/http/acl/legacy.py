@@ -66,22 +66,22 @@ class LegacyTokens(ServerHandlers):
 
     async def all(self, request: Request) -> Response:
         """List all legacy tokens."""
-        asked = DCSpecificRequest(**read_fields(request, self._defaults))
-        reply = await read(self._caller, methods.LIST, asked)
+        rpc_request = DCSpecificRequest(**read_fields(request, self._defaults))
+        reply = await read(self._caller, methods.LIST, rpc_request)
         return self._json(reply.acls or (), request, meta_headers(reply))
 
     async def _read(self, request: Request, secret: str) -> IndexedACLs:
-        asked = ACLSpecificRequest(acl=secret, **read_fields(request, self._defaults))
-        return await read(self._caller, methods.GET, asked)
+        rpc_request = ACLSpecificRequest(acl=secret, **read_fields(request, self._defaults))
+        return await read(self._caller, methods.GET, rpc_request)
 
     async def _set(self, request: Request, token: ACL) -> Response:
         return self._json(Ordered(ID=await self._apply(request, "set", token)), request)
 
     async def _apply(self, request: Request, op: str, token: ACL) -> str:
-        asked = ACLRequest(
+        rpc_request = ACLRequest(
             datacenter=self._defaults.datacenter, op=op, acl=token, token=request_token(request, self._defaults)
         )
-        return await self._caller.call(methods.APPLY, asked)
+        return await self._caller.call(methods.APPLY, rpc_request)
 
 
 def _token(request: Request) -> ACL:

@@ -26,8 +26,8 @@ class Logins(ServerHandlers):
         """Exchange a credential from an identity provider for a token."""
         given = decode_body(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
         # Do not send an ACL token. A client that is logging in has none, and any that it presents is ignored.
-        asked = ACLLoginRequest(datacenter=request_datacenter(request, self._defaults), auth=given)
-        token = await self._caller.call(methods.LOGIN, asked)
+        rpc_request = ACLLoginRequest(datacenter=request_datacenter(request, self._defaults), auth=given)
+        token = await self._caller.call(methods.LOGIN, rpc_request)
         return self._json(token, request)
 
     async def logout(self, request: Request) -> Response:
@@ -37,6 +37,6 @@ class Logins(ServerHandlers):
             raise HTTPError(401, "Supplied token does not exist")
         if not secret:
             raise TokenNotFound
-        asked = ACLLogoutRequest(datacenter=request_datacenter(request, self._defaults), token=secret)
-        await self._caller.call(methods.LOGOUT, asked)
+        rpc_request = ACLLogoutRequest(datacenter=request_datacenter(request, self._defaults), token=secret)
+        await self._caller.call(methods.LOGOUT, rpc_request)
         return self._json(True, request)

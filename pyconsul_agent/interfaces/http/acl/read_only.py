@@ -50,8 +50,10 @@ class ReadOnlyRoutes(ServerHandlers):
     async def translate_token(self, request: Request) -> Response:
         """Translate a legacy token's rules to the current syntax."""
         accessor = accessor_in_path(request, f"{TRANSLATE}/", self._defaults)
-        asked = ACLTokenGetRequest(token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults))
-        reply = await read(self._caller, methods.TOKEN_READ, asked)
+        rpc_request = ACLTokenGetRequest(
+            token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults)
+        )
+        reply = await read(self._caller, methods.TOKEN_READ, rpc_request)
         headers = meta_headers(reply)
         if reply.token is None:
             raise HTTPError(403, str(TokenNotFound()), headers=headers)
@@ -65,7 +67,7 @@ class ReadOnlyRoutes(ServerHandlers):
             body = parse(request.body)
             if body is not None and not isinstance(body, list):
                 raise type_mismatch_error(body, "", "[]structs.ACLAuthorizationRequest")
-            asked = [decode(ACLAuthorizationRequest, each) for each in body or ()]
+            asked = [decode(ACLAuthorizationRequest, item) for item in body or ()]
         except ValueError as error:
             raise bad_request(f"Failed to decode request body: {error}") from None
         if len(asked) > QUESTIONS_MAX:
@@ -77,7 +79,7 @@ class ReadOnlyRoutes(ServerHandlers):
             )
             replies = await self._caller.call(methods.AUTHORIZE, there)
         else:
-            replies = [self._answer(request, each) for each in asked]
+            replies = [self._answer(request, question) for question in asked]
         return self._json(replies, request)
 
     def _answer(self, request: Request, asked: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
@@ -91,8 +93,8 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def replication(self, request: Request) -> Response:
         """Return the status of ACL replication from the primary datacenter."""
-        asked = DCSpecificRequest(datacenter=request_datacenter(request, self._defaults))
-        status = await self._caller.call(methods.REPLICATION_STATUS, asked)
+        rpc_request = DCSpecificRequest(datacenter=request_datacenter(request, self._defaults))
+        status = await self._caller.call(methods.REPLICATION_STATUS, rpc_request)
         shown = Ordered(render(replace(status, last_error_message="")))
         if self._defaults.presented.replication_error_message:
             shown["LastErrorMessage"] = status.last_error_message

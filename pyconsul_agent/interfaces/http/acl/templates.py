@@ -33,15 +33,15 @@ class TemplatedPolicies(Handlers):
 
     async def all(self, request: Request) -> Response:
         """List all templated policies by name."""
-        return self._json({name: _shown(each) for name, each in TEMPLATES.items()}, request)
+        return self._json({name: _template_json(template) for name, template in TEMPLATES.items()}, request)
 
     async def get(self, request: Request) -> Response:
         """Read a templated policy."""
-        return self._json(_shown(_named(request, BY_NAME)), request)
+        return self._json(_template_json(_find_template(request, BY_NAME)), request)
 
     async def preview(self, request: Request) -> Response:
         """Render a templated policy with the variables in the body."""
-        name = _named(request, PREVIEW).name
+        name = _find_template(request, PREVIEW).name
         variable = decode_acl_body(request, ACLTemplatedPolicyVariables, "Variables", may_be_empty=True).name
         try:
             rules = templates.render(validate_template(name, variable), variable)
@@ -59,14 +59,14 @@ class TemplatedPolicies(Handlers):
         return self._json(policy, request)
 
 
-def _named(request: Request, prefix: str) -> Template:
+def _find_template(request: Request, prefix: str) -> Template:
     name = request.path.removeprefix(prefix)
     if name not in TEMPLATES:
         raise HTTPError(400, f"Invalid templated policy Name: {name}" if name else "Missing templated policy Name")
     return TEMPLATES[name]
 
 
-def _shown(template: Template) -> Ordered:
+def _template_json(template: Template) -> Ordered:
     return Ordered(
         TemplateName=template.name, Schema=template.schema, Template=template.text, Description=template.description
     )

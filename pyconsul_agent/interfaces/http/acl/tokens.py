@@ -50,11 +50,11 @@ class Tokens(ServerHandlers):
     async def bootstrap(self, request: Request) -> Response:
         """Create the first management token, with the secret from the body if there is one."""
         chosen = decode_acl_body(request, ACLBootstrapParams, "Request", may_be_empty=True)
-        asked = ACLInitialTokenBootstrapRequest(
+        rpc_request = ACLInitialTokenBootstrapRequest(
             datacenter=self._defaults.datacenter, bootstrap_secret=chosen.bootstrap_secret
         )
         try:
-            token = await self._caller.call(methods.BOOTSTRAP_TOKENS, asked)
+            token = await self._caller.call(methods.BOOTSTRAP_TOKENS, rpc_request)
         except BootstrapOver as error:
             raise HTTPError(403, f"Permission denied: {error}") from None
         # compat: `ID` is for pre-1.4 clients, which identify a token by its secret.
@@ -66,7 +66,7 @@ class Tokens(ServerHandlers):
         if self._defaults.presented.token_list_takes_one_filter and sum(bool(query.get(name)) for name in FILTERS) > 1:
             text = "can only filter by one of policy, role, serviceName, or methodName at a time"
             raise HTTPError(500, text, headers=meta_headers(QueryMeta()))
-        asked = ACLTokenListRequest(
+        rpc_request = ACLTokenListRequest(
             include_local=True,
             include_global=True,
             policy=query.get("policy"),
@@ -74,7 +74,7 @@ class Tokens(ServerHandlers):
             auth_method=query.get("authmethod"),
             **read_fields(request, self._defaults),
         )
-        reply = await read(self._caller, methods.TOKEN_LIST, asked)
+        reply = await read(self._caller, methods.TOKEN_LIST, rpc_request)
         service = query.get("servicename")
         tokens = [token for token in reply.tokens or () if not service or _is_of_service(token, service)]
         return self._json(tokens, request, meta_headers(reply))
@@ -88,18 +88,18 @@ class Tokens(ServerHandlers):
         return await self._read(request, accessor_in_path(request, ITEM_PATH, self._defaults), BY_ACCESSOR)
 
     async def _read(self, request: Request, key: str, kind: str) -> Response:
-        asked = ACLTokenGetRequest(
+        rpc_request = ACLTokenGetRequest(
             token_id=key,
             token_id_type=kind,
             expanded=kind == BY_ACCESSOR and "expanded" in request.query and request.query.get("expanded") != "false",
             **read_fields(request, self._defaults),
         )
-        reply = await read(self._caller, methods.TOKEN_READ, asked)
+        reply = await read(self._caller, methods.TOKEN_READ, rpc_request)
         if reply.token is None and self._defaults.presented.unknown_token_is_error:
             raise HTTPError(403, f"token does not exist: {TokenNotFound()}", headers=meta_headers(QueryMeta()))
         if reply.token is None:
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
-        return self._json(_expanded(reply) if asked.expanded else reply.token, request, meta_headers(reply))
+        return self._json(_expanded(reply) if rpc_request.expanded else reply.token, request, meta_headers(reply))
 
     async def create(self, request: Request) -> Response:
         """Create a token."""
@@ -121,25 +121,25 @@ class Tokens(ServerHandlers):
 
     async def delete(self, request: Request) -> Response:
         """Remove a token."""
-        asked = ACLTokenDeleteRequest(
+        rpc_request = ACLTokenDeleteRequest(
             datacenter=self._defaults.datacenter,
             token_id=accessor_in_path(request, ITEM_PATH, self._defaults),
             token=request_token(request, self._defaults),
         )
         with translate_delete_errors("token"):
-            await self._caller.call(methods.TOKEN_DELETE, asked)
+            await self._caller.call(methods.TOKEN_DELETE, rpc_request)
         return self._json(True, request)
 
     async def _write(
         self, method: Method[ACLTokenSetRequest, ACLToken], request: Request, token: ACLToken, *, create: bool
     ) -> Response:
-        asked = ACLTokenSetRequest(
+        rpc_request = ACLTokenSetRequest(
             datacenter=self._defaults.datacenter,
             acl_token=token,
             create=create,
             token=request_token(request, self._defaults),
         )
-        written = await self._caller.call(method, asked)
+        written = await self._caller.call(method, rpc_request)
         return self._json(written, request)
 
 
@@ -159,8 +159,9 @@ def _expanded(reply: ACLTokenResponse) -> Ordered:
 
 
 def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
-    return any(each.service_name == name for each in token.service_identities or ()) or any(
-        (each.template_name, each.variable) == ("builtin/service", name) for each in token.templated_policies or ()
+    return any(identity.service_name == name for identity in token.service_identities or ()) or any(
+        (templated.template_name, templated.variable) == ("builtin/service", name)
+        for templated in token.templated_policies or ()
     )
 
 

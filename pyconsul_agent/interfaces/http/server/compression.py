@@ -41,7 +41,7 @@ class Compressor:
 
     def __init__(self, worker: OffLoop | None) -> None:
         self._worker = worker
-        self._packed = ShortLivedCache[tuple[Pack, bytes], bytes](KEPT_BYTES_MAX)
+        self._compressed_cache = ShortLivedCache[tuple[Pack, bytes], bytes](KEPT_BYTES_MAX)
 
     async def packed(self, data: bytes, pack: Pack = compress_body) -> bytes:
         """Return `pack(data)`, from the cache if possible."""
@@ -51,11 +51,11 @@ class Compressor:
                 return pack(data)
             return await self._worker(lambda: pack(data))
 
-        return await self._packed.get_or_compute((pack, data), make, lambda packed: len(data) + len(packed))
+        return await self._compressed_cache.get_or_compute((pack, data), make, lambda packed: len(data) + len(packed))
 
     def clear(self) -> None:
         """Empty the cache."""
-        self._packed.clear()
+        self._compressed_cache.clear()
 
 
 class GzipPieces:
@@ -81,15 +81,15 @@ class GzipStream:
     """Compresses a stream, flushing after each chunk so that it reaches the client immediately."""
 
     def __init__(self) -> None:
-        self._packer = zlib.compressobj(1, zlib.DEFLATED, 31)
+        self._deflater = zlib.compressobj(1, zlib.DEFLATED, 31)
 
     async def pack(self, chunk: bytes) -> bytes:
         """Return the bytes to send for `chunk`."""
-        return self._packer.compress(chunk) + self._packer.flush(zlib.Z_SYNC_FLUSH)
+        return self._deflater.compress(chunk) + self._deflater.flush(zlib.Z_SYNC_FLUSH)
 
     def finish(self) -> bytes:
         """Return the bytes that end the stream."""
-        return self._packer.flush()
+        return self._deflater.flush()
 
 
 def accepts_gzip(header: str) -> bool:

@@ -100,13 +100,13 @@ class Connection(TimedProtocol):
 
     __slots__ = (
         "_admitted",
-        "_answering",
         "_busy",
         "_client",
+        "_close_timer",
         "_closing",
         "_drained",
         "_dropped",
-        "_ending",
+        "_in_progress",
         "_is_traced",
         "_job",
         "_log_finished",
@@ -129,7 +129,7 @@ class Connection(TimedProtocol):
         self._admitted = False
         self._waiting: list[Head | Response] = []
         self._job: inline.Job | None = None
-        self._answering: Head | Response | None = None
+        self._in_progress: Head | Response | None = None
         """The request that the job is handling, and then its response."""
         self._busy = False
         """Whether a request is being handled, either by the job or by a fast path."""
@@ -144,7 +144,7 @@ class Connection(TimedProtocol):
         self._writable = True
         self._drained: asyncio.Future[None] | None = None
         """Completes when the client has read enough for writing to resume."""
-        self._ending: asyncio.TimerHandle | None = None
+        self._close_timer: asyncio.TimerHandle | None = None
 
     # --- asyncio ----------------------------------------------------------------------------------------------
 
@@ -163,7 +163,7 @@ class Connection(TimedProtocol):
             self._transport.write(TOO_MANY)
             self._transport.close()
             return
-        self._expect(self._server.timeouts.idle_s)
+        self._set_deadline(self._server.timeouts.idle_s)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._admitted:
@@ -183,7 +183,7 @@ class Connection(TimedProtocol):
         """
         self._cancel_timers()
         if self._transport is not None:
-            if answer and self._busy and self._writable and not isinstance(self._answering, Response):
+            if answer and self._busy and self._writable and not isinstance(self._in_progress, Response):
                 self._transport.write(answer)
                 self._transport.close()
             self._transport.abort()
@@ -205,12 +205,12 @@ class Connection(TimedProtocol):
         alone = first and (reader is None or reader.between)
         if alone and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
-        if not (alone and self._without_parser(data)):
+        if not (alone and self._try_without_parser(data)):
             self._parse(data, first=first, alone=alone)
         if self._waiting:
-            self._answer()
+            self._start_responding()
 
-    def _without_parser(self, data: bytes) -> bool:
+    def _try_without_parser(self, data: bytes) -> bool:
         """Try to handle a request without the parser, and return whether that worked.
 
         This is possible if the request or its header block is cached, if necessary after removing tracing headers.
@@ -220,16 +220,16 @@ class Connection(TimedProtocol):
         if self._writable and self._transport is not None:
             answer: bytes | Outcome = DECLINED
             if head is not None and head.answer is not None:
-                answer = self._cached_answer(head) or DECLINED
+                answer = self._cached_response(head) or DECLINED
             if head is None and server.shortcuts is not None and server.recorder is None:
-                answer = server.shortcuts.try_handle(data, self._done)
+                answer = server.shortcuts.try_handle(data, self._on_fast_path_result)
             if answer is not DECLINED and server.request_log is not None:
                 self._log_finished = server.request_log.started_unparsed(data, self._client)
             if isinstance(answer, bytes):
                 self._transport.write(answer)
                 if self._log_finished is not None:
                     self._log_shortcut(answer)
-                self._expect(server.timeouts.idle_s)
+                self._set_deadline(server.timeouts.idle_s)
                 return True
             if answer is PENDING:
                 self._busy, self._deadline = True, NEVER
@@ -261,16 +261,16 @@ class Connection(TimedProtocol):
         reader = self._reader or RequestReader(self, server.pipeline, server.log, self._client, server.head_bytes_max)
         self._reader = reader
         if reader.in_body:
-            self._expect(server.timeouts.body_s)
+            self._set_deadline(server.timeouts.body_s)
         elif first and reader.between:
-            self._expect(server.timeouts.head_s)
+            self._set_deadline(server.timeouts.head_s)
         refusal = reader.feed(data, first=first)
         if refusal is not None:
             self._refuse(refusal, RPCError(BODY_UNREAD + "malformed chunked encoding"))
         elif reader.between:
             # Only line endings arrived, which some clients send after a body.
             if first and not reader.complete:
-                self._expect(server.timeouts.idle_s)
+                self._set_deadline(server.timeouts.idle_s)
             if alone and reader.complete == 1:
                 server.cache.keep_headers(data, reader.head)
                 self._cache_request(data, reader.head)
@@ -296,7 +296,7 @@ class Connection(TimedProtocol):
             head.cacheable, head.uses_agent_cache = not uses_agent_cache, uses_agent_cache
             server.cache.keep(data, head)
 
-    def _cached_answer(self, head: Head) -> bytes | None:
+    def _cached_response(self, head: Head) -> bytes | None:
         answer = self._server.cached_response(head)
         if answer is not None and self._server.recorder is not None and isinstance(head.target, Target):
             self._server.recorder(head.request(head.target, self._client))(status_of_rendered(answer))
@@ -323,20 +323,20 @@ class Connection(TimedProtocol):
         `seen` is the request that was in progress at the previous check. If it is still in progress, it has been
         running for `waited_s`.
         """
-        now, job = self._answering, self._job
+        now, job = self._in_progress, self._job
         if now is not seen or now is None or job is None:
             waited_s = 0.0
         elif now.is_blocking if isinstance(now, Head) else now.stream is not None and not now.finite:
             if self._waiting and self._writable and not now.http10:
                 rest = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
                 job.cancel()
-                job.add_done_callback(lambda _: self._done(rest))
+                job.add_done_callback(lambda _: self._on_fast_path_result(rest))
             else:
                 self._close()
         elif waited_s >= EOF_READ_GRACE_S and isinstance(now, Head) and now.method == "GET" and not self._waiting:
             self._close()
         if not self._closing:
-            self._ending = self._loop.call_later(EOF_GRACE_S, self._limit_reads, now, waited_s + EOF_GRACE_S)
+            self._close_timer = self._loop.call_later(EOF_GRACE_S, self._limit_reads, now, waited_s + EOF_GRACE_S)
 
     def _fail_body(self, error: ConsulError) -> bool:
         """Report an error to the handler that is streaming a request body. Returns whether there is one."""
@@ -355,7 +355,7 @@ class Connection(TimedProtocol):
             self._transport.write(CONTINUE)
 
     def on_body_start(self) -> None:
-        self._expect(self._server.timeouts.body_s)
+        self._set_deadline(self._server.timeouts.body_s)
 
     def body_stream(self) -> BodyStream:
         return BodyStream(self._pause_body, self._resume_body)
@@ -378,15 +378,15 @@ class Connection(TimedProtocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
             if self._reader is not None and self._reader.in_body:
-                self._expect(self._server.timeouts.body_s)
+                self._set_deadline(self._server.timeouts.body_s)
 
     # --- answering --------------------------------------------------------------------------------------------
 
-    def _answer(self) -> None:
+    def _start_responding(self) -> None:
         """Start the job for the queued requests, and pause reading if too many are queued."""
         if not self._busy:
             self._busy = True
-            self._job = inline.start(self._loop, self._answer_all())
+            self._job = inline.start(self._loop, self._respond_to_queue())
         if len(self._waiting) >= PIPELINED_MAX and not self._paused and self._transport is not None:
             self._paused = True
             self._transport.pause_reading()
@@ -397,20 +397,20 @@ class Connection(TimedProtocol):
         if not self._fail_body(error) and response.status:
             response.close = True
             self._waiting.append(response)
-            self._answer()
+            self._start_responding()
 
-    async def _answer_all(self) -> None:
+    async def _respond_to_queue(self) -> None:
         """Respond to the queued requests in order, until the queue is empty."""
         server = self._server
         try:
             while self._waiting and not self._closing:
                 self._deadline = NEVER
                 item, stamp = self._waiting.pop(0), None
-                self._answering = item
+                self._in_progress = item
                 response = item.target if isinstance(item, Head) else item
                 if isinstance(item, Head) and isinstance(target := response, Target):
                     if item.stream is not None and not item.stream.complete:
-                        self._expect(server.timeouts.body_s)  # here the handler itself waits for the body
+                        self._set_deadline(server.timeouts.body_s)  # here the handler itself waits for the body
                     request = item.request(target, self._client)
                     answered = None if server.recorder is None else server.recorder(request)
                     request_log = server.request_log
@@ -431,7 +431,7 @@ class Connection(TimedProtocol):
                     if response.stream is None and is_packed(response, item.headers.get("accept-encoding", "")):
                         response.packed = await server.compressor.packed(response.body)
                 assert isinstance(response, Response)
-                self._answering = response
+                self._in_progress = response
                 if self._job is not None and response.stream is None:
                     # The job had to wait, so other responses are probably ready at the same time.
                     await server.answers.its_turn(self._loop)
@@ -439,7 +439,7 @@ class Connection(TimedProtocol):
                 if response.stream is not None:
                     await self._send_stream(item, response)
                 if not self._writable:
-                    await self._until_writable()
+                    await self._wait_writable()
                 if not keep_alive:
                     self._linger()
                     return
@@ -458,11 +458,11 @@ class Connection(TimedProtocol):
             self._server.log.error("Response not completed", from_=self._client, error=str(error))
             self.end()
         finally:
-            self._busy, self._job, self._answering = False, None, None
+            self._busy, self._job, self._in_progress = False, None, None
             if not self._closing and not self._waiting:
-                self._expect(self._server.timeouts.idle_s)
+                self._set_deadline(self._server.timeouts.idle_s)
 
-    def _done(self, answer: bytes | Head) -> None:
+    def _on_fast_path_result(self, answer: bytes | Head) -> None:
         """Handle a fast path's result: a response, or a request that must fall back to the pipeline."""
         self._busy = False
         if self._log_finished is not None:
@@ -478,9 +478,9 @@ class Connection(TimedProtocol):
                 self._close()
                 return
         if self._waiting or self._refused:
-            self._answer()
+            self._start_responding()
         else:
-            self._expect(self._server.timeouts.idle_s)
+            self._set_deadline(self._server.timeouts.idle_s)
 
     def _write(self, item: Head | Response, response: Response, stamp: Hashable | None) -> bool:
         """Write a response, or the head of a stream, and cache it under `stamp`.
@@ -520,11 +520,11 @@ class Connection(TimedProtocol):
             async for piece in pieces:
                 if piece:
                     self._transport.write(piece)
-                await self._until_writable()
+                await self._wait_writable()
                 if self._closing:
                     return
 
-    async def _until_writable(self) -> None:
+    async def _wait_writable(self) -> None:
         if not self._writable:
             self._drained = self._loop.create_future()
             try:
@@ -535,12 +535,12 @@ class Connection(TimedProtocol):
 
     def _linger(self) -> None:
         """Close the connection, but give a client still sending a rejected body time to read the response."""
-        if not self._refused or self._transport is None or self._ending is not None:
+        if not self._refused or self._transport is None or self._close_timer is not None:
             self._close()
             return
         self._closing = True
         self._stop_timer()
-        self._ending = self._loop.call_later(LINGER_S, self._close)
+        self._close_timer = self._loop.call_later(LINGER_S, self._close)
 
     def _close(self) -> None:
         self._closing = True
@@ -553,12 +553,12 @@ class Connection(TimedProtocol):
     def _cancel_timers(self) -> None:
         self._closing = True
         self._cancel_deadline()
-        if self._ending is not None:
-            self._ending.cancel()
+        if self._close_timer is not None:
+            self._close_timer.cancel()
 
     def _timed_out(self) -> None:
         reader = self._reader
-        if self._closing or (self._busy and (reader is None or reader.between or reader.head is not self._answering)):
+        if self._closing or (self._busy and (reader is None or reader.between or reader.head is not self._in_progress)):
             # A pipelined request is waiting for the server, so the delay is not the client's fault.
             return
         if reader is not None and not reader.between:

@@ -156,13 +156,13 @@ class ForwardedReads:
         query = self._queries.get(key) or self._new_query(data, client, key)
         if query is None:
             return DECLINED
-        read, began = query.read, self._pipeline.now()
+        read, started_at = query.read, self._pipeline.now()
         around_token = query.around_token if client.secret else None
         if not self._reads.forwards(read.request.allow_stale):
             request = replace(read.request, token=client.secret) if around_token else read.request
-            return self._respond_locally(query, request, began)
+            return self._respond_locally(query, request, started_at)
         call = client.encoded_secret.join(around_token) if around_token else read.encoded()
-        answered = partial(self._answered, query, client.headers, began, done)
+        answered = partial(self._on_rpc_reply, query, client.headers, started_at, done)
         self._reads.forward(read.method.name, call, read.request.allow_stale, answered)
         return PENDING
 
@@ -186,7 +186,7 @@ class ForwardedReads:
         if (read := self.plain_read(head)) is None:
             done(head)
         else:
-            self._answered(_Query(head, read), head.headers, began, done, outcome)
+            self._on_rpc_reply(_Query(head, read), head.headers, began, done, outcome)
 
     def _new_client(self, data: bytes, block: bytes) -> _Client | None:
         parsed = self._cache.parse(data)
@@ -223,11 +223,11 @@ class ForwardedReads:
         if answer is None or content != query.local_reply or 0 < request.max_stale_duration < last_contact:
             if (answer := self._render(query, reply)) is None:
                 return DECLINED
-            self._keep(query, answer, None, content)
+            self._cache_response(query, answer, None, content)
         self._pipeline.measure(query.pattern, answer.status, began)
         return answer.with_date(self._date(), last_contact)
 
-    def _answered(
+    def _on_rpc_reply(
         self,
         query: _Query,
         headers: Mapping[str, str],
@@ -248,7 +248,7 @@ class ForwardedReads:
                 return
             last_contact = getattr(reply, "last_contact", 0)
             if query.key is not None and isinstance(outcome, bytes):
-                self._keep(query, answer, CachedReply(outcome, last_contact), None)
+                self._cache_response(query, answer, CachedReply(outcome, last_contact), None)
         self._pipeline.measure(query.pattern, answer.status, began)
         done(answer.with_date(self._date(), last_contact))
 
@@ -275,7 +275,9 @@ class ForwardedReads:
         if query.key is not None:
             self._queries.put(query.key, query, REQUEST_BYTES)
 
-    def _keep(self, query: _Query, answer: CachedResponse, reply: CachedReply | None, local_reply: object) -> None:
+    def _cache_response(
+        self, query: _Query, answer: CachedResponse, reply: CachedReply | None, local_reply: object
+    ) -> None:
         if query.key is not None and answer.status in CACHED_STATUSES:
             query.answer, query.reply, query.local_reply = answer, reply, local_reply
             reply_bytes = ROW_BYTES * count_rows(local_reply) if reply is None else len(reply)

@@ -107,9 +107,9 @@ class ACLGate:
         from pyconsul_agent.structs.acl_methods import TOKEN_READ  # agents without ACLs never load these
         from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
 
-        asked = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
+        rpc_request = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
         try:
-            return (await self._servers.call(TOKEN_READ, asked)).token is not None
+            return (await self._servers.call(TOKEN_READ, rpc_request)).token is not None
         except UnknownToken:  # newer servers report an unknown token as an error
             return False
 
@@ -142,13 +142,13 @@ class _Stream:
 
     def __init__(self, source: AsyncIterator[bytes], judged: Callable[[Awaitable[bytes]], Awaitable[bytes]]) -> None:
         self._source = source
-        self._judged = judged
+        self._authorize_piece = judged
 
     def __aiter__(self) -> _Stream:
         return self
 
     def __anext__(self) -> Awaitable[bytes]:
-        return self._judged(anext(self._source))
+        return self._authorize_piece(anext(self._source))
 
     async def aclose(self) -> None:
         if (close := getattr(self._source, "aclose", None)) is not None:

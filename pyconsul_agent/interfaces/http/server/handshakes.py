@@ -36,7 +36,7 @@ class Handshakes:
         context = self._tls.now.https
         if context is None:
             return _NoCertificate(self._timeout_s)
-        return _Counted(self, above, context, self._finished, server_side=True)
+        return _TrackedTLS(self, above, context, self._on_finished, server_side=True)
 
     def close(self) -> None:
         """Abort the handshakes in progress."""
@@ -51,7 +51,7 @@ class Handshakes:
         if not self._clients.try_acquire(client):
             self._fail(transport, "too many TLS handshakes are in progress")
             return False
-        timer = asyncio.get_running_loop().call_later(self._timeout_s, self._late, layer)
+        timer = asyncio.get_running_loop().call_later(self._timeout_s, self._on_timeout, layer)
         self._under_way[layer] = client, timer
         return True
 
@@ -64,12 +64,12 @@ class Handshakes:
         self._clients.release(client)
         return True
 
-    def _late(self, layer: TLSLayer) -> None:
+    def _on_timeout(self, layer: TLSLayer) -> None:
         self._forget(layer)
         self._fail(layer, "TLS handshake timed out")
         layer.abort()
 
-    def _finished(self, layer: TLSLayer, error: Exception | None) -> None:
+    def _on_finished(self, layer: TLSLayer, error: Exception | None) -> None:
         if not self._forget(layer):
             return
         if error is None:
@@ -86,7 +86,7 @@ class Handshakes:
         self._throttled.emit(self._log.warn, "TLS handshake failed", from_=f"{host}:{port}", error=reason)
 
 
-class _Counted(TLSLayer):
+class _TrackedTLS(TLSLayer):
     """A TLS layer that registers with `Handshakes` when its connection is made."""
 
     __slots__ = ("_handshakes",)

@@ -51,7 +51,7 @@ _NUMBERS = re.compile(rb"(\r\n(?:X-Consul-Index|X-Consul-Lastcontact): )\d+")
 _SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
 
 
-class _Form(Record):
+class _RequestShape(Record):
     """The RPC and response templates for requests with the same parameters and headers.
 
     `found` and `absent` are formatted with the index, last contact (ms), date, length and body.
@@ -75,7 +75,7 @@ class _KeyRead:
 
     __slots__ = ("body", "decoded", "form", "key", "reply", "shown")
 
-    def __init__(self, form: _Form, key: bytes) -> None:
+    def __init__(self, form: _RequestShape, key: bytes) -> None:
         self.form = form
         self.key = key
         self.shown: DirEntry | None = None
@@ -103,7 +103,7 @@ class KeyReads:
         self._batch = answers
         self._reloads = pipeline.reloads
         # In both caches, DECLINED marks what this shortcut cannot handle.
-        self._forms = BoundedCache[bytes, _Form | Outcome](HEADER_BLOCKS_MAX)
+        self._shapes = BoundedCache[bytes, _RequestShape | Outcome](HEADER_BLOCKS_MAX)
         self._recent: dict[bytes, _KeyRead | Outcome] = {}
         """The recently seen requests, keyed by their bytes.
 
@@ -116,7 +116,7 @@ class KeyReads:
         pipeline, reads = self._pipeline, self._reads
         if self._reloads != pipeline.reloads:
             self._reloads = pipeline.reloads
-            self._forms.clear()
+            self._shapes.clear()
             self._recent.clear()
         recent = self._recent.get(data)
         read = self._parse(data) if recent is None else recent
@@ -128,9 +128,9 @@ class KeyReads:
             if not reads.forwards(form.stale):
                 return DECLINED
             call = key_call(form.before_key, read.key, form.after_key)
-            reads.forward(KVS_GET.name, call, form.stale, partial(self._answered, data, read, pipeline.now(), done))
+            reads.forward(KVS_GET.name, call, form.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), done))
             return PENDING
-        answer = self._answer(data, read, found, reads.last_contact() if form.stale else 0)
+        answer = self._render_response(data, read, found, reads.last_contact() if form.stale else 0)
         if answer is None:
             return DECLINED
         pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
@@ -139,7 +139,7 @@ class KeyReads:
             return PENDING
         return answer
 
-    def _answer(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:
+    def _render_response(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:
         """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
         form, contact_ms = read.form, last_contact and milliseconds(last_contact)
         if isinstance(found, int):
@@ -156,13 +156,13 @@ class KeyReads:
             answer = form.found % (found.modify_index or 1, contact_ms, self._date(), len(read.body), read.body)
         return LastResponse(answer) if form.closes else answer
 
-    def _answered(
+    def _on_rpc_reply(
         self, data: bytes, read: _KeyRead, began: float, done: DoneCallback, outcome: bytes | RPCError | None
     ) -> None:
         if isinstance(outcome, bytes):
             if outcome != read.reply:
                 read.reply, read.decoded = outcome, decode_key_reply(outcome)
-            if read.decoded is not None and (answer := self._answer(data, read, *read.decoded)) is not None:
+            if read.decoded is not None and (answer := self._render_response(data, read, *read.decoded)) is not None:
                 self._pipeline.measure(ROUTE, 404 if isinstance(read.decoded[0], int) else 200, began)
                 done(answer)
                 return
@@ -181,13 +181,13 @@ class KeyReads:
         if key is None:
             return DECLINED
         rest = data[key.end() :]
-        form = self._forms.get(rest)
+        form = self._shapes.get(rest)
         if form is None:
             parsed = self._cache.parse(data)
             if parsed is None or not self._cache.seen_before(rest):
                 return DECLINED
-            form = self._forms.put(rest, self._form(*parsed) or DECLINED)
-        read = _KeyRead(form, key[1]) if isinstance(form, _Form) else DECLINED
+            form = self._shapes.put(rest, self._build_shape(*parsed) or DECLINED)
+        read = _KeyRead(form, key[1]) if isinstance(form, _RequestShape) else DECLINED
         self._remember(data, read)
         return read
 
@@ -196,7 +196,7 @@ class KeyReads:
             self._recent.clear()
         self._recent[data] = read
 
-    def _form(self, head: Head, raw_target: str) -> _Form | None:
+    def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         target = head.target = self._pipeline.locate(raw_target, "GET")
         closes, head.keep_alive = not head.keep_alive, True  # the call is the same either way
         read = None if self._pipeline.blocks_any_of(ROUTE) else self._others.plain_read(head)
@@ -212,7 +212,7 @@ class KeyReads:
         limit = GZIP_BYTES_MIN - 1 if accepts_gzip(head.headers.get("accept-encoding", "")) else BODY_BYTES_MAX
         before_key, _, after_key = call
         secret, stale, consistent = read.request.token, read.request.allow_stale, read.request.require_consistent
-        return _Form(head, secret, stale, consistent, closes, raw, before_key, after_key, found, absent, limit)
+        return _RequestShape(head, secret, stale, consistent, closes, raw, before_key, after_key, found, absent, limit)
 
     def _template(self, response: Response, closes: bool) -> bytes:
         """Return the template for a response like this one, or b"" if configured headers interfere."""

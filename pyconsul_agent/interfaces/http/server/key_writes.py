@@ -47,7 +47,7 @@ class WritePath(Record):
     handler: Callable[[Caller], Handler]
 
 
-class _Form(Record):
+class _RequestShape(Record):
     """The RPC and response templates for writes with the same parameters and headers.
 
     `responses` maps each encoded RPC result to the response bytes before and after the date.
@@ -81,7 +81,7 @@ class KeyWrites:
         self._cache = cache
         self._date = date
         self._reloads = pipeline.reloads
-        self._forms = BoundedCache[bytes, _Form | None](FORMS_MAX)
+        self._shapes = BoundedCache[bytes, _RequestShape | None](FORMS_MAX)
         """The cached templates by parameters and headers.
 
         None marks a combination that this fast path cannot handle.
@@ -94,16 +94,16 @@ class KeyWrites:
             return DECLINED
         if self._reloads != self._pipeline.reloads:
             self._reloads = self._pipeline.reloads
-            self._forms.clear()
+            self._shapes.clear()
         key, rest = head.groups()
-        form, value = self._forms.get(rest) or self._learn(data, rest), data[head.end() :]
+        form, value = self._shapes.get(rest) or self._cache_shape(data, rest), data[head.end() :]
         if form is None or len(value) != form.length:
             return DECLINED
-        answered = partial(self._answered, data, form, self._pipeline.now(), done)
+        answered = partial(self._on_rpc_reply, data, form, self._pipeline.now(), done)
         return PENDING if self._writes.write(encode_write(form.template, key, value), answered) else DECLINED
 
-    def _answered(
-        self, data: bytes, form: _Form, began: float, done: DoneCallback, outcome: bytes | RPCError | None
+    def _on_rpc_reply(
+        self, data: bytes, form: _RequestShape, began: float, done: DoneCallback, outcome: bytes | RPCError | None
     ) -> None:
         if outcome is None:
             done(self._for_general_path(data, form))
@@ -118,20 +118,20 @@ class KeyWrites:
         self._pipeline.measure(ROUTE, status, began, "PUT")
         done(self._date().join(parts))
 
-    def _for_general_path(self, data: bytes, form: _Form) -> Head:
+    def _for_general_path(self, data: bytes, form: _RequestShape) -> Head:
         head = Head()
         head.method, head.hosts, head.headers, head.length = "PUT", 1, form.sample.headers, form.length
         head.body.append(data[len(data) - form.length :])
         head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "PUT")
         return head
 
-    def _learn(self, data: bytes, rest: bytes) -> _Form | None:
-        parsed = None if rest in self._forms else self._cache.parse(data)
+    def _cache_shape(self, data: bytes, rest: bytes) -> _RequestShape | None:
+        parsed = None if rest in self._shapes else self._cache.parse(data)
         if parsed is None or not self._cache.seen_before(rest):
             return None
-        return self._forms.put(rest, self._form(*parsed))
+        return self._shapes.put(rest, self._build_shape(*parsed))
 
-    def _form(self, head: Head, raw_target: str) -> _Form | None:
+    def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         pipeline, length = self._pipeline, head.length or 0
         target = pipeline.locate(raw_target, "PUT")
         if not isinstance(target, Target) or target.query is None or not accepts_whole_body(target, length):
@@ -151,7 +151,7 @@ class KeyWrites:
         template = template_of(caller.request)
         if template is None or caller.request.datacenter != self._writes.datacenter:
             return None
-        return _Form(sample, length, template, responses)
+        return _RequestShape(sample, length, template, responses)
 
     def _rendered(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accepts = request.headers.get("accept-encoding", "")

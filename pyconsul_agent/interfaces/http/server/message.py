@@ -258,7 +258,7 @@ def json_response(
             return Response(status, b"", JSON, headers, made, finite=True)
     if size > LARGE_ROW_COUNT:
         pieces = pieces or gojson.encode_chunks(shown, pretty=pretty, each=each)
-        return Response(status, b"", JSON, headers, _in_turns(pieces), finite=True)
+        return Response(status, b"", JSON, headers, _yield_between(pieces), finite=True)
     if pieces is not None:
         return Response(status, b"".join(pieces), JSON, headers)
     return Response(
@@ -266,7 +266,7 @@ def json_response(
     )
 
 
-async def _in_turns(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
+async def _yield_between(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
     for piece in pieces:
         yield piece
         await sleep(0)

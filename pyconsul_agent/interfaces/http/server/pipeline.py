@@ -134,8 +134,8 @@ class Pipeline:
         self._log = log
         self._fallback = fallback
         self._write_networks = [ipaddress.ip_network(text, strict=False) for text in rules.allow_write_from]
-        self._common = dict(rules.response_headers)
-        self._blocked = tuple(rules.block_endpoints)
+        self._common_headers = dict(rules.response_headers)
+        self._blocked_prefixes = tuple(rules.block_endpoints)
         self._v1 = self._v1_headers()
         self._datacenter = datacenter
         self.reloads = 0
@@ -144,7 +144,7 @@ class Pipeline:
 
     def set_response_headers(self, headers: Mapping[str, str]) -> None:
         """Send these headers with every response from now on. Used on reload."""
-        self._common = dict(headers)
+        self._common_headers = dict(headers)
         self._v1 = self._v1_headers()
         self.invalidate_responses()
 
@@ -186,7 +186,7 @@ class Pipeline:
 
     def blocks_any_of(self, prefix: str) -> bool:
         """Return whether `block_endpoints` blocks any path with this prefix."""
-        return any(each.startswith(prefix) or prefix.startswith(each) for each in self._blocked)
+        return any(blocked.startswith(prefix) or prefix.startswith(blocked) for blocked in self._blocked_prefixes)
 
     def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
         """Record the metrics of a request that arrived at `began` and was served by a fast path."""
@@ -233,7 +233,7 @@ class Pipeline:
         location = quote(path, safe="/$&+,:;=@~!*'()", errors="surrogateescape") + (
             f"?{raw_query}" if raw_query else ""
         )
-        response = Response(301, headers={**self._common, "Location": location})
+        response = Response(301, headers={**self._common_headers, "Location": location})
         if method == "GET":
             escaped = location.replace("&", "&amp;").replace('"', "&#34;").replace("<", "&lt;").replace(">", "&gt;")
             response.body = f'<a href="{escaped}">Moved Permanently</a>.\n\n'.encode("utf-8", "surrogateescape")
@@ -257,14 +257,14 @@ class Pipeline:
         if target.route is None:
             other = await self._fallback(request) if self._fallback is not None else None
             response = other or Response(404)
-            response.headers = {**self._common, **response.headers}
+            response.headers = {**self._common_headers, **response.headers}
             return response
         refusal = self._refusal(target, target.route, request.method, request.remote)
         if refusal is not None:
             return self.with_common_headers(refusal)
         handler = target.route.handler(request.method)
         assert handler is not None, "refused"
-        began = self.now()
+        started_at = self.now()
         # Merged rows can be equal although their JSON differs: see `EncodedReplies.encode`.
         if target.route.blocking and request.method == "GET" and "merge-central-config" not in request.query:
             set_frozen_fields(request, lists=self.lists)
@@ -292,11 +292,11 @@ class Pipeline:
             response = self.error_response(request, error)
         self.with_common_headers(response)
         if self._observe is not None:
-            self._observe(target.route.pattern, request.method, response.status, self.now() - began)
+            self._observe(target.route.pattern, request.method, response.status, self.now() - started_at)
         return response
 
     def _v1_headers(self) -> dict[str, str]:
-        headers = dict(self._common)
+        headers = dict(self._common_headers)
         headers["Vary"] = "Accept-Encoding"
         headers["X-Consul-Default-Acl-Policy"] = self._rules.default_policy
         if self._rules.translate_addresses:
@@ -306,7 +306,7 @@ class Pipeline:
     def _refusal(self, target: Target, route: Route, method: str, remote: str) -> Response | None:
         if target.query is None:
             return Response(500)
-        if self._blocked and target.path.startswith(self._blocked):
+        if self._blocked_prefixes and target.path.startswith(self._blocked_prefixes):
             return text_response("Endpoint is blocked by agent configuration", status=403)
         if method == "OPTIONS" and route.any_method is None:
             return Response(200, headers={"Allow": route.allow})

@@ -70,7 +70,7 @@ class RequestReader:
         "_client",
         "_head_bytes_max",
         "_headers",
-        "_last",
+        "_is_last_request",
         "_log",
         "_parser",
         "_pipeline",
@@ -90,7 +90,7 @@ class RequestReader:
         self._client = client
         self._head_bytes_max = head_bytes_max
         self._parser: Any = httptools.HttpRequestParser(self)
-        self._last = False
+        self._is_last_request = False
         """Whether the current request is the last on this connection, regardless of its headers."""
         self._upgrading = False
         """Whether the parser is about to stop after a head with `Upgrade`, or is being replaced for that reason."""
@@ -124,9 +124,9 @@ class RequestReader:
         except Refused as refused:
             return refused.response
         except httptools.HttpParserInvalidMethodError:
-            return self._odd_method(data, at_start=begins and not self.complete)
+            return self._handle_unknown_method(data, at_start=begins and not self.complete)
         except httptools.HttpParserError as error:
-            return self._malformed(data, str(error), first and begins)
+            return self._on_parse_error(data, str(error), first and begins)
         return None
 
     def close(self) -> None:
@@ -162,7 +162,7 @@ class RequestReader:
         if not is_chunked and not head.length:
             self.on_message_complete()
 
-    def _malformed(self, data: bytes, error: str, first: bool) -> Response | None:
+    def _on_parse_error(self, data: bytes, error: str, first: bool) -> Response | None:
         """Handle a parse error. `first` must be true only if `data` starts a request, not if it continues a head."""
         self._log.debug("Malformed request", from_=self._client, error=error[:200])
         if (whole := self._as_go_reads(data, first)) is not None:
@@ -174,15 +174,15 @@ class RequestReader:
 
     def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:
         """Rewrite a lenient request as Go reads it, and make it the last, so that nothing can be smuggled after it."""
-        whole = None if not first or self._last else normalize_request(data)
+        whole = None if not first or self._is_last_request else normalize_request(data)
         if whole is None or self.head_bytes != len(data):
             return None
-        self._last = True
+        self._is_last_request = True
         self.head_bytes = 0
         self._parser = httptools.HttpRequestParser(self)
         return whole
 
-    def _odd_method(self, data: bytes, *, at_start: bool) -> Response:
+    def _handle_unknown_method(self, data: bytes, *, at_start: bool) -> Response:
         """Pass a well-formed request line with an unknown method on to its route.
 
         This requires `at_start`. Otherwise `data` starts with an earlier request or its body, which must not be run.
@@ -229,7 +229,7 @@ class RequestReader:
         head = self.head
         self.head_bytes = 0
         head.method = self._parser.get_method().decode("ascii")
-        head.keep_alive = self._parser.should_keep_alive() and not self._last
+        head.keep_alive = self._parser.should_keep_alive() and not self._is_last_request
         version = self._parser.get_http_version()
         head.http10 = version == "1.0"
         if version == "1.1" and head.hosts == 0:

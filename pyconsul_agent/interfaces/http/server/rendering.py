@@ -110,17 +110,17 @@ def _head_of(response: Response) -> bytes:
     """Return the status line and headers up to the date's value, without the length and connection headers."""
     headers = response.headers
     if response.bare or INDEX_HEADER in headers:
-        return _made_head(response)
+        return _build_head(response)
     key = (response.status, response.content_type, response.http10, *headers.items())
     head = _heads.get(key)
     if head is None:
-        head = _made_head(response)
+        head = _build_head(response)
         if len(head) <= HEAD_BYTES_MAX:
             _heads.put(key, head)
     return head
 
 
-def _made_head(response: Response) -> bytes:
+def _build_head(response: Response) -> bytes:
     lines = [_status_line(response)]
     if response.content_type:
         lines.append(f"Content-Type: {response.content_type}\r\n")

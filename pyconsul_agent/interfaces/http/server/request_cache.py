@@ -125,7 +125,7 @@ class RequestCache:
             head = Head()
             head.method, head.hosts, (head.headers, head.keep_alive) = "GET", 1, known
             return head, target.decode("ascii")
-        body = self._body_begins(data, line.end())
+        body = self._body_offset(data, line.end())
         found = self._headers_with_length.get(data[line.end() : body])
         if found is None or len(data) - body != (found[1] or 0):
             return None
@@ -150,7 +150,7 @@ class RequestCache:
             if length is None and not head.body and len(data) <= self.bytes_max and self.seen_before(data[begin:]):
                 self._headers.put(data[begin:], (head.headers, head.keep_alive))
             return
-        body = self._body_begins(data, begin)
+        body = self._body_offset(data, begin)
         block, size = data[begin:body], len(data) - body
         # If the body's size matches, the parser must have found the end of the headers at the same offset.
         if not body or head.size != size or size > BODY_BYTES_MAX:
@@ -159,7 +159,7 @@ class RequestCache:
         if (is_told or (length is None and not size)) and self.seen_before(block):
             self._headers_with_length.put(block, (head.headers, head.length))
 
-    def _body_begins(self, data: bytes, begin: int) -> int:
+    def _body_offset(self, data: bytes, begin: int) -> int:
         """Return the offset after the header block that starts at `begin`, or 0 if it is too long or incomplete."""
         end = data.find(_END, begin, self.bytes_max)
         return 0 if end < 0 else end + len(_END)

@@ -34,7 +34,7 @@ class _Pieces:
 
     def __init__(self, source: Iterator[bytes]) -> None:
         self._source = source
-        self._made: list[bytes] = []
+        self._rendered: list[bytes] = []
         self._failure: Exception | None = None
 
     def piece(self, number: int) -> bytes | None:
@@ -43,17 +43,17 @@ class _Pieces:
         A rendering error is raised to every reader. Otherwise later readers would find the source exhausted, and
         mistake a part of the response for all of it.
         """
-        if number == len(self._made):
+        if number == len(self._rendered):
             if self._failure is not None:
                 raise self._failure.with_traceback(None)
             try:
-                self._made.append(next(self._source))
+                self._rendered.append(next(self._source))
             except StopIteration:
                 return None
             except Exception as error:
                 self._failure = error
                 raise
-        return self._made[number]
+        return self._rendered[number]
 
 
 class _Tree(_Pieces):

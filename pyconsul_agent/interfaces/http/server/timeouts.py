@@ -30,14 +30,14 @@ class TimedProtocol(asyncio.Protocol, ABC):
     Most deadlines are only ever postponed, so the shared timer is updated lazily.
     """
 
-    __slots__ = ("_deadline", "_deadlines", "_filed", "_instant", "_loop", "_now")
+    __slots__ = ("_deadline", "_deadlines", "_instant", "_loop", "_now", "_registered_deadline")
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
         self._loop = asyncio.get_running_loop()
         self._now = outside_clock(self._loop)
         self._deadline = NEVER
-        self._filed = NEVER
+        self._registered_deadline = NEVER
         """The deadline that is registered with `deadlines`, at `instant`. It may be earlier than the real one."""
         self._instant = 0
 
@@ -47,24 +47,24 @@ class TimedProtocol(asyncio.Protocol, ABC):
 
     def on_deadline(self) -> None:
         """Called at the registered deadline. Time out, or register the real deadline if it was postponed."""
-        self._instant, self._filed = 0, NEVER
+        self._instant, self._registered_deadline = 0, NEVER
         if self._now() >= self._deadline:
             self._timed_out()
         elif self._deadline != NEVER:
-            self._file()
+            self._register_deadline()
 
-    def _expect(self, timeout_s: float) -> None:
+    def _set_deadline(self, timeout_s: float) -> None:
         """Set the deadline to `timeout_s` from now."""
         self._deadline = self._now() + timeout_s
-        if self._filed > self._deadline:
-            self._file()
+        if self._registered_deadline > self._deadline:
+            self._register_deadline()
 
-    def _file(self) -> None:
+    def _register_deadline(self) -> None:
         if self._instant:
             self._deadlines.remove(self, self._instant)
         ahead_s = self._loop.time() - self._now()
         self._instant = self._deadlines.add(self, self._deadline + ahead_s)
-        self._filed = self._deadline
+        self._registered_deadline = self._deadline
 
     def _stop_timer(self) -> None:
         self._deadline = NEVER

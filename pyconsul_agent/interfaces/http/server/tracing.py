@@ -28,8 +28,8 @@ def without_tracing(data: bytes, head_bytes_max: int) -> bytes | None:
 
     Returns None unless the head is complete, has only plain characters, and contains such a header.
     """
-    found = _HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
-    if found is None:
+    match = _HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
+    if match is None:
         return None
-    head, removed = _TRACING.subn(b"", found[0])
-    return head + data[found.end() :] if removed else None
+    head, removed = _TRACING.subn(b"", match[0])
+    return head + data[match.end() :] if removed else None
