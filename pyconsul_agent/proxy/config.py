@@ -54,11 +54,14 @@ def from_registration(service: Mapping[str, Any], datacenter: str = "") -> Proxy
     if service.get("Kind") != "connect-proxy":
         raise ConfigError(f'service "{service.get("ID")}" is not a connect-proxy; for its sidecar use -sidecar-for')
     proxy = service["Proxy"]
-    listeners = [_public(service, proxy), *(_upstream(each, datacenter) for each in proxy.get("Upstreams") or ())]
+    listeners = [
+        _public_listener(service, proxy),
+        *(_upstream_listener(upstream, datacenter) for upstream in proxy.get("Upstreams") or ()),
+    ]
     return ProxyConfig(proxy["DestinationServiceName"], tuple(filter(None, listeners)))
 
 
-def _public(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Listener | None:
+def _public_listener(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Listener | None:
     config = proxy.get("Config") or {}
     local: Address
     if given := config.get("local_service_address"):
@@ -74,7 +77,7 @@ def _public(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Listener | 
     return Listener((host, _number("bind_port", port, PORT_MAX)), LocalService(local, *timeouts))
 
 
-def _upstream(row: Mapping[str, Any], datacenter: str) -> Listener | None:
+def _upstream_listener(row: Mapping[str, Any], datacenter: str) -> Listener | None:
     """Return an upstream's listener, or None if it has no address, as when central configuration adds it."""
     name, is_query = row["DestinationName"], row.get("DestinationType") == "prepared_query"
     if row.get("DestinationPeer"):

@@ -40,7 +40,7 @@ class Options(Record):
 def run(connection: Connection, options: Options, log: Log) -> None:
     """Run the proxy until SIGINT or SIGTERM. Raises ConsulError if it cannot start."""
     raise_limit()
-    handler, level = _Forwarded(log), LOG.level
+    handler, level = _LogForwarder(log), LOG.level
     LOG.addHandler(handler)
     LOG.setLevel(logging.DEBUG)
     try:
@@ -89,7 +89,7 @@ def _registration(caller: Caller, config: ProxyConfig, proxy_id: str) -> Registr
     return Registration(caller, definition, TTL_S)
 
 
-class _Forwarded(logging.Handler):
+class _LogForwarder(logging.Handler):
     """Forwards the client library's log records to the proxy's log."""
 
     def __init__(self, log: Log) -> None:
