@@ -48,37 +48,39 @@ def with_wan_addresses(reply: ReplyT) -> ReplyT:
     changes: dict[str, Any]
     match reply:
         case IndexedNodes(nodes=tuple(nodes)):
-            changes = {"nodes": tuple(map(_node, nodes))}
+            changes = {"nodes": tuple(map(_translate_node, nodes))}
         case IndexedCheckServiceNodes(nodes=tuple(rows)) | PreparedQueryExecuteResponse(nodes=tuple(rows)):
-            changes = {"nodes": tuple(map(_instance, rows))}
+            changes = {"nodes": tuple(map(_translate_instance, rows))}
         case IndexedServiceNodes(service_nodes=tuple(flat)):
-            changes = {"service_nodes": tuple(map(_flat_instance, flat))}
+            changes = {"service_nodes": tuple(map(_translate_flat_instance, flat))}
         case IndexedNodeServices(node_services=by_id) if by_id is not None and by_id.node is not None:
-            services = {name: _service(service) for name, service in (by_id.services or {}).items()}
-            changes = {"node_services": replace(by_id, node=_node(by_id.node), services=services)}
+            services = {name: _translate_service(service) for name, service in (by_id.services or {}).items()}
+            changes = {"node_services": replace(by_id, node=_translate_node(by_id.node), services=services)}
         case IndexedNodeServiceList(node_services=listed) if listed.node is not None:
-            in_order = listed.services and tuple(map(_service, listed.services))
-            changes = {"node_services": replace(listed, node=_node(listed.node), services=in_order)}
+            in_order = listed.services and tuple(map(_translate_service, listed.services))
+            changes = {"node_services": replace(listed, node=_translate_node(listed.node), services=in_order)}
         case _:
             return reply
     return replace(reply, **changes)
 
 
-def _node(node: Node) -> Node:
+def _translate_node(node: Node) -> Node:
     return replace(node, address=host_address(node.address, node.tagged_addresses or {}, ANY_FAMILY, wan=True))
 
 
-def _service(service: NodeService) -> NodeService:
+def _translate_service(service: NodeService) -> NodeService:
     tagged = service.tagged_addresses or {}
     address, port = service_endpoint(service.address, service.port, tagged, ANY_FAMILY, wan=True)
     return replace(service, address=address, port=port)
 
 
-def _instance(row: CheckServiceNode) -> CheckServiceNode:
-    return replace(row, node=row.node and _node(row.node), service=row.service and _service(row.service))
+def _translate_instance(row: CheckServiceNode) -> CheckServiceNode:
+    return replace(
+        row, node=row.node and _translate_node(row.node), service=row.service and _translate_service(row.service)
+    )
 
 
-def _flat_instance(row: ServiceNode) -> ServiceNode:
+def _translate_flat_instance(row: ServiceNode) -> ServiceNode:
     tagged = row.service_tagged_addresses or {}
     address, port = service_endpoint(row.service_address, row.service_port, tagged, ANY_FAMILY, wan=True)
     host = host_address(row.address, row.tagged_addresses or {}, ANY_FAMILY, wan=True)

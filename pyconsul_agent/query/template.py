@@ -68,7 +68,7 @@ def _walk(value: Any, path: str, visit: Callable[[str, str], str]) -> Any:
     if isinstance(value, str):
         return visit(path, value)
     if isinstance(value, tuple):
-        return tuple(_walk(item, f"{path}[{place}]", visit) for place, item in enumerate(value))
+        return tuple(_walk(item, f"{path}[{position}]", visit) for position, item in enumerate(value))
     if isinstance(value, Mapping):
         return {key: _walk(item, f"{path}[{key}]", visit) for key, item in value.items()}
     if is_record(value) and not isinstance(value, type):
@@ -103,14 +103,14 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
             at = start + 2
             continue
         out.append(text[at:start])
-        found = _EXPRESSION.match(text, start + 2)
-        if found is None:
+        match = _EXPRESSION.match(text, start + 2)
+        if match is None:
             raise BadTemplate(Unsupported.TEMPLATE.refusal())
-        out.append(_value(found, variables, groups))
+        out.append(_value(match, variables, groups))
         left -= len(out[-1])
         if left < 0:
             raise BadTemplate("the rendered template is too long")
-        at = found.end()
+        at = match.end()
     out.append(text[at:])
     return "".join(out)
 

@@ -100,7 +100,7 @@ def _comparisons(tree: Expression) -> Iterator[Match]:
 
 def _compile(tree: Expression, known: Mapping[str, Field], meter: _Meter) -> Predicate:
     if isinstance(tree, Match):
-        return _comparison(tree, known, meter)
+        return _compile_comparison(tree, known, meter)
     if isinstance(tree, Not):
         part = _compile(tree.part, known, meter)
         return lambda row: not part(row)
@@ -114,21 +114,21 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _Meter) -> Pre
 # --- one comparison -------------------------------------------------------------------------------------------------
 
 
-def _comparison(match: Match, known: Mapping[str, Field], meter: _Meter) -> Predicate:
+def _compile_comparison(match: Match, known: Mapping[str, Field], meter: _Meter) -> Predicate:
     """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
     path = _path(match.selector, known)
     last, shown = path[-1], quote(".".join(match.selector))
     if match.operator not in last.operators:
         raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {shown}")
-    wanted = None if match.value is None else _coerced(last, match.value, shown)
-    test = _test(match.operator, wanted, meter)
+    wanted = None if match.value is None else _coerce(last, match.value, shown)
+    test = _value_predicate(match.operator, wanted, meter)
     # compat: if a map lacks the key, Consul 1.10 returns true for all other operators, including "matches".
     absent = match.operator not in ("Equal", "Is Not Empty", "In")
     for at in range(len(path) - 1, -1, -1):
         reach = path[at].attribute
-        test = _reach(reach, test, absent) if reach else _look_up(match.selector[at], test, absent)
+        test = _field_predicate(reach, test, absent) if reach else _map_predicate(match.selector[at], test, absent)
         if at and path[at - 1].kind == "list":
-            test = _any(test)
+            test = _any_item_predicate(test)
     return test
 
 
@@ -164,14 +164,14 @@ def _integer(text: str) -> int:
     raise ValueError(f"strconv.ParseInt: parsing {quote(text)}: {problem}")
 
 
-def _coerced(field: Field, text: str, shown: str) -> object:
+def _coerce(field: Field, text: str, shown: str) -> object:
     try:
         return _integer(text) if field.value == "integer" else parse_bool(text) if field.value == "boolean" else text
     except ValueError as error:
         raise FilterError(f"Failed to coerce value {quote(text)} for selector {shown}: {error}") from None
 
 
-def _test(operator: str, wanted: Any, meter: _Meter) -> Predicate:
+def _value_predicate(operator: str, wanted: Any, meter: _Meter) -> Predicate:
     """Return the predicate for the selected value. A list or map may be None, which counts as empty."""
     if operator == "Equal":
         return lambda value: bool(value == wanted)
@@ -203,18 +203,18 @@ def _search(operator: str, wanted: str, meter: _Meter) -> Predicate:
 # --- the way to the value -------------------------------------------------------------------------------------------
 
 
-def _reach(attribute: str, test: Predicate, absent: bool) -> Predicate:
+def _field_predicate(attribute: str, test: Predicate, absent: bool) -> Predicate:
     """Return a predicate that applies `test` to a struct's field."""
     # compat: Consul 1.10 drops the connection on a nil pointer. pyconsul treats it as a missing key.
     return lambda row: absent if row is None else test(getattr(row, attribute))
 
 
-def _any(test: Predicate) -> Predicate:
+def _any_item_predicate(test: Predicate) -> Predicate:
     """Return a predicate that is true if any item of a list passes `test`."""
     return lambda items: items is not None and any(test(item) for item in items)
 
 
-def _look_up(key: str, test: Predicate, absent: bool) -> Predicate:
+def _map_predicate(key: str, test: Predicate, absent: bool) -> Predicate:
     """Return a predicate that applies `test` to a map's value for `key`."""
 
     def look_up(row: Any) -> bool:

@@ -58,11 +58,11 @@ def fields_of(form: type) -> Mapping[str, Field]:
     hints = typing.get_type_hints(form)
     hidden = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEXES
     found: dict[str, Field] = {}
-    for each in fields(form):
-        name = each.metadata["wire"]
-        shape = None if name in hidden or not name else _field(hints[each.name])
+    for field in fields(form):
+        name = field.metadata["wire"]
+        shape = None if name in hidden or not name else _field(hints[field.name])
         if shape is not None:
-            found[name] = Field(shape.kind, shape.operators, shape.value, shape.inner, each.name)
+            found[name] = Field(shape.kind, shape.operators, shape.value, shape.inner, field.name)
     return found
 
 

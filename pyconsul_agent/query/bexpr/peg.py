@@ -97,7 +97,7 @@ def literal(text: str) -> Matcher:
 
     def match(run: ParseState, at: int) -> Matched:
         if not run.text.startswith(text, at):
-            _touch(run, at, text)
+            _skip_matching_prefix(run, at, text)
             run.record_expected(True, at, name)
             return None
         end = at
@@ -109,7 +109,7 @@ def literal(text: str) -> Matcher:
     return match
 
 
-def _touch(run: ParseState, at: int, text: str) -> None:
+def _skip_matching_prefix(run: ParseState, at: int, text: str) -> None:
     """Step over the matching prefix of `text`, so that invalid UTF-8 right after it is still reported."""
     for character in text:
         if not run.text.startswith(character, at):

@@ -25,12 +25,12 @@ def unquote(quoted: str) -> str:
         piece = _PIECE.match(body, at)
         if piece is None:
             raise ValueError("invalid syntax")
-        out += _resolved(piece)
+        out += _unescape(piece)
         at = piece.end()
     return out.decode("utf-8", "surrogateescape")
 
 
-def _resolved(piece: re.Match[str]) -> bytes:
+def _unescape(piece: re.Match[str]) -> bytes:
     kind, text = piece.lastgroup, piece[piece.lastgroup or 0]
     if kind == "plain":
         return text.encode("utf-8", "surrogateescape")
