@@ -203,7 +203,7 @@ class Raft:
         s = self._s
         ticket = s.new_ticket()
         size = len(data or b"") + len(extensions or b"")
-        error = self._refusal(size)
+        error = self._proposal_error(size)
         if error is not None:
             s.answer(ticket, 0, error)
             return ticket
@@ -275,7 +275,7 @@ class Raft:
         """
         s = self._s
         if s.role is Role.LEADER and not s.stopped:
-            self._lead(now)
+            self._step_leader(now)
         if s.storing:
             if len(s.after) > HELD_MESSAGES_MAX:
                 self._drop_oldest_replies()
@@ -293,7 +293,7 @@ class Raft:
             elif s.reverting:
                 revert = s.revert_given = True
         # Do this first, because a committed entry may set the log ID.
-        committed = () if install or revert or not room else self._committed()
+        committed = () if install or revert or not room else self._take_committed()
         hard = self._hard_state() if s.hard_dirty or s.standing_dirty else None
         trims = log.truncate_from is not None or log.compact_to is not None or s.settle
         stores = bool(entries) or hard is not None or install is not None or revert or trims
@@ -329,8 +329,8 @@ class Raft:
     def _drop_oldest_replies(self) -> None:
         s = self._s
         oldest, newest = s.after[: HELD_MESSAGES_MAX // 2], s.after[HELD_MESSAGES_MAX // 2 :]
-        s.before += [Reply(each.token, None, "the disk is stalled") for each in oldest if isinstance(each, Reply)]
-        s.after = [*(each for each in oldest if not isinstance(each, Reply)), *newest]
+        s.before += [Reply(reply.token, None, "the disk is stalled") for reply in oldest if isinstance(reply, Reply)]
+        s.after = [*(reply for reply in oldest if not isinstance(reply, Reply)), *newest]
 
     def ready_to_apply(self, now: float) -> Ready | None:
         """Return a Ready with only the committed entries and messages, if this leader also has entries to store.
@@ -342,8 +342,8 @@ class Raft:
             return None
         if not s.applying_index < s.log.stable < s.log.last:
             return None
-        self._lead(now)
-        committed = self._committed()
+        self._step_leader(now)
+        committed = self._take_committed()
         return self._emit(before_sync=tuple(s.before), committed=committed) if committed else None
 
     def advance(self, done: CompletedWork, now: float) -> None:
@@ -359,7 +359,7 @@ class Raft:
             snapshotting.on_restore_reverted(s, done.reverted)
         election.count_own_vote(s, now)
 
-    def _lead(self, now: float) -> None:
+    def _step_leader(self, now: float) -> None:
         """Do the leader's work once per Ready, so that any number of inputs is handled in one batch."""
         s = self._s
         if replication.advance_commit(s):
@@ -376,7 +376,7 @@ class Raft:
         replication.flush(s, now)
         lease.step(s)
 
-    def _committed(self) -> tuple[LogEntry, ...]:
+    def _take_committed(self) -> tuple[LogEntry, ...]:
         """Take the next committed entries to apply. Only durable entries qualify, so a restart cannot lose them."""
         s = self._s
         low, high = s.applying_index + 1, min(s.commit_index, s.log.stable)
@@ -405,7 +405,7 @@ class Raft:
         s.events.clear()
         return result
 
-    def _refusal(self, size: int) -> Exception | None:
+    def _proposal_error(self, size: int) -> Exception | None:
         """Return the error with which to refuse a proposal of `size` bytes, or None if it can be accepted."""
         s = self._s
         if s.role is not Role.LEADER:

@@ -60,11 +60,11 @@ def tick(s: State, now: float) -> None:
     if s.role is Role.CANDIDATE and s.leader_address:
         become_follower(s, now)  # we campaigned for a transfer, but another server won this term
         return
-    if _campaigns(s):
+    if _is_campaigning(s):
         if s.hard_dirty or s.hard_storing:
             # Our vote is not durable yet, so no request has been sent. A new term would only add another write, and
             # with a disk that is slower than this timer no election would ever finish.
-            s.timer_at = _soon(s, now)
+            s.timer_at = _quick_deadline(s, now)
             return
         s.event("raft_election_again")
         _campaign(s, now)
@@ -74,7 +74,7 @@ def tick(s: State, now: float) -> None:
         s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
         return
     if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALL_TIMEOUT_S:
-        s.timer_at = _soon(s, now)  # we cannot campaign yet, and our agent can still forward to the leader
+        s.timer_at = _quick_deadline(s, now)  # we cannot campaign yet, and our agent can still forward to the leader
         return
     last_leader = s.leader_address
     clear_leader(s)
@@ -94,11 +94,11 @@ def tick(s: State, now: float) -> None:
     _campaign(s, now, last_leader=last_leader)
 
 
-def _campaigns(s: State) -> bool:
+def _is_campaigning(s: State) -> bool:
     return s.role is Role.CANDIDATE or s.pre_vote is not None
 
 
-def _soon(s: State, now: float) -> float:
+def _quick_deadline(s: State, now: float) -> float:
     return now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
 
 
@@ -115,10 +115,12 @@ def can_campaign(s: State) -> bool:
     """
     if s.yielded:
         return False
-    return (is_voter(s.latest, s.me.id) or _leaves_undecided(s)) and not (s.installing or s.reverting or s.stopped)
+    return (is_voter(s.latest, s.me.id) or _is_removal_uncommitted(s)) and not (
+        s.installing or s.reverting or s.stopped
+    )
 
 
-def _leaves_undecided(s: State) -> bool:
+def _is_removal_uncommitted(s: State) -> bool:
     """Return whether we vote in the committed configuration, and our removal or demotion is not yet committed.
 
     Our log may be longer than those of the remaining voters, so we may be the only server that can win (Ongaro's
@@ -132,7 +134,7 @@ def _leaves_undecided(s: State) -> bool:
     return (0 < index <= s.commit_index or s.lacked == s.latest_index) and is_voter(configuration, s.me.id)
 
 
-def _note_lack(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> None:
+def _record_missing_configuration(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> None:
     if request.last_log_index < s.latest_index:
         s.lacked = s.latest_index
 
@@ -140,7 +142,7 @@ def _note_lack(s: State, request: RequestVoteRequest | RequestPreVoteRequest) ->
 def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
     """Start one election attempt, and set the timer for the next."""
     if not can_campaign(s):
-        if _campaigns(s):
+        if _is_campaigning(s):
             become_follower(s, now)
         s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
         return
@@ -151,17 +153,17 @@ def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: boo
     elif s.quick_tries > 0:
         # There is no leader, and some servers may still be starting or the vote was split. Retry quickly for a while.
         s.quick_tries -= 1
-        s.timer_at = _soon(s, now)
+        s.timer_at = _quick_deadline(s, now)
     else:
         s.timer_at = now + s.random_timeout(s.config.election_timeout_s)
     s.event("raft_election_start", last_leader=last_leader)
     if s.config.pre_vote and not from_transfer and not _is_quorum(s, {s.me.id}, {}):
-        _ask_pre_votes(s)
+        _request_pre_votes(s)
     else:
-        _stand(s)
+        _become_candidate(s)
 
 
-def _electors(s: State) -> Sequence[Server]:
+def _voters(s: State) -> Sequence[Server]:
     return servers_of(s.latest) if s.recovering else s.current_voters()
 
 
@@ -179,7 +181,7 @@ def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
     Servers that merely started empty are usually new. If every voter agrees, no better log exists, and waiting for one
     would stop the cluster forever. A lone voter proves nothing that way: it may be replaying an old configuration.
     """
-    electors = _electors(s)
+    electors = _voters(s)
     needed = len(electors) if s.recovering else quorum_size(len(electors))
     logs = {**weak, s.me.id: s.log_state}
     states = [logs.get(server.id, LogState.COMPLETE) for server in electors if server.id in server_ids]
@@ -190,11 +192,11 @@ def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
     return len(states) == len(electors) > 1 and LogState.LOST not in states
 
 
-def _ask_pre_votes(s: State) -> None:
+def _request_pre_votes(s: State) -> None:
     message = RequestPreVoteRequest(
         **messages.header(s), term=s.term + 1, last_log_index=s.log.last, last_log_term=s.log.last_term
     )
-    others = (server for server in _electors(s) if server.id != s.me.id)
+    others = (server for server in _voters(s) if server.id != s.me.id)
     s.pre_vote = PreVote({s.me.id}, {s.request(server, message): server.id for server in others})
 
 
@@ -210,25 +212,25 @@ def handle_pre_vote_reply(
         elif not reply.granted:
             s.refusals[voter] = VoteRejection(asked, reply.term)
             if reply.term > asked:
-                _catch_up(s, reply.term, now)
+                _adopt_term(s, reply.term, now)
             return
     elif not (isinstance(reply, RequestVoteResponse) or (isinstance(reply, str) and UNEXPECTED_COMMAND in reply)):
         return
     pre_vote.granted.add(voter)
     if _is_quorum(s, pre_vote.granted, pre_vote.weak) and can_campaign(s):
-        s.timer_at = max(s.timer_at, _soon(s, now))
-        _stand(s)
+        s.timer_at = max(s.timer_at, _quick_deadline(s, now))
+        _become_candidate(s)
 
 
-def _catch_up(s: State, term: int, now: float) -> None:
+def _adopt_term(s: State, term: int, now: float) -> None:
     """Adopt a higher term. That term may have no leader either, so campaign again soon if pre-vote is enabled."""
-    again = s.config.pre_vote and _campaigns(s)
+    again = s.config.pre_vote and _is_campaigning(s)
     become_follower(s, now, term)
     if again:
-        s.timer_at = _soon(s, now)
+        s.timer_at = _quick_deadline(s, now)
 
 
-def _stand(s: State) -> None:
+def _become_candidate(s: State) -> None:
     """Start a new term and request votes."""
     clear_leader(s)
     s.role = Role.CANDIDATE
@@ -246,7 +248,7 @@ def _stand(s: State) -> None:
         last_log_term=s.log.last_term,
         leadership_transfer=s.from_transfer,
     )
-    for server in _electors(s):
+    for server in _voters(s):
         if server.id != s.me.id:
             s.vote_requests[s.request(server, message)] = server.id
 
@@ -255,7 +257,7 @@ def count_own_vote(s: State, now: float) -> None:
     """Count our vote for ourselves, once it is durable."""
     if s.role is Role.CANDIDATE and not s.hard_dirty and s.vote_term == s.term and s.voted_for == s.address_bytes:
         s.votes.add(s.me.id)
-        _count(s, now)
+        _tally_votes(s, now)
 
 
 def handle_vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) -> None:
@@ -264,7 +266,7 @@ def handle_vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: 
     if voter is not None and not reply.granted:
         s.refusals[voter] = VoteRejection(s.term, reply.term, is_weak=bool(reply.weak_vote))
     if reply.term > s.term:
-        _catch_up(s, reply.term, now)
+        _adopt_term(s, reply.term, now)
         return
     if voter is None or s.role is not Role.CANDIDATE or not (reply.granted or reply.weak_vote) or reply.term != s.term:
         return
@@ -273,10 +275,10 @@ def handle_vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: 
     else:
         s.refusals.pop(voter, None)
     s.votes.add(voter)
-    _count(s, now)
+    _tally_votes(s, now)
 
 
-def _count(s: State, now: float) -> None:
+def _tally_votes(s: State, now: float) -> None:
     if s.me.id in s.votes and _is_quorum(s, s.votes, s.weak_votes):
         tally = sum(server.id in s.votes for server in s.current_voters())
         s.votes.clear()
@@ -290,25 +292,25 @@ def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: 
     """Handle a RequestVote, following the steps of section 4.4."""
     candidate = request.addr or request.candidate or b""
     candidate_id = (request.id or b"").decode("utf-8", "replace")
-    _note_lack(s, request)
-    granted, durable = _decide(s, request, candidate, candidate_id, now)
+    _record_missing_configuration(s, request)
+    granted, durable = _decide_vote(s, request, candidate, candidate_id, now)
     if granted:
         s.trusted_contact = s.last_contact = now
         s.pre_vote = None
-    weak = _weakness(s, request) if granted else LogState.COMPLETE
+    weak = _log_state_for_vote(s, request) if granted else LogState.COMPLETE
     if granted and not weak:
         s.complete_log()
     response = RequestVoteResponse(**messages.header(s), term=s.term, granted=granted and not weak, weak_vote=weak)
     s.reply(token, response, wait=not durable)
 
 
-def _weakness(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> int:
+def _log_state_for_vote(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> int:
     """Return the LogState to report with our vote. In a cluster's first election, an empty log counts as complete."""
     is_founding = s.log_state == LogState.NEW and request.last_log_index <= 1
     return LogState.COMPLETE if is_founding else s.log_state
 
 
-def _decide(
+def _decide_vote(
     s: State, request: RequestVoteRequest, candidate: bytes, candidate_id: str, now: float
 ) -> tuple[bool, bool]:
     """Decide on a vote. Return whether it is granted, and whether the response can be sent without a disk write."""
@@ -316,25 +318,25 @@ def _decide(
     known = _find(s, candidate_id) if candidate_id else None
     if not candidate or (candidate_id and servers_of(s.latest) and known is None):
         # A vote for an empty address is stored like no vote at all, so we could vote twice in this term.
-        return _deny(s, address, "the candidate is not in the configuration")
+        return _deny_vote(s, address, "the candidate is not in the configuration")
     if not request.leadership_transfer and (has_recent_leader(s, address, now) or is_bound_by_lease(s, address, now)):
         if not s.leader_address:
-            return _deny(s, address, "the last leader's lease may still be valid")
+            return _deny_vote(s, address, "the last leader's lease may still be valid")
         s.event("raft_vote_refused", candidate=address, leader=s.leader_address)
         return False, True
     if request.term < s.term:
         return False, True
     if request.term > s.term:
-        _catch_up(s, request.term, now)
+        _adopt_term(s, request.term, now)
     if known is not None and known.suffrage != Suffrage.VOTER:
-        return _deny(s, address, "the candidate is not a voter")
+        return _deny_vote(s, address, "the candidate is not a voter")
     if s.vote_term == s.term and s.voted_for:
         if s.voted_for == candidate and s.voted_id == candidate_id:
             s.event("raft_duplicate_vote", term=s.term)
             return _log_is_up_to_date(s, request.last_log_term, request.last_log_index), True
         return False, True
     if not _log_is_up_to_date(s, request.last_log_term, request.last_log_index):
-        return _deny(s, address, "the candidate's log is behind this server's log")
+        return _deny_vote(s, address, "the candidate's log is behind this server's log")
     s.vote_term, s.voted_for, s.voted_id = s.term, candidate, candidate_id
     s.hard_dirty = True
     return True, False
@@ -350,7 +352,7 @@ def _find(s: State, candidate_id: str) -> Server | None:
     return next((server for server in found if server is not None), None)
 
 
-def _deny(s: State, address: str, reason: str) -> tuple[bool, bool]:
+def _deny_vote(s: State, address: str, reason: str) -> tuple[bool, bool]:
     s.event("raft_vote_denied", candidate=address, reason=reason)
     return False, True
 
@@ -378,7 +380,7 @@ def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest
     address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     known = _find(s, candidate_id)
-    _note_lack(s, request)
+    _record_missing_configuration(s, request)
     configured = bool(servers_of(s.latest))
     granted = (
         (known is not None or not configured)
@@ -388,19 +390,19 @@ def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest
         and (known is None or known.suffrage == Suffrage.VOTER)
         and _log_is_up_to_date(s, request.last_log_term, request.last_log_index)
     )
-    weak = _weakness(s, request) if granted else LogState.COMPLETE
+    weak = _log_state_for_vote(s, request) if granted else LogState.COMPLETE
     term = max(s.term, request.term)
     response = RequestPreVoteResponse(**messages.header(s), term=term, granted=granted and not weak, weak_vote=weak)
     s.reply(token, response)
     if s.quick_tries and not s.leader_address and known is not None:
-        _take_turns(s, request, known.id, now, granted=granted)
+        _avoid_split_vote(s, request, known.id, now, granted=granted)
 
 
-def _take_turns(s: State, request: RequestPreVoteRequest, rival: str, now: float, *, granted: bool) -> None:
+def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival: str, now: float, *, granted: bool) -> None:
     """Avoid a split vote between two candidates: the newer log campaigns first, and the lower ID breaks a tie."""
     theirs, ours = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
     if granted:
-        s.timer_at = max(s.timer_at, _soon(s, now))
+        s.timer_at = max(s.timer_at, _quick_deadline(s, now))
         if s.pre_vote is not None and (theirs > ours or rival < s.me.id):
             s.pre_vote.requests.clear()
     elif theirs < ours and s.role is Role.FOLLOWER:
@@ -449,9 +451,9 @@ def on_peer_refused(s: State, server_id: str, now: float) -> None:
 
 def on_peer_reachable(s: State, server_id: str, now: float) -> None:
     """Retry the election soon, because a server that may hold the missing vote is reachable again."""
-    if _campaigns(s) and not s.quick_tries and find(s.latest, server_id) is not None:
+    if _is_campaigning(s) and not s.quick_tries and find(s.latest, server_id) is not None:
         s.quick_tries = TRIES_AT_RETURN
-        s.timer_at = min(s.timer_at, _soon(s, now))
+        s.timer_at = min(s.timer_at, _quick_deadline(s, now))
 
 
 def on_start(s: State, now: float) -> None:

@@ -31,7 +31,7 @@ UNCOMMITTED_RESTORE_ERROR = "a restored snapshot here was never replicated"
 def append_entries(s: State, token: int, request: AppendEntriesRequest, now: float) -> None:
     """Handle an AppendEntries request, following the steps of section 4.5."""
     last = s.log.last  # the value when the request arrived
-    if not _follow(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
+    if not _accept_leader(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
         s.reply(token, _response(s, last, success=False))
         return
     _note_leader_commit(s, request.committed or request.leader_commit_index, now)
@@ -53,7 +53,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     shared = _shares_restored(s, request, entries) if s.unproven else True
     if shared is False:
-        _revert(s, now)
+        _revert_restore(s, now)
         s.reply(token, _response(s, last, success=False, no_retry_backoff=True))
         return
     if not _has(s, request.prev_log_entry, request.prev_log_term):
@@ -63,7 +63,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         # Our log before the snapshot may differ from the leader's. Accepting would acknowledge entries that we lack.
         s.reply(token, _response(s, last, success=False), UNCOMMITTED_RESTORE_ERROR)
         return
-    if not _store(s, entries, configurations):
+    if not _append_entries(s, entries, configurations):
         s.reply(token, _response(s, last, success=False), lost_writes.CONFLICT)
         return
     vouched = request.prev_log_entry + len(entries)
@@ -83,7 +83,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
     s.reply(token, _response(s, last, success=True), wait=min(vouched, s.log.last) > s.log.stable)
 
 
-def _follow(s: State, term: int, address: bytes, server_id: bytes, now: float) -> bool:
+def _accept_leader(s: State, term: int, address: bytes, server_id: bytes, now: float) -> bool:
     """Accept the sender as the leader of `term`. Return False if that term is stale, or if we lead it."""
     if term < s.term or (term == s.term and s.role is Role.LEADER):
         return False
@@ -165,13 +165,13 @@ def _shares_restored(s: State, request: AppendEntriesRequest, entries: tuple[Log
     return None
 
 
-def _revert(s: State, now: float) -> None:
+def _revert_restore(s: State, now: float) -> None:
     """Revert a restored snapshot that was never committed, because this leader was elected without it."""
     s.reverting = True
     record_leader_contact(s, now)
 
 
-def _store(s: State, entries: tuple[LogEntry, ...], configurations: dict[int, Configuration]) -> bool:
+def _append_entries(s: State, entries: tuple[LogEntry, ...], configurations: dict[int, Configuration]) -> bool:
     """Append the new entries, truncating only on a conflict. Return False if a committed entry conflicts."""
     for position, entry in enumerate(entries):
         if entry.index <= s.log.last:
@@ -210,7 +210,7 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
     if not 0 <= request.snapshot_version <= SNAPSHOT_VERSION_MAX:
         refuse_snapshot(s, token, f"unsupported snapshot version {request.snapshot_version}")
         return
-    if not _follow(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
+    if not _accept_leader(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
         refuse_snapshot(s, token)
         return
     try:
@@ -228,7 +228,7 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
         return
     if s.unproven and (index < s.unproven or (index == s.unproven and term != s.log.snapshot_term)):
         if request.term > s.log.snapshot_term:
-            _revert(s, now)  # a leader that had our snapshot would send it or a later one
+            _revert_restore(s, now)  # a leader that had our snapshot would send it or a later one
         refuse_snapshot(s, token, UNCOMMITTED_RESTORE_ERROR)
         return
     if index <= s.commit_index or s.log.term(index) == term:
@@ -236,7 +236,7 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
         if index > s.commit_index:
             s.commit_index = index
             membership.on_commit(s)
-        s.reply(token, _installed(s, success=True), wait=index > s.log.stable)
+        s.reply(token, _install_response(s, success=True), wait=index > s.log.stable)
         return
     meta = SnapshotMeta(
         index=index,
@@ -273,15 +273,15 @@ def finish_snapshot_install(s: State, done: CompletedWork, now: float) -> None:
         s.answer(waiting.ticket, waiting.index, LeadershipLost())
     s.tickets.clear()
     s.tickets_bytes = 0
-    s.reply(token, _installed(s, success=True))
+    s.reply(token, _install_response(s, success=True))
 
 
 def refuse_snapshot(s: State, token: int, error: str = "") -> None:
     """Refuse a snapshot without changing any state. The driver discards the stream that it holds under `token`."""
-    s.reply(token, _installed(s, success=False), error)
+    s.reply(token, _install_response(s, success=False), error)
 
 
-def _installed(s: State, *, success: bool) -> InstallSnapshotResponse:
+def _install_response(s: State, *, success: bool) -> InstallSnapshotResponse:
     return InstallSnapshotResponse(
         **messages.header(s),
         term=s.term,

@@ -43,13 +43,13 @@ def step(s: State, now: float) -> None:
     """Measure this leader's progress, and start a leadership transfer if another server would do better."""
     stalled_s = _stalled_s(s, now)
     if _slow_writes_s(s, now) >= max(STALL_S, s.config.leader_lease_timeout_s):
-        _hand_over(s, SLOW_DISK, now)
+        _start_transfer(s, SLOW_DISK, now)
     elif s.fitness.has_complaints and _is_unreachable(s, now):
-        _hand_over(s, UNREACHABLE, now)
-    elif stalled_s >= PATIENCE_S and stalled_s >= _patience_s(s, now) and _may_hand_over(s, now):
+        _start_transfer(s, UNREACHABLE, now)
+    elif stalled_s >= PATIENCE_S and stalled_s >= _commit_timeout_s(s, now) and _may_hand_over(s, now):
         s.stalls, s.stalled_at = _recent_stalls(s, now) + 1, now
         s.fitness.stalled_since = now
-        _hand_over(s, NO_COMMITS, now, target=max(_successors(s, now), key=attrgetter("match")).server.id)
+        _start_transfer(s, NO_COMMITS, now, target=max(_successors(s, now), key=attrgetter("match")).server.id)
 
 
 def _stalled_s(s: State, now: float) -> float:
@@ -72,7 +72,7 @@ def _successors(s: State, now: float) -> list[Peer]:
     return [peer for peer in responding if peer.log_state == LogState.COMPLETE]
 
 
-def _patience_s(s: State, now: float) -> float:
+def _commit_timeout_s(s: State, now: float) -> float:
     """Return how long to wait for a commit.
 
     Followers that are still storing entries or receiving a snapshot would be just as slow under another leader, and an
@@ -118,7 +118,7 @@ def _may_hand_over(s: State, now: float) -> bool:
     return s.transfer is None and not s.restoring and now >= s.fitness.retry_at
 
 
-def _hand_over(s: State, reason: str, now: float, target: str = "") -> None:
+def _start_transfer(s: State, reason: str, now: float, target: str = "") -> None:
     """Start a transfer. A `target` is asked to campaign without the entries that this leader cannot replicate."""
     if not _may_hand_over(s, now):
         return

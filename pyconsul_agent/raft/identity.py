@@ -154,10 +154,10 @@ def _sender(request: RaftRequest) -> str:
 def _refuse(s: State, request: RaftRequest, now: float) -> str:
     record_foreign_server(s, _sender(request), (request.addr or b"").decode("utf-8", "replace"), now)
     if isinstance(request, AppendEntriesRequest) and request.claim is not None:
-        _weigh_claim(s, request, request.claim, now)
+        _resolve_cluster_conflict(s, request, request.claim, now)
     elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest) and _is_sole_voter(s):
         # The other cluster has no leader that could send a claim, perhaps because it needs this server for a quorum.
-        _weigh_claim(s, request, Claim(voters=2, last_index=request.last_log_index), now)
+        _resolve_cluster_conflict(s, request, Claim(voters=2, last_index=request.last_log_index), now)
     return ANOTHER_LOG
 
 
@@ -181,7 +181,7 @@ def _is_sole_voter(s: State) -> bool:
     return len(s.current_voters()) == 1 and is_voter(s.latest, s.me.id)
 
 
-def _weigh_claim(s: State, request: RaftRequest, claim: Claim, now: float) -> None:
+def _resolve_cluster_conflict(s: State, request: RaftRequest, claim: Claim, now: float) -> None:
     """Stop serving if two clusters share a gossip pool and the other cluster takes precedence over this server's.
 
     Client agents use any server in their pool, so keeping the logs apart is not enough: a stray founder would still

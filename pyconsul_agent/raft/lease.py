@@ -40,14 +40,14 @@ def has_no_rival(s: State, now: float) -> bool:
         return False
     term, configuration, end = s.lease_end
     if now >= end or term != s.term or configuration is not s.latest:
-        end = _end(s, now)
+        end = _expires_at(s, now)
         s.lease_end = s.term, s.latest, end
     return now < end
 
 
-def _end(s: State, now: float) -> float:
+def _expires_at(s: State, now: float) -> float:
     """Return when the lease expires, given the heartbeats accepted so far. Later heartbeats can only extend it."""
-    if _alone(s):
+    if _is_only_voter(s):
         return math.inf
     since = quorum_value(
         [now if server.id == s.me.id else s.peers[server.id].leased_at for server in s.current_voters()]
@@ -63,11 +63,11 @@ def step(s: State) -> None:
     proved = quorum_value(
         [top if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.current_voters()]
     )
-    while s.verifies and (s.verifies[0][1] < proved or _alone(s)):
+    while s.verifies and (s.verifies[0][1] < proved or _is_only_voter(s)):
         ticket, _ = s.verifies.popleft()
         s.answer(ticket, s.commit_index)
 
 
-def _alone(s: State) -> bool:
+def _is_only_voter(s: State) -> bool:
     voting = s.current_voters()
     return len(voting) == 1 and voting[0].id == s.me.id

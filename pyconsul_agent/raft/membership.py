@@ -106,7 +106,7 @@ def step(s: State, now: float) -> None:
         ticket, wanted, until = s.changes[0]
         try:
             configuration = next_configuration(s.latest, s.latest_index, wanted)
-            if len(voters(configuration)) < len(s.current_voters()) and not _can_decide(s, configuration, now):
+            if len(voters(configuration)) < len(s.current_voters()) and not _has_active_quorum(s, configuration, now):
                 if now < until:
                     return
                 raise CannotBeSpared
@@ -128,7 +128,7 @@ def _may_start(s: State) -> bool:
     return settled and lease.own_entry_committed(s) and s.transfer is None and not s.restoring
 
 
-def _can_decide(s: State, configuration: Configuration, now: float) -> bool:
+def _has_active_quorum(s: State, configuration: Configuration, now: float) -> bool:
     """Return whether a quorum of this configuration's voters is responding to us.
 
     A removal takes effect as soon as it is appended. If the new quorum needs a server that is down, the cluster has to
@@ -152,9 +152,9 @@ def next_configuration(current: Configuration, current_index: int, wanted: Chang
     servers = list(servers_of(current))
     place = next((i for i, server in enumerate(servers) if server.id == wanted.server.id), None)
     if wanted.kind == "add_voter":
-        _put(servers, place, wanted.server, Suffrage.VOTER, keep=(Suffrage.VOTER,))
+        _add_server(servers, place, wanted.server, Suffrage.VOTER, keep=(Suffrage.VOTER,))
     elif wanted.kind == "add_nonvoter":
-        _put(servers, place, wanted.server, Suffrage.NONVOTER, keep=(Suffrage.VOTER, Suffrage.STAGING))
+        _add_server(servers, place, wanted.server, Suffrage.NONVOTER, keep=(Suffrage.VOTER, Suffrage.STAGING))
     elif wanted.kind == "demote_voter":
         if place is not None:
             servers[place] = replace(servers[place], suffrage=int(Suffrage.NONVOTER))
@@ -170,7 +170,7 @@ def next_configuration(current: Configuration, current_index: int, wanted: Chang
     return result
 
 
-def _put(
+def _add_server(
     servers: list[Server], place: int | None, server: Server, suffrage: Suffrage, *, keep: tuple[Suffrage, ...]
 ) -> None:
     """Add a server to a configuration. If it is already present with a suffrage in `keep`, update only its address."""

@@ -124,10 +124,10 @@ def release(s: State) -> None:
 def flush(s: State, now: float) -> None:
     """Send each peer the heartbeats and entries that are due."""
     wanted = s.verifies[-1][1] if s.verifies else -1
-    _choose_resting(s, now)
+    _choose_batched_voters(s, now)
     for peer in list(s.peers.values()):
         if peer.leaving_index and (_knows_removal(peer) or now >= peer.leaving_until):
-            _forget(s, peer)
+            _remove_peer(s, peer)
             continue
         if not peer.leaving_index:
             _flush_heartbeat(s, peer, -1 if peer.rests_until else wanted, now)
@@ -135,7 +135,7 @@ def flush(s: State, now: float) -> None:
             _flush_entries(s, peer, now)
 
 
-def _choose_resting(s: State, now: float) -> None:
+def _choose_batched_voters(s: State, now: float) -> None:
     """Choose which voters to send fewer, larger batches to under load, as the quorum does not need them.
 
     The most up-to-date voters form the quorum. If one of them slows down, another overtakes it after one pause.
@@ -235,7 +235,7 @@ def _send_snapshot(s: State, peer: Peer, now: float) -> None:
     peer.snapshot_sequence = sequence
 
 
-def _forget(s: State, peer: Peer) -> None:
+def _remove_peer(s: State, peer: Peer) -> None:
     s.event("raft_peer_removed", peer_id=peer.server.id, address=peer.server.address, last_index=peer.leaving_index)
     s.peers.pop(peer.server.id, None)
 
@@ -245,7 +245,7 @@ def handle_reply(s: State, sequence: int, reply: RaftResponse | str | None, now:
     """Handle the response to a request sent in the current term. Return False if `sequence` is unknown."""
     for peer in s.peers.values():
         if sequence in peer.heartbeats:
-            _heartbeat_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
+            _on_heartbeat_response(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
             return True
         if sequence in peer.appends:
             _append_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
@@ -263,14 +263,14 @@ def _unless_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now:
     return None if reply in (ANOTHER_LOG, ANOTHER_LEADER) else reply
 
 
-def _heartbeat_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
+def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
     at = peer.heartbeats.pop(sequence)
     if reply is None:
         peer.heartbeat_failures += 1
         peer.heartbeat_at = max(peer.heartbeat_at, now + backoff(s, peer.heartbeat_failures))
         return
     if isinstance(reply, AppendEntriesResponse) and reply.term > s.term:
-        _outranked(s, reply.term, now)
+        _on_higher_term(s, reply.term, now)
         return
     record_contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
@@ -291,26 +291,26 @@ def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | s
     if reply is None or isinstance(reply, str):
         if reply is not None:
             peer.contact = now
-        _failed(s, peer, sent, now)
+        _on_append_failed(s, peer, sent, now)
         return
     if isinstance(reply, AppendEntriesResponse | InstallSnapshotResponse) and reply.term > s.term:
-        _outranked(s, reply.term, now)
+        _on_higher_term(s, reply.term, now)
         return
     peer.contact = now
     _heartbeats_resume(peer, now)
     if isinstance(reply, InstallSnapshotResponse) and was_snapshot and reply.success:
-        _accepted(s, peer, sequence, sent, now)
+        _on_append_accepted(s, peer, sequence, sent, now)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot and reply.success:
-        _accepted(s, peer, sequence, sent, now)
+        _on_append_accepted(s, peer, sequence, sent, now)
         peer.commit_known = max(peer.commit_known, min(sent.commit, sent.last))
         if not peer.pipelining:
             peer.pipelining = True
             _logs_match(s, peer, reply)
             s.event("raft_pipelining", peer_id=peer.server.id, address=peer.server.address)
     elif isinstance(reply, AppendEntriesResponse) and not was_snapshot:
-        _refused(s, peer, sent, reply, now)
+        _on_append_rejected(s, peer, sent, reply, now)
     else:
-        _failed(s, peer, sent, now)
+        _on_append_failed(s, peer, sent, now)
 
 
 def _logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
@@ -320,7 +320,7 @@ def _logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
         identity.adopt_log_id(s, reply.log_id)
 
 
-def _outranked(s: State, term: int, now: float) -> None:
+def _on_higher_term(s: State, term: int, now: float) -> None:
     """Step down for a peer's higher term, typically from failed campaigns while it was partitioned or removed.
 
     If our lease still holds, campaign immediately: the followers will re-elect us, and cannot elect another server yet.
@@ -331,14 +331,14 @@ def _outranked(s: State, term: int, now: float) -> None:
         s.trusted_contact, s.timer_at = None, now
 
 
-def _accepted(s: State, peer: Peer, sequence: int, sent: InflightRequest, now: float) -> None:
+def _on_append_accepted(s: State, peer: Peer, sequence: int, sent: InflightRequest, now: float) -> None:
     peer.failures, peer.retry_at = 0, now
     peer.match = max(peer.match, sent.last)
     peer.next = max(peer.next, sent.last + 1)
     lease.record_ack(peer, sequence, sent.at)
 
 
-def _refused(s: State, peer: Peer, sent: InflightRequest, reply: AppendEntriesResponse, now: float) -> None:
+def _on_append_rejected(s: State, peer: Peer, sent: InflightRequest, reply: AppendEntriesResponse, now: float) -> None:
     _leave_pipeline(s, peer)
     peer.match = min(peer.match, reply.last_log)  # it may have lost entries that it had acknowledged
     peer.next = max(min(sent.previous, reply.last_log + 1), 1)
@@ -348,9 +348,9 @@ def _refused(s: State, peer: Peer, sent: InflightRequest, reply: AppendEntriesRe
     peer.retry_at = now + backoff(s, peer.failures)
 
 
-def _failed(s: State, peer: Peer, sent: InflightRequest, now: float) -> None:
+def _on_append_failed(s: State, peer: Peer, sent: InflightRequest, now: float) -> None:
     if peer.leaving_index:
-        _forget(s, peer)
+        _remove_peer(s, peer)
         return
     earliest = min([sent.previous, *(other.previous for other in peer.appends.values())])
     _leave_pipeline(s, peer)

@@ -58,7 +58,7 @@ def become_follower(s: State, now: float, term: int | None = None) -> None:
     s.vote_requests.clear()
     pipelines = [peer.server for peer in s.peers.values() if peer.pipelining]
     if previous is Role.LEADER:
-        _end_reign(s)
+        _end_leadership(s)
         s.last_contact = s.trusted_contact = now
     if previous is not Role.FOLLOWER:
         s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
@@ -67,7 +67,7 @@ def become_follower(s: State, now: float, term: int | None = None) -> None:
         s.event("raft_pipeline_aborted", peer_id=server.id, address=server.address)
 
 
-def _end_reign(s: State) -> None:
+def _end_leadership(s: State) -> None:
     s.peers.clear()
     # A committed entry is applied only once it is durable here. Callers must not wait for a disk that may never return.
     last_kept = min(s.commit_index, s.log.stable) if s.fitness.is_handing_over else s.commit_index

@@ -61,13 +61,13 @@ def handle_reply(s: State, sequence: int, error: str | None, now: float) -> bool
     if s.transfer is None or s.transfer.sequence != sequence:
         return False
     if error == LEAVING:
-        _ask_next(s, s.transfer, now)
+        _try_next_target(s, s.transfer, now)
     elif error:
         _fail(s, f"failed to make TimeoutNow RPC to {s.transfer.target}: {error}")
     return True
 
 
-def _ask_next(s: State, transfer: Transfer, now: float) -> None:
+def _try_next_target(s: State, transfer: Transfer, now: float) -> None:
     able = [other for other in transfer.others if is_voter(s.latest, other) and replication.is_following(s, other, now)]
     if able:
         s.transfer = Transfer(transfer.ticket, able[0], transfer.until, others=able[1:], stalls=transfer.stalls)
