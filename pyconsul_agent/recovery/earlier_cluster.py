@@ -34,7 +34,7 @@ async def yield_to_older_cluster(
     identity = identity_store.identity
     voucher = ca_fingerprints(identity_store.trust.succession[:1])
     while len(identity_store.trust.servers) == 1 and any(
-        identity_store.now < each.ends for each in identity.join_tokens
+        identity_store.now < token.ends for token in identity.join_tokens
     ):
         for server, greeted in (await census.probe_servers(voucher, with_seeds=True)).greeted.items():
             if greeted.greeting.begins < identity_store.trust.begins:

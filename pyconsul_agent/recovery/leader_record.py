@@ -70,7 +70,7 @@ class LeaderRecord:
 
     def _extend(self, now_ms: int) -> None:
         # Drop spans that start in the future. They were recorded while the clock was ahead.
-        spans = [each for each in self.spans if each.first_ms <= now_ms]
+        spans = [span for span in self.spans if span.first_ms <= now_ms]
         continues = self._has_own_span and len(spans) == len(self.spans)
         if spans and now_ms - spans[-1].last_ms < (BRIDGED_MS if continues else 0):
             spans[-1] = replace(spans[-1], last_ms=now_ms)

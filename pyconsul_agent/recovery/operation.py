@@ -56,7 +56,9 @@ class RecoveryOperation:
         asked = set() if stopped is None else {stopped.address}
         while addresses := sorted(self._known_addresses(list(reports.values())) - asked):
             asked.update(addresses)
-            for address, result in zip(addresses, await asyncio.gather(*map(self._try, addresses)), strict=True):
+            for address, result in zip(
+                addresses, await asyncio.gather(*map(self._call_server, addresses)), strict=True
+            ):
                 if isinstance(result, ServerReport):
                     reports[result.id] = result
                 elif isinstance(result, NetError | Foreign):
@@ -83,7 +85,7 @@ class RecoveryOperation:
 
     async def begin(self, plan: Plan) -> None:
         """Make the plan's server restart as the only voter. Raises RecoveryFailed."""
-        result = await self._try(plan.server.address, RecoveryRequest(step=BEGIN, source=plan.source))
+        result = await self._call_server(plan.server.address, RecoveryRequest(step=BEGIN, source=plan.source))
         # The restart may close the connection before the response is sent. `confirm` finds out what has happened.
         if isinstance(result, RPCError | Unfit):
             raise RecoveryFailed(f"{plan.server.name} refused to recover: {result}")
@@ -92,7 +94,7 @@ class RecoveryOperation:
         """Wait for the recovered server to lead, and commit the confirmation of the takeover. Raises RecoveryFailed."""
         server, deadline = plan.server, self._now() + LEADER_S_MAX
         while True:
-            result = await self._try(server.address)
+            result = await self._call_server(server.address)
             if isinstance(result, ServerReport):
                 is_recovered = server.has_leader or result.restored > server.restored
                 if not is_recovered and not result.is_requested:
@@ -100,7 +102,7 @@ class RecoveryOperation:
                         f"{server.name} did not recover, probably because it found a quorum: read its log"
                     )
                 if is_recovered and result.has_leader:
-                    result = await self._try(server.address, RecoveryRequest(step=CONFIRM))
+                    result = await self._call_server(server.address, RecoveryRequest(step=CONFIRM))
                     if isinstance(result, ServerReport):
                         return
                     if isinstance(result, RPCError) and not isinstance(result, NoLeader):
@@ -115,7 +117,7 @@ class RecoveryOperation:
         running = {report.name for report in plan.reports if not report.is_stopped}
         deadline, absent = self._now() + wait_s, None
         while True:
-            result = await self._try(plan.server.address)
+            result = await self._call_server(plan.server.address)
             if isinstance(result, ServerReport) and result.machines:
                 absent = [machine for machine in result.machines if not machine.is_current and not machine.ends]
                 if not any(machine.role == CLIENT or machine.name in running for machine in absent):
@@ -124,7 +126,7 @@ class RecoveryOperation:
                 return absent
             await sleep(POLL_S)
 
-    async def _try(self, address: str, request: RecoveryRequest | None = None) -> ServerReport | ConsulError:
+    async def _call_server(self, address: str, request: RecoveryRequest | None = None) -> ServerReport | ConsulError:
         try:
             return await self._exchange.recover(*parse_address(address), request or RecoveryRequest(), self._trust)
         except ConsulError as error:

@@ -66,13 +66,15 @@ async def _prepare(
     count = await census.probe_servers(
         certificates.ca_fingerprints(trust.succession), identity.servers, with_seeds=True
     )
-    running = {server: each.greeting for server, each in count.greeted.items() if each.greeting.begins == trust.begins}
-    given_up = [running[server].lacks_log for server in running.keys() - {each.address for each in survivors}]
+    running = {
+        server: greeted.greeting for server, greeted in count.greeted.items() if greeted.greeting.begins == trust.begins
+    }
+    given_up = [running[server].lacks_log for server in running.keys() - {survivor.address for survivor in survivors}]
     # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.
     is_needless = 2 * len(given_up) > len(trust.servers) and rules.have_quorum(
         len(trust.servers), [*given_up, lacks_log]
     )
-    if is_needless or any(each.has_leader for each in running.values()):
+    if is_needless or any(greeting.has_leader for greeting in running.values()):
         files.rename(path, f"{path}.refused")
         files.sync_dir(f"{data_dir}/raft")
         log.error(
@@ -80,13 +82,13 @@ async def _prepare(
             servers=" ".join(running),
         )
         return
-    unreachable = set(count.unreachable) - {each.address for each in survivors}
+    unreachable = set(count.unreachable) - {survivor.address for survivor in survivors}
     found_down = not rules.have_quorum(len(trust.servers), given_up + [False] * len(unreachable))
     now, public = env.clock.wall_ns() // 10**9, key.public_key()
-    recovery = hashlib.sha256(" ".join(sorted(each.id for each in survivors)).encode()).hexdigest()
+    recovery = hashlib.sha256(" ".join(sorted(survivor.id for survivor in survivors)).encode()).hexdigest()
     trust = rules.restored_trust(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
     grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
-    servers = tuple(dict.fromkeys((*(each.address for each in survivors), *identity.servers)))
+    servers = tuple(dict.fromkeys((*(survivor.address for survivor in survivors), *identity.servers)))
     files.write_atomic(f"{data_dir}/{RESTORE_FILE}", gojson.encode(Awaited(until=now + AWAITED_S, is_unlisted=True)))
     write_identity(
         files, f"{data_dir}/{IDENTITY_FILE}", replace(identity, grant=grant, servers=servers, is_recovering=True)

@@ -86,7 +86,7 @@ async def restore_from_archive(
         raise ConfigError(
             "-restore: this machine's clock is set to before the archive's cluster was created: correct the clock"
         )
-    others = {each: node.address for each, node in saved.nodes.items() if each != name}
+    others = {node_name: node.address for node_name, node in saved.nodes.items() if node_name != name}
     awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))
     if asked.is_trial:
         awaited = Awaited()
@@ -109,7 +109,7 @@ async def restore_from_archive(
     if saved.lacks_connect_ca:
         log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
     trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
-    servers = tuple(each.address for each in saved.meta.configuration.servers or ())
+    servers = tuple(server.address for server in saved.meta.configuration.servers or ())
     if asked.is_trial:
         trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
     elif not found_down:
@@ -131,16 +131,16 @@ async def restore_from_archive(
 async def _read(env: Env, asked: Enrolled) -> SavedCluster:
     def read() -> SavedCluster:
         path = asked.backup_key_file
-        with _naming("-backup-key-file", path):
+        with _translate_file_errors("-backup-key-file", path):
             keys = decode_keys(env.files.read(path, bytes_max=KEY_FILE_BYTES_MAX)) if path else []
-        with _naming("-restore", asked.restore):
+        with _translate_file_errors("-restore", asked.restore):
             return SavedCluster(env.files, asked.restore, keys)
 
     return await env.blocking(read)
 
 
 @contextmanager
-def _naming(flag: str, path: str) -> Iterator[None]:
+def _translate_file_errors(flag: str, path: str) -> Iterator[None]:
     """Convert file read errors into a ConfigError that names the file and its flag."""
     try:
         yield
@@ -160,18 +160,18 @@ async def _survivors(saved: SavedCluster, census: ServerProber) -> tuple[list[st
     """
     await sleep(SETTLE_S)
     servers = saved.meta.configuration.servers or ()
-    count = await census.probe_servers(saved.authorities, [each.address for each in servers], with_seeds=True)
-    greetings = {server: each.greeting for server, each in count.greeted.items()}
-    found = {server: each for server, each in greetings.items() if each.begins == saved.trust.begins}
-    voters = [each.address for each in servers if each.suffrage == Suffrage.VOTER]
+    count = await census.probe_servers(saved.authorities, [server.address for server in servers], with_seeds=True)
+    greetings = {server: greeted.greeting for server, greeted in count.greeted.items()}
+    found = {server: greeting for server, greeting in greetings.items() if greeting.begins == saved.trust.begins}
+    voters = [server.address for server in servers if server.suffrage == Suffrage.VOTER]
     running = [found[voter].lacks_log for voter in voters if voter in found]
-    if any(each.has_leader for each in found.values()) or rules.have_quorum(len(voters), running):
+    if any(greeting.has_leader for greeting in found.values()) or rules.have_quorum(len(voters), running):
         raise ConfigError(
             f"-restore: the archive's cluster has a quorum ({', '.join(found)}): enroll this machine with a join "
             "token instead, or add -trial to rehearse; `snapshot restore` replaces the data of a running cluster"
         )
-    for server, each in found.items():
-        if ca_fingerprints(each.succession[-1:])[0] not in saved.authorities:
+    for server, greeting in found.items():
+        if ca_fingerprints(greeting.succession[-1:])[0] not in saved.authorities:
             raise ConfigError(
                 "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"

@@ -80,7 +80,7 @@ class RestoreRejoin:
         self._options = options
         self._env = env
         self._log = log
-        self._own = identity_store
+        self._identity_store = identity_store
         self._census = census
         self._lan = lan
         self._record = record
@@ -88,8 +88,8 @@ class RestoreRejoin:
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._path = f"{options.data_dir}/{RESTORE_FILE}"
         self._awaited = self._stored = self._load()
-        self._storing = asyncio.Lock()
-        self._looking = asyncio.Lock()
+        self._store_lock = asyncio.Lock()
+        self._poll_lock = asyncio.Lock()
         self._rival, self._reused_until = "", 0.0
         self._contested_by, self._contested_until = "", -math.inf
         self._rival_addresses: list[str] = []
@@ -118,7 +118,7 @@ class RestoreRejoin:
 
     def awaited_names(self) -> tuple[str, ...]:
         """Return the machines that this server is still trying to bring back."""
-        return tuple(self._awaited.names) if self._own.now < self._awaited.until else ()
+        return tuple(self._awaited.names) if self._identity_store.now < self._awaited.until else ()
 
     def status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
         """Return the takeover status for findings. `is_client` returns whether a name belongs to an enrolled client."""
@@ -128,11 +128,11 @@ class RestoreRejoin:
     def _progress(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
         awaited = self._awaited
         rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
-        if self._own.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
+        if self._identity_store.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
             return TakeoverStatus(rival=rival)
-        if not rules.is_authorized(self._own.trust.takeover):
+        if not rules.is_authorized(self._identity_store.trust.takeover):
             return TakeoverStatus(rival=rival, is_unconfirmed=True)
-        returned = {each.name.lower() for each in self._returned()}
+        returned = {member.name.lower() for member in self._returned_members()}
         absent = tuple(name for name in awaited.names if name not in returned and is_client(name))
         return TakeoverStatus(rival=rival, absent_clients=absent)
 
@@ -150,11 +150,11 @@ class RestoreRejoin:
 
         Machines that run 0.3.0 perform no checks of their own, so this is their only protection.
         """
-        if not rules.is_authorized(self._own.trust.takeover):
+        if not rules.is_authorized(self._identity_store.trust.takeover):
             raise RPCError(
                 "this server was restored, and will not take over any machine until you run `cluster recover`"
             )
-        if self._own.identity.is_recovering:
+        if self._identity_store.identity.is_recovering:
             raise RPCError("this server is recovering and has no leader yet; surviving 0.3.0 machines must be upgraded")
         await self.refuse_if_alive()
         self._awaited = replace(self._awaited, has_followers=True)
@@ -162,7 +162,7 @@ class RestoreRejoin:
 
     def note_objection(self, name: str) -> None:
         """Handle a machine's report that the previous cluster is still running."""
-        self._contested(f"according to {name}")
+        self._on_rival_cluster(f"according to {name}")
 
     def note_removed_rival(self, name: str) -> None:
         """Handle a removed server's report that it still has a leader. Such a server must never stop this one."""
@@ -177,14 +177,16 @@ class RestoreRejoin:
         """
         while True:
             await sleep(RIVALS_S)
-            trust = self._own.trust
+            trust = self._identity_store.trust
             if not (trust.restored and trust.removed):
                 continue
             hosts = {*self._lan.wrong_keys(0.0), *(parse_address(server)[0] for server in self._rival_addresses)}
             servers = [endpoint(host, self._options.ports.server) for host in hosts]
             count = await self._census.probe_servers([], servers, pinned=trust.removed)
             self._rival_addresses = [server for server, greeted in count.greeted.items() if greeted.greeting.has_leader]
-            await run_all([self._call(parse_address(server)[0], merges=False) for server in self._rival_addresses])
+            await run_all(
+                [self._prompt_machine(parse_address(server)[0], merges=False) for server in self._rival_addresses]
+            )
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         """Contact the previous cluster's machines until all have rejoined or the deadline passes.
@@ -193,18 +195,18 @@ class RestoreRejoin:
         """
         clock = self._env.clock.monotonic
         named_at, rounds = clock() + NAMED_AFTER_S, 0
-        while self._own.now < self._awaited.until and not self._is_complete():
+        while self._identity_store.now < self._awaited.until and not self._is_complete():
             self._update(hosts)
             if rival := await self._earlier_leader():
-                self._contested(f"at {rival}")
+                self._on_rival_cluster(f"at {rival}")
             else:
-                await self._call_all(merges=rounds >= KNOCKING_ROUNDS)
+                await self._prompt_all(merges=rounds >= KNOCKING_ROUNDS)
             await self._store()
             await self._pause(backoff_s(rounds, CALL_S, CALL_S_MAX))
             rounds += 1
             if named_at < clock():
                 named_at = math.inf
-                self._name_absent()
+                self._log_absent_machines()
         with suppress(OSError):  # the file is already gone, or the next start will retry
             await self._env.blocking(lambda: self._env.files.remove(self._path))
 
@@ -214,13 +216,13 @@ class RestoreRejoin:
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, but wake up early if the takeover conditions change."""
-        own, terms = self._own, self._own.trust.takeover
+        own, terms = self._identity_store, self._identity_store.trust.takeover
         await own.changed.until(lambda: own.trust.takeover != terms, self._env.clock.monotonic() + seconds)
 
-    def _returned(self) -> list[Member]:
+    def _returned_members(self) -> list[Member]:
         """Return the other members that have stored this cluster's trust record."""
-        trust = self._own.trust
-        others = (each for each in self._lan.members() if each.name != self._options.node_name)
+        trust = self._identity_store.trust
+        others = (member for member in self._lan.members() if member.name != self._options.node_name)
         generations = ((member, generation_in(trust, member)) for member in others)
         return [
             member
@@ -233,14 +235,14 @@ class RestoreRejoin:
         left = dict(zip(awaited.names, awaited.hosts, strict=False))
         if awaited.is_unlisted and (listed := hosts()):
             left, awaited = dict(listed), replace(awaited, is_unlisted=False)
-        returned = self._returned()
-        for name in (self._options.node_name, *(each.name for each in returned)):
+        returned = self._returned_members()
+        for name in (self._options.node_name, *(member.name for member in returned)):
             left.pop(name.lower(), None)
         has_followers = awaited.has_followers or bool(returned)
         self._awaited = replace(awaited, names=tuple(left), hosts=tuple(left.values()), has_followers=has_followers)
 
     async def _store(self) -> None:
-        async with self._storing:
+        async with self._store_lock:
             if (awaited := self._awaited) == self._stored:
                 return
             try:
@@ -252,10 +254,10 @@ class RestoreRejoin:
             else:
                 self._stored = awaited
 
-    def _name_absent(self) -> None:
+    def _log_absent_machines(self) -> None:
         if not self._awaited.names:
             return
-        if not rules.is_authorized(self._own.trust.takeover):
+        if not rules.is_authorized(self._identity_store.trust.takeover):
             self._log.warn(rules.UNCONFIRMED)
             return
         self._log.warn(
@@ -264,13 +266,13 @@ class RestoreRejoin:
             nodes=" ".join(self._awaited.names),
         )
 
-    def _contested(self, source: str) -> None:
+    def _on_rival_cluster(self, source: str) -> None:
         """Handle evidence that the previous cluster is still running.
 
         This server stops permanently, unless machines already depend on it.
         """
         cause = f"the cluster from before the restore still has a leader, or has had one since the restore ({source})"
-        if self.has_followers or self._returned():
+        if self.has_followers or self._returned_members():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
             self._throttled.emit(self._log.error, f"{cause}, and some machines have left it: {fix}")
@@ -278,22 +280,22 @@ class RestoreRejoin:
             fix = "empty the data directory, then enroll this machine in the original cluster or rehearse with -trial"
             self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))
 
-    async def _call_all(self, *, merges: bool) -> None:
-        taken = {each.address for each in self._returned() if each.status is MemberStatus.ALIVE}
+    async def _prompt_all(self, *, merges: bool) -> None:
+        taken = {member.address for member in self._returned_members() if member.status is MemberStatus.ALIVE}
         taken.add(self._options.resolved.advertise)
-        hosts = [each for each in self._awaited.hosts if each and each not in taken]
-        merges = merges and rules.is_authorized(self._own.trust.takeover)
+        hosts = [host for host in self._awaited.hosts if host and host not in taken]
+        merges = merges and rules.is_authorized(self._identity_store.trust.takeover)
         for at in range(0, len(hosts), CALLS_AT_ONCE):
-            await run_all([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
+            await run_all([self._prompt_machine(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
 
-    async def _call(self, host: str, merges: bool) -> None:
+    async def _prompt_machine(self, host: str, merges: bool) -> None:
         """Prompt a machine to contact this server. A 0.3.0 machine only contacts members of its own gossip pool."""
         with suppress(NetError, OSError):  # the machine is down, unreachable, or has a different gossip key
-            await self._knock(host)
+            await self._announce_by_gossip(host)
             if merges:
                 await self._lan.contact(host, is_news=True)
 
-    async def _knock(self, host: str) -> None:
+    async def _announce_by_gossip(self, host: str) -> None:
         """Open a gossip stream with an unknown key, which makes the machine record this address and call back.
 
         This needs no shared key, so it also reaches machines that missed a rotation or had one after the backup.
@@ -312,18 +314,18 @@ class RestoreRejoin:
 
     async def _earlier_leader(self) -> str:
         """Return a server from before the restore that has a leader, or "" if none responds."""
-        own, now = self._own, self._env.clock.monotonic
-        async with self._looking:
+        own, now = self._identity_store, self._env.clock.monotonic
+        async with self._poll_lock:
             if now() >= self._reused_until:
                 authorities = ca_fingerprints(own.trust.succession)
                 count = await self._census.probe_servers(authorities, own.identity.servers, with_seeds=True)
-                rivals = (server for server, each in count.greeted.items() if self._is_rival(each))
+                rivals = (server for server, greeted in count.greeted.items() if self._is_rival(greeted))
                 self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival
 
     def _is_rival(self, server: ServerGreeting) -> bool:
         """Return whether a server has a leader in a diverged copy of this cluster, and has not been removed here."""
-        trust, greeting = self._own.trust, server.greeting
+        trust, greeting = self._identity_store.trust, server.greeting
         if not greeting.has_leader or greeting.begins != trust.begins:
             return False
         if trust.takeover.confirmed and server.fingerprint in trust.removed:

@@ -30,7 +30,7 @@ def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, re
     succession.
     """
     newest = certificates.ca_fingerprints(trust.succession[-1:])[0]
-    signers = (each for each in trust.authorities if certificates.ca_fingerprint(each) == newest)
+    signers = (authority for authority in trust.authorities if certificates.ca_fingerprint(authority) == newest)
     authority = certificates.make_authority(trust.begins, now)
     succession = (*trust.succession, certificates.cross_sign_successor(authority, next(signers, trust.authorities[0])))
     return replace(
@@ -44,7 +44,7 @@ def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, re
             recovery=recovery,
             began=now,
             found_down=found_down,
-            earlier_servers=tuple(each for each in trust.servers if each != own_key),
+            earlier_servers=tuple(server for server in trust.servers if server != own_key),
             barred=trust.takeover.barred,
         ),
     )
@@ -97,9 +97,9 @@ class Verdict(enum.Enum):
 def decide_takeover(offer: ServerGreeting, evidence: Evidence) -> Verdict:
     """Decide whether a machine leaves its cluster for the restored one that sent `offer`."""
     terms = offer.greeting.takeover
-    if evidence.has_leader or any(each.greeting.has_leader for each in evidence.running):
+    if evidence.has_leader or any(greeted.greeting.has_leader for greeted in evidence.running):
         return Verdict.OBJECT
-    if terms.began and _had_leader(evidence, _own_time(offer, terms.began), math.inf):
+    if terms.began and _had_leader(evidence, _to_local_clock(offer, terms.began), math.inf):
         return Verdict.OBJECT
     incomplete = sum(server.greeting.lacks_log for server in evidence.running) + evidence.lacks_log
     complete = len(evidence.running) + evidence.is_server - incomplete
@@ -123,13 +123,13 @@ def is_removal_binding(offer: ServerGreeting, evidence: Evidence) -> bool:
     terms = offer.greeting.takeover
     if not terms.confirmed or not (terms.recovery or offer.greeting.has_followers):
         return False
-    began_ms = _own_time(offer, terms.began)
-    if not any(each.last_ms < began_ms for each in evidence.spans):  # without a record, a gap proves nothing
+    began_ms = _to_local_clock(offer, terms.began)
+    if not any(span.last_ms < began_ms for span in evidence.spans):  # without a record, a gap proves nothing
         return False
-    return not _had_leader(evidence, began_ms, max(began_ms, _own_time(offer, terms.confirmed) - ROUNDING_MS))
+    return not _had_leader(evidence, began_ms, max(began_ms, _to_local_clock(offer, terms.confirmed) - ROUNDING_MS))
 
 
-def _own_time(offer: ServerGreeting, time: int) -> int:
+def _to_local_clock(offer: ServerGreeting, time: int) -> int:
     """Convert a timestamp from the offering server's clock to this machine's, to cancel out clock skew."""
     return time * 1000 + offer.ahead_ms + ROUNDING_MS
 
@@ -137,7 +137,9 @@ def _own_time(offer: ServerGreeting, time: int) -> int:
 def _had_leader(evidence: Evidence, first_ms: float, last_ms: float) -> bool:
     """Return whether this machine, or a server that responded, had a leader at any time in this period."""
     witnesses = [(evidence.spans, 0, evidence.has_leader)]
-    witnesses += [(each.greeting.leader_spans, each.ahead_ms, each.greeting.has_leader) for each in evidence.running]
+    witnesses += [
+        (greeted.greeting.leader_spans, greeted.ahead_ms, greeted.greeting.has_leader) for greeted in evidence.running
+    ]
     for spans, ahead_ms, has_leader in witnesses:
         for span in spans:
             begin, end = span.first_ms + ahead_ms, span.last_ms + ahead_ms

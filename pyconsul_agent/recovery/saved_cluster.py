@@ -49,7 +49,7 @@ class Archive:
         for _ in self.state():
             pass
 
-    def _plain(self) -> Iterator[bytes]:
+    def _decrypted_archive(self) -> Iterator[bytes]:
         """Return the snapshot archive, decrypted if the file is a backup."""
         pieces = read_chunks(self._files, self._path)
         first = next(pieces, b"")
@@ -64,7 +64,7 @@ class Archive:
 
     def state(self) -> Iterator[bytes]:
         """Yield the saved state. `meta` is set once all of it has been read and verified."""
-        pieces = self._plain()
+        pieces = self._decrypted_archive()
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
         parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))
@@ -107,7 +107,7 @@ class SavedCluster(Archive):
 
     def _open_ca(self, key_path: str) -> Callable[[], Iterator[bytes]] | None:
         """Return a function that reads the state with its Connect CA decrypted, or None if it has a newer CA."""
-        archived = sealed_ca.ArchivedCA(io.BytesIO(b"".join(self._plain())))
+        archived = sealed_ca.ArchivedCA(io.BytesIO(b"".join(self._decrypted_archive())))
         if not archived.is_sealed:
             return None
         try:
@@ -125,8 +125,8 @@ class SavedCluster(Archive):
     def trust_after(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
         """Return the trust record for the restored cluster. Its first server replaces any server of the same name."""
         old = self.trust
-        replaced = [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
-        servers = (*(each for each in old.servers if each not in replaced), fingerprint)
+        replaced = [machine.fingerprint for key, machine in self.machines.items() if key == name.lower()]
+        servers = (*(server for server in old.servers if server not in replaced), fingerprint)
         trust = replace(old, servers=servers, removed=(*old.removed, *replaced))
         return rules.restored_trust(trust, fingerprint, now, found_down=found_down)
 

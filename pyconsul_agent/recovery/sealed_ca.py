@@ -55,8 +55,8 @@ class ArchivedCA:
         self._file = file
         self._meta: SnapshotMeta
         self._records: list[tuple[int, Any, range]] = list(record_spans(self._state(), CA_RECORD_TYPES))
-        self._configs = [build(CAConfiguration, each) for each in self._values(CommandType.CONNECT_CA_CONFIG)]
-        rows = [build(CAConsulProviderState, each) for each in self._values(CommandType.CONNECT_CA_PROVIDER)]
+        self._configs = [build(CAConfiguration, config) for config in self._values(CommandType.CONNECT_CA_CONFIG)]
+        rows = [build(CAConsulProviderState, state) for state in self._values(CommandType.CONNECT_CA_PROVIDER)]
         self._sealed = next((row.private_key for row in rows if row.id == SEALED_ID), "")
         self.has_clear_key = any(row.private_key and row.id != SEALED_ID for row in rows)
         self.is_sealed = bool(self._sealed) and not self._values(CommandType.CONNECT_CA)
@@ -72,7 +72,7 @@ class ArchivedCA:
         text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, clear, SEALED_ID.encode())).decode()
         row = CAConsulProviderState(id=SEALED_ID, private_key=text)
         records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
-        records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(each)) for each in self._configs]
+        records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(config)) for config in self._configs]
         return self._archive_with(b"".join(records))
 
     def opened(self, key: bytes) -> Iterator[bytes]:

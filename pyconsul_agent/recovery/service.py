@@ -37,12 +37,12 @@ class RecoveryService:
     ) -> None:
         self._env, self._raft, self._config = core.env, core.raft, core.config
         self._log = core.log.named("recovery")
-        self._own = identity_store
+        self._identity_store = identity_store
         self._backups = backups
         self._confirmation = confirmation
         self._awaited_names = awaited_names
         self._fatal = fatal
-        self._examining = asyncio.Lock()
+        self._examine_lock = asyncio.Lock()
 
     async def serve(self, request: RecoveryRequest) -> ServerReport:
         """Carry out one step, and report the resulting state. Raises ConsulError."""
@@ -50,17 +50,17 @@ class RecoveryService:
             raise RPCError("this server does not know that step of a recovery: upgrade it")
         if request.step == CONFIRM:
             await self._confirmation.take_over(OperatorRequest())
-        async with self._examining:
+        async with self._examine_lock:
             try:
                 report = await self._report()
                 if request.step == BEGIN:
-                    await self._begin(report, request.source)
+                    await self._start_recovery(report, request.source)
             except OSError as error:
                 raise RPCError(format_os_error(error)) from None
         return report
 
     async def _report(self) -> ServerReport:
-        raft, trust, me = self._raft, self._own.trust, self._config.raft_server
+        raft, trust, me = self._raft, self._identity_store.trust, self._config.raft_server
         report = ServerReport(
             name=self._config.node_name,
             id=me.id,
@@ -113,7 +113,7 @@ class RecoveryService:
         archive.verify()
         return archive
 
-    async def _begin(self, report: ServerReport, source: DataCopy) -> None:
+    async def _start_recovery(self, report: ServerReport, source: DataCopy) -> None:
         """Request a recovery with this server alone, and restart. `recovered_start` checks for a quorum once more."""
         if report.has_leader:
             raise RPCError("the cluster has a leader again")

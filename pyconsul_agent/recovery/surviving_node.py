@@ -67,7 +67,7 @@ class SurvivingNode:
         self._options = options
         self._env = env
         self._log = log
-        self._own = identity_store
+        self._identity_store = identity_store
         self._exchange = exchange
         self._census = census
         self._lan = lan
@@ -88,23 +88,25 @@ class SurvivingNode:
         clock, due, searches, callers = self._env.clock.monotonic, 0.0, 0, set[str]()
         while True:
             await sleep(TICK_S)
-            earlier_callers, callers = callers, self._callers()
-            is_recovering = self._own.identity.is_recovering
+            earlier_callers, callers = callers, self._restore_candidates()
+            is_recovering = self._identity_store.identity.is_recovering
             if clock() >= due or is_recovering or callers - earlier_callers:
                 with_seeds = not self._record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
-                await self._search(callers | self._missing(), with_seeds)
+                await self._search(callers | self._missing_servers(), with_seeds)
                 due, searches = clock() + SEARCH_S, searches + 1
 
-    def _callers(self) -> set[str]:
+    def _restore_candidates(self) -> set[str]:
         """Return the servers that may have been restored.
 
         These either connected with an unknown gossip key, or advertise a much later trust generation.
         """
         found = {endpoint(host, self._options.ports.server) for host in self._lan.wrong_keys(0.0)}
-        own = self._own.trust.generation
-        return found | {server for server, generation in self._living().items() if is_after_restore(generation, own)}
+        own = self._identity_store.trust.generation
+        return found | {
+            server for server, generation in self._live_generations().items() if is_after_restore(generation, own)
+        }
 
-    def _living(self) -> dict[str, int]:
+    def _live_generations(self) -> dict[str, int]:
         """Return the trust record generation of each other server that is alive in gossip."""
         found = {}
         for member in self._lan.members():
@@ -116,16 +118,16 @@ class SurvivingNode:
     def _own_address(self) -> str:
         return endpoint(self._options.resolved.advertise, self._options.ports.server)
 
-    def _missing(self) -> set[str]:
+    def _missing_servers(self) -> set[str]:
         """Return the known servers that are not alive in gossip, if their absence could matter to this machine.
 
         On a server it matters even if there is a leader, because several removed servers that return together can elect
         one.
         """
-        known, living = set(self._own.identity.servers) - {self._own_address()}, self._living()
-        if self._own.identity.is_recovering:
+        known, living = set(self._identity_store.identity.servers) - {self._own_address()}, self._live_generations()
+        if self._identity_store.identity.is_recovering:
             return known
-        is_short = self._options.server and len(living) + 1 < len(self._own.trust.servers)
+        is_short = self._options.server and len(living) + 1 < len(self._identity_store.trust.servers)
         return known - living.keys() if is_short or not self._record.has_leader else set()
 
     def _authorities(self) -> list[str]:
@@ -134,55 +136,57 @@ class SurvivingNode:
         During a recovery this includes the previous CAs, because the other survivors have also replaced them with their
         own.
         """
-        trust = self._own.trust
-        if self._own.identity.is_recovering:
+        trust = self._identity_store.trust
+        if self._identity_store.identity.is_recovering:
             return certificates.ca_fingerprints(trust.succession)
-        return [certificates.ca_fingerprint(each) for each in trust.authorities]
+        return [certificates.ca_fingerprint(authority) for authority in trust.authorities]
 
     async def _search(self, servers: Collection[str], with_seeds: bool) -> None:
         if not servers and not with_seeds:
             return
-        trust, is_recovering = self._own.trust, self._own.identity.is_recovering
+        trust, is_recovering = self._identity_store.trust, self._identity_store.identity.is_recovering
         # A recovered server that missed a rotation has no CA that this machine accepts, but its key is known.
         count = await self._census.probe_servers(
             self._authorities(), servers, pinned=trust.servers, with_seeds=with_seeds
         )
         for server, greeted in count.greeted.items():
-            if self._own.trust != trust or not accepts_server(trust, greeted.fingerprint):
+            if self._identity_store.trust != trust or not accepts_server(trust, greeted.fingerprint):
                 continue
             try:
                 if is_recovering and greeted.greeting.takeover.recovery == trust.takeover.recovery:
-                    await self._agree(server, greeted)
+                    await self._adopt_newer_trust(server, greeted)
                 elif greeted.was_restored_after(trust):
-                    await self._consider(server, greeted)
+                    await self._evaluate_offer(server, greeted)
                 elif self._options.server and greeted.is_vouched and not is_recovering:
                     await self._stop_if_removed(server, greeted)
             except ConsulError as error:
                 self._throttled.emit(self._log.warn, "cannot query a server", server=server, error=str(error))
 
-    async def _agree(self, server: str, greeted: ServerGreeting) -> None:
+    async def _adopt_newer_trust(self, server: str, greeted: ServerGreeting) -> None:
         """Adopt another survivor's trust record if it ranks higher.
 
         Each survivor has created its own CA, but Raft needs all of them to share one.
         """
-        trust = self._own.trust
+        trust = self._identity_store.trust
         if _rank(greeted.greeting) <= _rank(trust):
             return
-        reply = await self._ask(server, greeted, replace(self._own.request(), recovery=trust.takeover.recovery))
+        reply = await self._send_request(
+            server, greeted, replace(self._identity_store.request(), recovery=trust.takeover.recovery)
+        )
         if reply.is_removed:
             self._fatal(Removed(reply.refusal))
-        elif reply.grant is not None and _rank(reply.grant.trust) > _rank(self._own.trust):
-            self._own.accept_grant(reply.grant)
+        elif reply.grant is not None and _rank(reply.grant.trust) > _rank(self._identity_store.trust):
+            self._identity_store.accept_grant(reply.grant)
 
     async def _stop_if_removed(self, server: str, greeted: ServerGreeting) -> None:
-        if greeted.fingerprint != self._own.fingerprint:
-            reply = await self._ask(server, greeted, self._own.request())
+        if greeted.fingerprint != self._identity_store.fingerprint:
+            reply = await self._send_request(server, greeted, self._identity_store.request())
             if reply.is_removed:
                 self._fatal(Removed(reply.refusal))
 
-    async def _consider(self, server: str, offer: ServerGreeting) -> None:
-        trust, evidence = self._own.trust, await self._evidence()
-        if self._own.trust != trust:
+    async def _evaluate_offer(self, server: str, offer: ServerGreeting) -> None:
+        trust, evidence = self._identity_store.trust, await self._evidence()
+        if self._identity_store.trust != trust:
             return
         verdict = rules.decide_takeover(offer, evidence)
         self._waits_for = ""
@@ -197,11 +201,11 @@ class SurvivingNode:
         elif verdict is Verdict.OBJECT:
             message = "not joining a restored cluster: the current cluster has had a leader since that restore"
             self._throttled.emit(self._log.warn, message, server=server)
-            reply = await self._ask(server, offer, replace(self._own.request(), objects=True))
+            reply = await self._send_request(server, offer, replace(self._identity_store.request(), objects=True))
             if reply.is_removed and rules.is_removal_binding(offer, evidence):
                 self._fatal(Removed(reply.refusal))
         else:
-            reply = await self._ask(server, offer, self._own.request())
+            reply = await self._send_request(server, offer, self._identity_store.request())
             if reply.is_removed:
                 self._fatal(Removed(reply.refusal))
             elif reply.grant is None:
@@ -210,13 +214,13 @@ class SurvivingNode:
                 await self._join(server, reply.grant)
 
     async def _evidence(self) -> Evidence:
-        trust = self._own.trust
-        servers = {*self._own.identity.servers, *self._living()} - {self._own_address()}
+        trust = self._identity_store.trust
+        servers = {*self._identity_store.identity.servers, *self._live_generations()} - {self._own_address()}
         count = await self._census.probe_servers(self._authorities(), servers, pinned=trust.servers)
         running = [
-            each
-            for each in count.greeted.values()
-            if not each.was_restored_after(trust) and accepts_server(trust, each.fingerprint)
+            greeted
+            for greeted in count.greeted.values()
+            if not greeted.was_restored_after(trust) and accepts_server(trust, greeted.fingerprint)
         ]
         return Evidence(
             now_ms=self._env.clock.wall_ns() // 10**6,
@@ -230,7 +234,7 @@ class SurvivingNode:
             lacks_log=self._lacks_log(),
         )
 
-    async def _ask(self, server: str, greeted: ServerGreeting, request: GrantRequest) -> GrantReply:
+    async def _send_request(self, server: str, greeted: ServerGreeting, request: GrantRequest) -> GrantReply:
         """Send a request to the same server, in the same cluster, that sent this greeting."""
         return await self._exchange.ask(
             *parse_address(server),
@@ -246,7 +250,7 @@ class SurvivingNode:
 
         A server restarts first: the new CA must never be used with its old Raft log.
         """
-        own = self._own
+        own = self._identity_store
         servers = tuple(dict.fromkeys((server, *own.identity.servers)))[:SERVERS_KEPT_MAX]
         if not self._options.server:
             self._log.warn("joining the restored cluster", server=server)
