@@ -19,14 +19,14 @@ class DenialRecorder:
         self._log = log
         self._count = count
         self._clock = clock
-        self._told = BoundedCache[tuple[str, str], float](LOGGED_MAX)
+        self._logged_at = BoundedCache[tuple[str, str], float](LOGGED_MAX)
 
     def __call__(self, method: str, accessor_id: str) -> None:
         self._count.add()
         now = self._clock.monotonic()
-        if now < self._told.get((method, accessor_id), 0.0):
+        if now < self._logged_at.get((method, accessor_id), 0.0):
             return
-        self._told.put((method, accessor_id), now + LOG_INTERVAL_S)
+        self._logged_at.put((method, accessor_id), now + LOG_INTERVAL_S)
         # An unknown token has usually just been logged out while calls were still in flight.
         write = self._log.warn if accessor_id else self._log.info
         write("request denied by ACLs", method=method, accessor_id=accessor_id or "none")

@@ -78,10 +78,10 @@ class TokenSource:
 
         Raises ConsulError if that cannot be determined.
         """
-        asked = ACLTokenGetRequest(
+        request = ACLTokenGetRequest(
             datacenter=self._asks, token_id=secret, token_id_type=BY_SECRET, token=secret, allow_stale=True
         )
-        reply = await self._call(methods.TOKEN_READ, asked)
+        reply = await self._call(methods.TOKEN_READ, request)
         if (token := reply.token) is None:
             return None
         if token.local and (reply.source_datacenter or self._asks) != self._datacenter:
@@ -109,12 +109,12 @@ class TokenSource:
 
     async def _links(self, token: ACLToken, secret: str) -> TokenLinks:
         async def ask_roles(ids: tuple[str, ...]) -> Sequence[ACLRole]:
-            asked = ACLRoleBatchGetRequest(role_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
-            return (await self._call(methods.ROLE_RESOLVE, asked)).roles or ()
+            request = ACLRoleBatchGetRequest(role_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
+            return (await self._call(methods.ROLE_RESOLVE, request)).roles or ()
 
         async def ask_policies(ids: tuple[str, ...]) -> Sequence[ACLPolicy]:
-            asked = ACLPolicyBatchGetRequest(policy_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
-            return (await self._call(methods.POLICY_RESOLVE, asked)).policies or ()
+            request = ACLPolicyBatchGetRequest(policy_ids=ids, datacenter=self._asks, token=secret, allow_stale=True)
+            return (await self._call(methods.POLICY_RESOLVE, request)).policies or ()
 
         copies = self._copies
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
@@ -124,7 +124,7 @@ class TokenSource:
         roles = await self._rows(self._roles, wanted, ask_roles)
         owners: list[ACLToken | ACLRole] = [token, *roles.values()]
         linked = [link.id for owner in owners for link in owner.policies or ()]
-        wanted = [each for each in linked if not (copies and copies.policy(each))]
+        wanted = [row_id for row_id in linked if not (copies and copies.policy(row_id))]
         return TokenLinks(roles, await self._rows(self._policies, wanted, ask_policies))
 
     async def _rows(
@@ -135,8 +135,8 @@ class TokenSource:
         A row missing from the reply is deleted or not yet on that server.
         """
         now, wanted = self._clock.monotonic(), dict.fromkeys(ids)
-        rows = {each: row for each in wanted if (row := known.get_fresh(each, now)) is not None}
-        if missing := tuple(each for each in wanted if each not in rows):
+        rows = {row_id: row for row_id in wanted if (row := known.get_fresh(row_id, now)) is not None}
+        if missing := tuple(row_id for row_id in wanted if row_id not in rows):
             for row in await ask(missing):
                 rows[row.id] = row
                 known.put(row.id, row, now)

@@ -27,7 +27,7 @@ class TokenWatch:
         self._tokens = tokens
         self._waiting: dict[str, dict[Callable[[], None], PermissionCheck]] = {}
         """The waiting requests by token secret, each as a cancel callback and the permission check it must pass."""
-        self._asking: set[str] = set()
+        self._resolving: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = TaskOwner(log)
 
@@ -40,7 +40,7 @@ class TokenWatch:
     async def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> T:
         """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
         loop = asyncio.get_running_loop()
-        self._timer = self._timer or loop.call_later(REVIEW_S, self._review)
+        self._timer = self._timer or loop.call_later(REVIEW_S, self._recheck_all)
         try:
             async with timeout(None) as limit:
 
@@ -56,7 +56,7 @@ class TokenWatch:
             if not limit.expired():
                 raise
             raise PermissionRevoked from None
-        caller = await self._resolved(secret)
+        caller = await self._resolve(secret)
         if caller is None or not holds(caller):
             raise PermissionRevoked
         return result
@@ -66,33 +66,33 @@ class TokenWatch:
         if waits.pop(end, None) is not None and not waits:
             del self._waiting[secret]
 
-    async def _resolved(self, secret: str) -> ResolvedToken | None:
+    async def _resolve(self, secret: str) -> ResolvedToken | None:
         try:
             return await self._tokens.resolve_promptly(secret)
         except ConsulError:
             return None
 
-    def _review(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(REVIEW_S, self._review) if self._waiting else None
-        for secret in [each for each in self._waiting if each not in self._asking]:
+    def _recheck_all(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(REVIEW_S, self._recheck_all) if self._waiting else None
+        for secret in [secret for secret in self._waiting if secret not in self._resolving]:
             try:
                 caller = self._tokens.resolve_nowait(secret)
             except ConsulError:
-                self._judge(secret, None)
+                self._cancel_unauthorized(secret, None)
                 continue
             if caller is None:
-                self._asking.add(secret)
-                self._tasks.start(self._ask(secret), "token review")
+                self._resolving.add(secret)
+                self._tasks.start(self._recheck_token(secret), "token review")
             else:
-                self._judge(secret, caller)
+                self._cancel_unauthorized(secret, caller)
 
-    async def _ask(self, secret: str) -> None:
+    async def _recheck_token(self, secret: str) -> None:
         try:
-            self._judge(secret, await self._resolved(secret))
+            self._cancel_unauthorized(secret, await self._resolve(secret))
         finally:
-            self._asking.discard(secret)
+            self._resolving.discard(secret)
 
-    def _judge(self, secret: str, caller: ResolvedToken | None) -> None:
+    def _cancel_unauthorized(self, secret: str, caller: ResolvedToken | None) -> None:
         for end, holds in list(self._waiting.get(secret, {}).items()):
             if caller is None or not holds(caller):
                 self._forget(secret, end)

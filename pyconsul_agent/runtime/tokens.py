@@ -78,7 +78,7 @@ class RemoteTokens:
         # A token is cached together with its policies and roles, so it gets the shortest of the three TTLs.
         self._linked_ttl_s = min(settings.token_ttl_s, settings.policy_ttl_s, settings.role_ttl_s)
         self._known: RowCache[ResolvedToken] = RowCache(settings.token_ttl_s)
-        self._asking: dict[str, tuple[asyncio.Future[Outcome], float]] = {}
+        self._pending_lookups: dict[str, tuple[asyncio.Future[Outcome], float]] = {}
         """The pending lookups by secret, each with the time at which it started."""
         self._tasks = TaskOwner(log)
         self._off_until = 0.0
@@ -94,13 +94,13 @@ class RemoteTokens:
             return UNRESTRICTED
         known = self._known.get_fresh(wanted, now)
         if known is None and self._down_policy == ASYNC and (known := self._known.get(wanted)) is not None:
-            self._begin(wanted)
-        return None if known is None else self._found(known)
+            self._start_lookup(wanted)
+        return None if known is None else self._unwrap_outcome(known)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret, applying the down policy if the servers are unreachable. Raises TokenNotFound."""
-        return self.resolve_nowait(secret) or self._found(
-            await asyncio.shield(self._begin(effective_secret(secret))[0])
+        return self.resolve_nowait(secret) or self._unwrap_outcome(
+            await asyncio.shield(self._start_lookup(effective_secret(secret))[0])
         )
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
@@ -110,50 +110,50 @@ class RemoteTokens:
         if (found := self.resolve_nowait(secret)) is not None:
             return found
         wanted = effective_secret(secret)
-        answer, since = self._begin(wanted)
+        answer, since = self._start_lookup(wanted)
         stand_in = self._known.get(wanted) if self._down_policy in CACHE_EXTENDING_POLICIES else None
         stand_in = self._down if self._down_policy == "allow" else stand_in
         if stand_in is None:
-            return self._found(await asyncio.shield(answer))
+            return self._unwrap_outcome(await asyncio.shield(answer))
         with suppress(TimeoutError):
             async with timeout(max(0.0, since + PROMPT_S - self._clock.monotonic())):
-                return self._found(await asyncio.shield(answer))
-        return self._found(stand_in)
+                return self._unwrap_outcome(await asyncio.shield(answer))
+        return self._unwrap_outcome(stand_in)
 
-    def _found(self, outcome: Outcome) -> ResolvedToken:
+    def _unwrap_outcome(self, outcome: Outcome) -> ResolvedToken:
         if not isinstance(outcome, ResolvedToken):
             raise outcome
         if outcome.token is not None and expires_ns(outcome.token) <= self._clock.wall_ns():
             raise TokenNotFound
         return outcome
 
-    def _begin(self, secret: str) -> tuple[asyncio.Future[Outcome], float]:
+    def _start_lookup(self, secret: str) -> tuple[asyncio.Future[Outcome], float]:
         """Start a lookup, or return the pending one, so that concurrent callers with the same secret share it."""
-        if secret not in self._asking:
+        if secret not in self._pending_lookups:
             answer: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-            self._asking[secret] = answer, self._clock.monotonic()
+            self._pending_lookups[secret] = answer, self._clock.monotonic()
             self._tasks.start(self._refresh(secret, answer), "token look-up")
-        return self._asking[secret]
+        return self._pending_lookups[secret]
 
     async def _refresh(self, secret: str, answer: asyncio.Future[Outcome]) -> None:
         try:
-            outcome = await self._ask(secret)
+            outcome = await self._fetch_token(secret)
             if isinstance(outcome, ResolvedToken):
-                self._keep(secret, outcome)
+                self._cache_token(secret, outcome)
             else:
                 self._known.forget(secret)
             answer.set_result(outcome)
         except ConsulError as error:
-            answer.set_result(self._failed(secret, error))
+            answer.set_result(self._on_lookup_failed(secret, error))
         finally:
-            del self._asking[secret]
+            del self._pending_lookups[secret]
             answer.cancel()  # release the waiters if this task was cancelled
 
-    def _keep(self, secret: str, resolved: ResolvedToken) -> None:
+    def _cache_token(self, secret: str, resolved: ResolvedToken) -> None:
         has_links = resolved.fetched is not None and any(resolved.fetched)
         self._known.put(secret, resolved, self._clock.monotonic(), self._linked_ttl_s if has_links else None)
 
-    async def _ask(self, secret: str) -> Outcome:
+    async def _fetch_token(self, secret: str) -> Outcome:
         """Look up a secret.
 
         A denial is a result, not an outage: the token was deleted or changed between two requests.
@@ -167,7 +167,7 @@ class RemoteTokens:
                 continue
         return PermissionDenied
 
-    def _failed(self, secret: str, error: ConsulError) -> ResolvedToken:
+    def _on_lookup_failed(self, secret: str, error: ConsulError) -> ResolvedToken:
         if self._opens_with_servers and isinstance(error, ACLsDisabled):
             self._off_until = self._clock.monotonic() + ACLS_OFF_S
             return UNRESTRICTED
@@ -176,5 +176,5 @@ class RemoteTokens:
         known = self._known.get(secret)
         if known is None or self._down_policy not in CACHE_EXTENDING_POLICIES:
             return self._down
-        self._keep(secret, known)
+        self._cache_token(secret, known)
         return known

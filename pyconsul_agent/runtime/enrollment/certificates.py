@@ -77,7 +77,7 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequen
         subject=issuing.common_name(f"pyconsul {role} {fingerprint(key)[:16]}"),
         public_key=key,
         validity=_validity(min(trust.begins, start_of(signer.certificate)), ends),
-        names=[_alternative_name(each) for each in names],
+        names=[_alternative_name(name) for name in names],
         purposes=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
     )
     return issuing.issue(template, issuing.load_key(signer.key), issuing.load_certificate(signer.certificate))
@@ -96,16 +96,20 @@ def read_peer(der: bytes) -> tuple[str, list[str]]:
 def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
     """Return whether a certificate was signed by a `known` CA or one of its successors, ignoring dates."""
     vouched: list[x509.Certificate] = []
-    for each in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):
-        constraints = issuing.extension(each, x509.BasicConstraints)
-        if constraints and constraints.ca and (fingerprint(each.public_key()) in known or _is_signed(each, vouched)):
-            vouched.append(each)
+    for certificate in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):
+        constraints = issuing.extension(certificate, x509.BasicConstraints)
+        if (
+            constraints
+            and constraints.ca
+            and (fingerprint(certificate.public_key()) in known or _is_signed(certificate, vouched))
+        ):
+            vouched.append(certificate)
     return _is_signed(x509.load_der_x509_certificate(der), vouched)
 
 
 def ca_fingerprints(succession: Sequence[str]) -> list[str]:
     """Return the fingerprints of the CAs in a chain of successive CAs."""
-    return [ca_fingerprint(Authority(certificate=each)) for each in succession]
+    return [ca_fingerprint(Authority(certificate=pem)) for pem in succession]
 
 
 def audience(server: str, nonce: str) -> str:

@@ -76,7 +76,7 @@ class EnrollmentClient:
         self._clock = clock
         self._key = key
         self._server_name = server_name
-        # `_proven` verifies the peer instead of TLS, because its CA may be newer than any that this machine knows.
+        # `_verify` verifies the peer instead of TLS, because its CA may be newer than any that this machine knows.
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE
@@ -100,7 +100,7 @@ class EnrollmentClient:
         fingerprint. A server that was restored after the request's generation is used only if `restored` names that
         restore. Raises Unfit or another ConsulError.
         """
-        async with self._greeted(host, port, authorities, pinned) as (streams, greeted):
+        async with self._connect_and_greet(host, port, authorities, pinned) as (streams, greeted):
             greeting = greeted.greeting
             if not accepts(greeted.fingerprint):
                 raise Unfit("the server has been removed from the cluster")
@@ -124,7 +124,7 @@ class EnrollmentClient:
     async def recover(self, host: str, port: int, request: RecoveryRequest, trust: Trust) -> ServerReport:
         """Send a step of `cluster recover` to a server of the cluster with this trust record. Raises ConsulError."""
         authorities = certificates.ca_fingerprints(trust.succession)
-        async with self._greeted(host, port, authorities, trust.servers) as (streams, greeted):
+        async with self._connect_and_greet(host, port, authorities, trust.servers) as (streams, greeted):
             greeting = greeted.greeting
             if greeted.fingerprint in trust.removed or greeting.begins != trust.begins:
                 raise Foreign("the server has been removed, or belongs to another cluster")
@@ -140,11 +140,11 @@ class EnrollmentClient:
         self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()
     ) -> ServerGreeting:
         """Return a server's greeting without sending a request. Verifies the server and raises like `ask`."""
-        async with self._greeted(host, port, authorities, pinned) as (_, greeted):
+        async with self._connect_and_greet(host, port, authorities, pinned) as (_, greeted):
             return greeted
 
     @asynccontextmanager
-    async def _greeted(
+    async def _connect_and_greet(
         self, host: str, port: int, authorities: Collection[str], pinned: Collection[str]
     ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], ServerGreeting]]:
         """Connect to a server, read its greeting and verify it. I/O errors are raised as NetError."""
@@ -154,7 +154,7 @@ class EnrollmentClient:
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
                 reader, writer = await upgrade_to_tls((reader, writer), self._context, server_name=self._server_name)
                 greeting = await _call(reader, writer, GREET, Empty())
-            yield (reader, writer), self._proven(writer, greeting, authorities, pinned)
+            yield (reader, writer), self._verify(writer, greeting, authorities, pinned)
         except TimeoutError:
             raise NetError("i/o timeout") from None
         except OSError as error:
@@ -162,7 +162,7 @@ class EnrollmentClient:
         finally:
             writer.transport.abort()
 
-    def _proven(
+    def _verify(
         self, writer: asyncio.StreamWriter, greeting: Greeting, known: Collection[str], pinned: Collection[str]
     ) -> ServerGreeting:
         """Verify the server's certificate. Raises Unfit."""

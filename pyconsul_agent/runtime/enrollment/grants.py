@@ -74,7 +74,10 @@ def make_grant(
     """Issue a machine's credentials with a new certificate. `trust` must include the CA's private keys."""
     ends = now + lifetime_s
     trust = replace(
-        trust, authorities=tuple(_lasting(each, now, ends) for each in with_valid_cas(trust, now).authorities)
+        trust,
+        authorities=tuple(
+            _extend_authority(authority, now, ends) for authority in with_valid_cas(trust, now).authorities
+        ),
     )
     return Grant(
         role=role,
@@ -100,15 +103,15 @@ def client_grant(
 def with_valid_cas(trust: Trust, now: int) -> Trust:
     """Return the trust record with any CA that is not valid yet backdated. Keys and expiration times are unchanged."""
     authorities = []
-    for each in trust.authorities:
-        if certificates.start_of(each.certificate) > now:
-            created = certificates.expiry_time(each.certificate) - certificates.AUTHORITY_LIFE_S
-            each = certificates.make_authority(now - BACKDATED_S, created, issuing.load_key(each.key))
-        authorities.append(each)
+    for authority in trust.authorities:
+        if certificates.start_of(authority.certificate) > now:
+            created = certificates.expiry_time(authority.certificate) - certificates.AUTHORITY_LIFE_S
+            authority = certificates.make_authority(now - BACKDATED_S, created, issuing.load_key(authority.key))
+        authorities.append(authority)
     return replace(trust, authorities=tuple(authorities))
 
 
-def _lasting(authority: Authority, now: int, until: int) -> Authority:
+def _extend_authority(authority: Authority, now: int, until: int) -> Authority:
     """Return the CA, extended with the same key if it would expire before `until`.
 
     A CA may expire while the cluster is off. Rotating it needs a quorum, and a quorum needs working TLS.
@@ -130,7 +133,7 @@ def _for_clients(trust: Trust) -> Trust:
         generation=trust.generation,
         datacenter=trust.datacenter,
         domain=trust.domain,
-        authorities=tuple(Authority(certificate=each.certificate) for each in trust.authorities),
+        authorities=tuple(Authority(certificate=authority.certificate) for authority in trust.authorities),
         gossip_keys=trust.gossip_keys,
         servers=trust.servers,
         removed=trust.removed,

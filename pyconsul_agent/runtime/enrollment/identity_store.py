@@ -70,7 +70,7 @@ class IdentityStore:
         self._blocking = blocking
         self._clock = clock
         self._use = use
-        self._storing = asyncio.Lock()
+        self._store_lock = asyncio.Lock()
 
     @property
     def trust(self) -> Trust:
@@ -122,7 +122,7 @@ class IdentityStore:
         """Make the identity durable. Raises OSError."""
         # Without the lock, two writes could finish out of order and leave the older identity on disk. The identity may
         # also change during the write, so record only the one that was written.
-        async with self._storing:
+        async with self._store_lock:
             if (identity := self.identity) is not self.stored:
                 await self._blocking(lambda: write_identity(self._files, self._path, identity))
                 self.stored = identity

@@ -46,7 +46,7 @@ def read_prepared(data: bytes) -> Prepared:
     try:
         found = decode(Prepared, parse(plain_text(data).encode()))
         pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
-        tokens = [(each.role, each.authority) for each in map(parse_join_token, found.tokens)]
+        tokens = [(token.role, token.authority) for token in map(parse_join_token, found.tokens)]
         if tokens == [(SERVER, pinned), (CLIENT, pinned)] and certificates.ca_fingerprint(found.authority) == pinned:
             return found
     except (ValueError, DecodeError):

@@ -60,7 +60,11 @@ class PeerAuthorizer:
         if not is_accepted():
             return False
         if len(self._open) >= self._tracked_max:
-            self._open = {each: known for each, known in self._open.items() if not each.is_closing()}
+            self._open = {
+                other_transport: known
+                for other_transport, known in self._open.items()
+                if not other_transport.is_closing()
+            }
             self._tracked_max = max(TRACKED_MIN, 2 * len(self._open))
         self._open[transport] = is_accepted
         return True

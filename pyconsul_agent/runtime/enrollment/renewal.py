@@ -175,7 +175,7 @@ class Renewal:
         this client kept waiting, and it would be cut off.
         """
         replies: list[GrantReply | None] = []
-        servers = [each.name for each in self._lan.members() if parse_server(each)]
+        servers = [member.name for member in self._lan.members() if parse_server(member)]
 
         async def asked() -> None:
             replies.append(await self.ask(wait_s))
@@ -203,9 +203,9 @@ class Renewal:
             complaints.append(cause)
             raise Unfit(cause)
 
-        reply = await self._ask_each(wait_s, pass_over)
+        reply = await self._request_grant(wait_s, pass_over)
         if reply is None and complaints:
-            return await self._ask_each(wait_s, partial(self._throttled.emit, self._log.error))
+            return await self._request_grant(wait_s, partial(self._throttled.emit, self._log.error))
         return reply
 
     async def ask_all(self) -> None:
@@ -213,23 +213,23 @@ class Renewal:
 
         The first to respond may itself be outdated or removed.
         """
-        await self._ask_each(0.0, partial(self._throttled.emit, self._log.error), only_later=True)
+        await self._request_grant(0.0, partial(self._throttled.emit, self._log.error), only_later=True)
 
-    async def _ask_each(
+    async def _request_grant(
         self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
     ) -> GrantReply | None:
         identity_store = self._identity_store
         self._failures = {}
         async with aclosing(self._addresses()) as addresses:
             async for host, port in addresses:
-                trust, failed = identity_store.trust, partial(self._failed, endpoint(host, port))
+                trust, failed = identity_store.trust, partial(self._record_failure, endpoint(host, port))
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
                     reply = await self._exchange.ask(
                         host,
                         port,
                         request,
-                        authorities=[certificates.ca_fingerprint(each) for each in trust.authorities],
+                        authorities=[certificates.ca_fingerprint(authority) for authority in trust.authorities],
                         wrong_clock=wrong_clock,
                         accepts=partial(accepts_server, trust),
                     )
@@ -256,8 +256,8 @@ class Renewal:
         """Store each change and the servers' addresses, and announce the stored generation, until cancelled."""
         identity_store = self._identity_store
         while True:
-            if living := tuple(sorted(endpoint(*each) for each in self._living())):
-                before = (each for each in identity_store.identity.servers if each not in living)
+            if living := tuple(sorted(endpoint(*server) for server in self._live_servers())):
+                before = (server for server in identity_store.identity.servers if server not in living)
                 identity_store.set_identity(
                     replace(identity_store.identity, servers=(*living, *before)[:SERVERS_KEPT_MAX])
                 )
@@ -272,12 +272,12 @@ class Renewal:
             # Announce only what is on disk. The leader advances a rotation once all machines report the generation. If
             # this machine announced first and then crashed, it would restart with keys that the cluster has since
             # dropped.
-            await self._show(identity_store.stored.grant.trust)
+            await self._publish_tags(identity_store.stored.grant.trust)
             await identity_store.changed.until(
                 lambda: identity_store.identity is not identity_store.stored, self._now() + POLL_INTERVAL_S
             )
 
-    async def _show(self, trust: Trust) -> None:
+    async def _publish_tags(self, trust: Trust) -> None:
         tags, shown = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
         if trust.generation >= GENERATIONS_SKIPPED:
             shown[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
@@ -287,25 +287,25 @@ class Renewal:
             except NetTimeout as error:  # the tag is set, and gossip keeps spreading it
                 self._log.debug("the generation tag has not been gossiped yet", error=str(error))
 
-    def _living(self) -> list[Address]:
-        found = (parse_server(each) for each in self._lan.members() if each.status is MemberStatus.ALIVE)
+    def _live_servers(self) -> list[Address]:
+        found = (parse_server(member) for member in self._lan.members() if member.status is MemberStatus.ALIVE)
         own = self._identity_store.identity.name
         return [(info.address, info.port) for info in found if info is not None and info.name != own]
 
     async def _addresses(self) -> AsyncGenerator[Address, None]:
         """Yield live servers, then those seen earlier, and last the configured ones, which may need a cloud lookup."""
-        living = self._living()
+        living = self._live_servers()
         self._random.shuffle(living)
         earlier = (parse_join_address(text, 0) for text in self._identity_store.identity.servers)
-        known = dict.fromkeys([*living, *((each.host, each.port) for each in earlier)])
+        known = dict.fromkeys([*living, *((server.host, server.port) for server in earlier)])
         for address in known:
             yield address
-        async with aclosing(self._seeds.addresses(self._failed)) as configured:
+        async with aclosing(self._seeds.addresses(self._record_failure)) as configured:
             async for address in configured:
                 if address not in known:
                     yield address
 
-    def _failed(self, server: str, error: ConsulError) -> None:
+    def _record_failure(self, server: str, error: ConsulError) -> None:
         self._failures[server] = error
         self._throttled.emit(
             self._log.warn, "cannot renew the enrollment with a server", server=server, error=str(error)

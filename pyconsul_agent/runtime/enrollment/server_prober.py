@@ -64,11 +64,13 @@ class ServerProber:
 
         results = dict(await asyncio.gather(*map(greet, sorted(addresses))))
         return ProbeResult(
-            greeted={server: each for server, each in results.items() if isinstance(each, ServerGreeting)},
-            foreign=tuple(server for server, each in results.items() if isinstance(each, Unfit)),
-            down=tuple(server for server, each in results.items() if isinstance(each, DialRefused)),
+            greeted={server: result for server, result in results.items() if isinstance(result, ServerGreeting)},
+            foreign=tuple(server for server, result in results.items() if isinstance(result, Unfit)),
+            down=tuple(server for server, result in results.items() if isinstance(result, DialRefused)),
             unreachable=tuple(
-                server for server, each in results.items() if not isinstance(each, ServerGreeting | Unfit | DialRefused)
+                server
+                for server, result in results.items()
+                if not isinstance(result, ServerGreeting | Unfit | DialRefused)
             ),
         )
 

@@ -119,7 +119,7 @@ class GossipDriver:
         self._report = report
         self._packets: list[tuple[bytes, Address]] = []
         self._timer: asyncio.TimerHandle | None = None
-        self._lag_told = 0.0  # the lag already reported for the current timer
+        self._lag_reported = 0.0  # the lag already reported for the current timer
         self._timer_due = 0.0  # tracked here because uvloop's handle lacks `when()` if the time has passed
         self._performing = False
         self._ended = False  # once set, no more input is read and no timer is started
@@ -161,7 +161,7 @@ class GossipDriver:
                 self._log.debug("packet ignored", from_=endpoint(*source), error=error.reason)
         now = self._env.clock.monotonic()
         try:
-            self._note_lag(now, self._timer_due)
+            self._report_lag(now, self._timer_due)
             self.swim.receive(opened, now)
             self.perform(now)
         except Exception as error:  # no input from a peer may stop the pool
@@ -178,7 +178,7 @@ class GossipDriver:
         return answer
 
     async def _open_stream(self, order: OpenStream) -> None:
-        began = self._env.clock.monotonic()
+        started_at = self._env.clock.monotonic()
         try:
             message = await self.streams.exchange(order)
         except (NetError, DecodeError) as error:
@@ -187,7 +187,7 @@ class GossipDriver:
         else:
             now = self._env.clock.monotonic()
             if order.purpose is StreamPurpose.PUSH_PULL:
-                self._meter.push_pull(now - began)
+                self._meter.push_pull(now - started_at)
             if isinstance(message, PushPull):
                 self.twins.inspect(message.states, we_asked=True)
             self.swim.stream_answered(order.id, message, now)
@@ -221,7 +221,7 @@ class GossipDriver:
 
     def _on_timer(self, due: float) -> None:
         now = self._env.clock.monotonic()
-        self._note_lag(now, due)
+        self._report_lag(now, due)
         self._timer = None
         self._flush_packets()  # handle packets that arrived before the timer, before checking deadlines
         try:
@@ -233,13 +233,13 @@ class GossipDriver:
             self._log.error("gossip: error while handling a timer", error=repr(error))
             self._arm(now + AFTER_ERROR_S)
 
-    def _note_lag(self, now: float, due: float) -> None:
+    def _report_lag(self, now: float, due: float) -> None:
         """Report an event loop stall to Swim, before it suspects members whose packets are still unread."""
         if self._timer is None:
             return
-        fresh = self._env.clock.lag(due) - self._lag_told
+        fresh = self._env.clock.lag(due) - self._lag_reported
         if fresh > 0 and self.swim.note_lag(fresh, now):
-            self._lag_told += fresh
+            self._lag_reported += fresh
             self._log.debug("gossip: the event loop stalled", seconds=round(fresh, 3))
 
     # --- effects --------------------------------------------------------------------------------------------------
@@ -256,16 +256,16 @@ class GossipDriver:
                 if not effects and not told:
                     break
                 for serf_effect in told:
-                    self._do_serf(serf_effect)
+                    self._perform_serf_effect(serf_effect)
                 for effect in effects:
-                    self._do(effect, now)
+                    self._perform_effect(effect, now)
             else:
                 raise AssertionError("gossip effects are stuck in an endless loop")
         finally:
             self._performing = False
         self._set_timer()
 
-    def _do(self, effect: Effect, now: float) -> None:
+    def _perform_effect(self, effect: Effect, now: float) -> None:
         match effect:
             case SendPacket(to, data):
                 if self.datagrams is not None:
@@ -289,9 +289,9 @@ class GossipDriver:
                     self._meter.messages.add(len(effect.data))
                 self.serf.handle(effect, now)
                 for told in self.serf.take():
-                    self._do_serf(told)
+                    self._perform_serf_effect(told)
 
-    def _do_serf(self, effect: SerfEffect) -> None:
+    def _perform_serf_effect(self, effect: SerfEffect) -> None:
         match effect:
             case MemberEvent() | UserEvent() | QueryReceived():
                 self._publish(effect)
@@ -355,5 +355,5 @@ class GossipDriver:
                 return
             self._timer.cancel()
         self._timer_due = due
-        self._lag_told = 0.0
+        self._lag_reported = 0.0
         self._timer = asyncio.get_running_loop().call_at(due, self._on_timer, due)

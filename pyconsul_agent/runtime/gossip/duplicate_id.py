@@ -70,7 +70,7 @@ class DuplicateWatch:
         """Check a peer's push/pull member list for another member with this node's ID."""
         if self._established:
             return
-        twin = self._twin_in(members)
+        twin = self._find_duplicate(members)
         if twin is None:
             self._established = not all(map(self._has_our_id, members))
         elif we_asked and not self._suspects.full():
@@ -97,12 +97,12 @@ class DuplicateWatch:
         """
         if not await self._answers(twin.name, twin.endpoint):
             return False
-        return self._twin_in(await self._members_at(twin.endpoint)) == twin
+        return self._find_duplicate(await self._members_at(twin.endpoint)) == twin
 
     def _has_our_id(self, member: PushNodeState) -> bool:
         return node_tags(member.meta or b"").get("id") == self._node_id
 
-    def _twin_in(self, members: Sequence[PushNodeState]) -> Duplicate | None:
+    def _find_duplicate(self, members: Sequence[PushNodeState]) -> Duplicate | None:
         own = self._own_endpoint()
         for member in members:
             if member.state == NodeState.ALIVE and self._has_our_id(member):

@@ -120,7 +120,7 @@ class GossipPool:
         )
         ready = asyncio.get_running_loop().create_future()
         self._owner = asyncio.get_running_loop().create_task(
-            self._own(ready), name=f"gossip {options.serf.pool} {options.name}"
+            self._run_task_group(ready), name=f"gossip {options.serf.pool} {options.name}"
         )
         await ready
         now = self._now()
@@ -141,7 +141,7 @@ class GossipPool:
             await self._listener.close()
             raise
 
-    async def _own(self, ready: asyncio.Future[None]) -> None:
+    async def _run_task_group(self, ready: asyncio.Future[None]) -> None:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
@@ -284,7 +284,7 @@ class GossipPool:
         me = self.local_member()
         known = {(me.address, me.port)}
         if is_news:
-            known |= {(each.address, each.port) for each in self.members() if each.status is MemberStatus.ALIVE}
+            known |= {(member.address, member.port) for member in self.members() if member.status is MemberStatus.ALIVE}
         targets = await self._resolve(parse_join_address(address, self.local_address[1]))
         others = [(name, to) for _, to in targets if to not in known]
         return bool(others) and None in await self._push_pull(others)
@@ -310,7 +310,7 @@ class GossipPool:
         if await self._intent_sent(self._driver.serf.begin_leave(self._now())):
             self._log.warn("timeout while waiting for graceful leave")
         ticket = self._driver.swim.leave(self._now(), serf.broadcast_timeout_s)
-        if await self._outcome(self._waiting.broadcasts, ticket):
+        if await self._wait_for_broadcast(self._waiting.broadcasts, ticket):
             self._log.warn("timeout waiting for leave broadcast")
         return True
 
@@ -329,7 +329,7 @@ class GossipPool:
         """Announce new tags. Raises ValueError when they are too long, NetTimeout when they could not be spread."""
         self._driver.serf.set_tags(tags)
         ticket = self._driver.swim.update_meta(self._now(), self._options.serf.broadcast_timeout_s)
-        if await self._outcome(self._waiting.broadcasts, ticket):
+        if await self._wait_for_broadcast(self._waiting.broadcasts, ticket):
             raise NetTimeout("timeout waiting for update broadcast")
 
     def user_event(self, name: str, payload: bytes, *, coalesce: bool = False) -> None:
@@ -389,9 +389,9 @@ class GossipPool:
             self._driver.serf.end_query(number)
 
     async def _intent_sent(self, ticket: int) -> bool:
-        return await self._outcome(self._waiting.intents, ticket)
+        return await self._wait_for_broadcast(self._waiting.intents, ticket)
 
-    async def _outcome(self, book: dict[int, asyncio.Future[bool]], ticket: int) -> bool:
+    async def _wait_for_broadcast(self, book: dict[int, asyncio.Future[bool]], ticket: int) -> bool:
         """Perform the pending effects and wait for the ticket's broadcast. Return True if it timed out."""
         book[ticket] = asyncio.get_running_loop().create_future()
         self._driver.perform(self._now())

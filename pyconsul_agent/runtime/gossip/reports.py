@@ -59,9 +59,9 @@ class Reports:
         self._log = log
         self._member = member
         self._send = send
-        self._own: Report | None = None
+        self._own_report: Report | None = None
         self._own_expires = -math.inf
-        self._asked: dict[str, BoundedCache[float, bool]] = {}
+        self._request_outcomes: dict[str, BoundedCache[float, bool]] = {}
         """Whether each recent request got a response, by member and stamp."""
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
@@ -107,16 +107,18 @@ class Reports:
         )
         while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
             own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
-        self._own = own
+        self._own_report = own
 
     async def ask(self, members: Sequence[Member]) -> None:
         """Request a report from each member, and wait until all have responded or `ANSWER_S` has passed."""
         stamp = self._clock.monotonic()
-        self._asked = {member.name: self._asked.get(member.name) or BoundedCache(QUESTIONS_KEPT) for member in members}
-        for answered in self._asked.values():
+        self._request_outcomes = {
+            member.name: self._request_outcomes.get(member.name) or BoundedCache(QUESTIONS_KEPT) for member in members
+        }
+        for answered in self._request_outcomes.values():
             answered.put(stamp, False)
-        self._awaited = set(self._asked)
-        self.heard = {name: heard for name, heard in self.heard.items() if name in self._asked}
+        self._awaited = set(self._request_outcomes)
+        self.heard = {name: heard for name, heard in self.heard.items() if name in self._request_outcomes}
         if not members:
             return
         self._complete.clear()
@@ -143,12 +145,12 @@ class Reports:
 
     def certificate_expiries(self) -> dict[str, int]:
         """Return each member's certificate expiry, from this agent's report and the last ones received."""
-        reports = [self._own, *(each.report for each in self.heard.values())]
-        return {each.sender: each.certificate_ends for each in reports if each and each.certificate_ends}
+        reports = [self._own_report, *(received.report for received in self.heard.values())]
+        return {report.sender: report.certificate_ends for report in reports if report and report.certificate_ends}
 
     def lapses(self, name: str) -> int:
         """Return how often a member has resumed responding after a missed request, among the recent requests."""
-        answers = self._asked[name].values() if name in self._asked else ()
+        answers = self._request_outcomes[name].values() if name in self._request_outcomes else ()
         return sum(now and not before for before, now in pairwise(answers))
 
     def receive(self, data: bytes) -> None:
@@ -164,25 +166,25 @@ class Reports:
             if self.on_orders is not None:
                 self.on_orders()
         elif report.is_answer:
-            self._take(report)
-        elif self._own is None or self._clock.monotonic() >= self._own_expires:
+            self._store_report(report)
+        elif self._own_report is None or self._clock.monotonic() >= self._own_expires:
             return
         elif (asker := self._member(report.sender)) is not None:
             # Respond to the member's known address, so that a forged source cannot direct responses at a third party.
-            answer = replace(self._own, stamp=report.stamp, wall_ns=self._clock.wall_ns())
+            answer = replace(self._own_report, stamp=report.stamp, wall_ns=self._clock.wall_ns())
             self._send((asker.address, asker.port), REPORT_TYPE + msgpack.encode(answer))
 
-    def _take(self, report: Report) -> None:
+    def _store_report(self, report: Report) -> None:
         for responded, awaited in self._probes.items():
             if awaited == (report.sender, report.stamp):
                 responded.set()
         round_trip_s = self._clock.monotonic() - report.stamp
-        if report.sender not in self._asked or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
+        if report.sender not in self._request_outcomes or not 0 <= round_trip_s <= ROUND_TRIP_S_MAX:
             return
         self.heard[report.sender] = ReceivedReport(
             report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2
         )
-        if report.stamp in (answered := self._asked[report.sender]):
+        if report.stamp in (answered := self._request_outcomes[report.sender]):
             answered[report.stamp] = True
         self._awaited.discard(report.sender)
         if not self._awaited:

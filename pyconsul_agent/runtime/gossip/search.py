@@ -65,12 +65,12 @@ class ServerSearch:
         self._path = f"{options.data_dir}/serf/servers.json" if options.data_dir else None
         self._stored = b""
         self._search = self._search_with(KnownServers())
-        self._looks = False
+        self._is_searching = False
         self._started = False
         self._tasks = TaskOwner(log)
-        self._news = asyncio.Event()
-        self._voice: Datagrams | None = None
-        self._ear: Datagrams | None = None
+        self._changed = asyncio.Event()
+        self._query_socket: Datagrams | None = None
+        self._listen_socket: Datagrams | None = None
         self._nonce = b""
         self._answers = (0, 0)
         """The current second, and the number of requests handled in it."""
@@ -85,7 +85,7 @@ class ServerSearch:
     async def load(self) -> None:
         """Load the known servers. Call this before the first member event."""
         memory = await self._load()
-        self._looks = not memory.left and any(server.id != self._options.own_id for server in memory.servers)
+        self._is_searching = not memory.left and any(server.id != self._options.own_id for server in memory.servers)
         self._search = self._search_with(memory)
 
     async def start(self) -> None:
@@ -98,7 +98,7 @@ class ServerSearch:
     async def stop(self) -> None:
         """Stop searching and responding, and save the known servers."""
         await self._tasks.close()
-        for socket in (self._voice, self._ear):
+        for socket in (self._query_socket, self._listen_socket):
             if socket is not None:
                 socket.close()
         if self._started:  # otherwise, saving could overwrite a more complete file
@@ -111,12 +111,12 @@ class ServerSearch:
     def member_event(self, event: MemberEvent) -> None:
         """Handle a member that has joined, changed or gone."""
         if self._search.member_event(event):
-            self._news.set()
+            self._changed.set()
 
     @property
     def is_seeking_servers(self) -> bool:
         """Whether this agent knew other servers before its restart, and rejoins them automatically."""
-        return self._looks
+        return self._is_searching
 
     def names(self) -> dict[str, str]:
         """Return the names of the known servers, by ID."""
@@ -152,24 +152,24 @@ class ServerSearch:
 
     async def _run(self) -> None:
         while True:
-            self._news.clear()
+            self._changed.clear()
             found = self._search.plan_round(
                 self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled()
             )
             await self._save()
             # Before the first successful join, `retry_join` handles a stranded agent.
             if found.missing or (found.is_stranded and self._pool.is_joined):
-                await self._look(found.missing, found.places)
+                await self._run_round(found.missing, found.places)
             with suppress(TimeoutError):
                 async with timeout(found.pause_s):
-                    await self._news.wait()
+                    await self._changed.wait()
 
-    async def _look(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
+    async def _run_round(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
         """Run one round of the search."""
         works = [self._contact(place) for place in (*places, *self._options.joins)]
         if self._options.on_network and missing:
             works += [self._contact_by_name(server.name) for server in missing]
-            self._ask(missing)
+            self._send_query(missing)
         tasks = [asyncio.ensure_future(work) for work in works[:CONTACTS_MAX]]
         for work in works[CONTACTS_MAX:]:
             work.close()
@@ -207,14 +207,14 @@ class ServerSearch:
     async def _open(self) -> None:
         host = self._options.address[0]
         try:
-            self._voice = await self._env.net.datagrams(self._answered, host, 0)
+            self._query_socket = await self._env.net.datagrams(self._on_response, host, 0)
         except NetError:  # a container may advertise its host's address: let the system choose the network
             host = ANY_HOST
         try:
-            if self._voice is None:
-                self._voice = await self._env.net.datagrams(self._answered, host, 0)
+            if self._query_socket is None:
+                self._query_socket = await self._env.net.datagrams(self._on_response, host, 0)
             if self._options.is_server:
-                self._ear = await self._env.net.group(self._asked, MULTICAST_GROUP, host)
+                self._listen_socket = await self._env.net.group(self._on_query, MULTICAST_GROUP, host)
         except NetError as error:
             self._log.warn("Cannot ask the local network for known servers", error=str(error))
 
@@ -223,17 +223,17 @@ class ServerSearch:
         keyring = self._pool.keyring
         return list(keyring.keys) if keyring is not None else [server_id.encode() for server_id in server_ids]
 
-    def _ask(self, missing: Sequence[KnownServer]) -> None:
-        if self._voice is not None:
+    def _send_query(self, missing: Sequence[KnownServer]) -> None:
+        if self._query_socket is not None:
             self._nonce = self._env.token_bytes(server_search.NONCE_BYTES)
             secrets = self._secrets(server.id for server in missing)
-            self._voice.send(server_search.encode_query(secrets, self._nonce), MULTICAST_GROUP)
+            self._query_socket.send(server_search.encode_query(secrets, self._nonce), MULTICAST_GROUP)
 
-    def _asked(self, data: bytes, from_: Address) -> None:
+    def _on_query(self, data: bytes, from_: Address) -> None:
         """Respond to another agent's search for servers."""
         second = int(self._env.clock.monotonic())
         count = self._answers[1] if self._answers[0] == second else 0
-        if self._voice is None or count >= ANSWERS_PER_S_MAX or (self._nonce and self._nonce in data):
+        if self._query_socket is None or count >= ANSWERS_PER_S_MAX or (self._nonce and self._nonce in data):
             return
         self._answers = second, count + 1
         try:
@@ -242,9 +242,9 @@ class ServerSearch:
             self._log.debug("ignored a server discovery query", from_=from_[0], error=error.reason)
             return
         if answer is not None:
-            self._voice.send(answer, from_)
+            self._query_socket.send(answer, from_)
 
-    def _answered(self, data: bytes, from_: Address) -> None:
+    def _on_response(self, data: bytes, from_: Address) -> None:
         try:
             host, port = server_search.verify_response(data, self._secrets(self.names()), self._nonce)
         except DecodeError as error:

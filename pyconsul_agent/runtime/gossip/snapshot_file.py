@@ -107,9 +107,9 @@ class SnapshotFile:
                 self._files.write_atomic(path, data, mode=SNAPSHOT_MODE)
 
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         try:
             await self._blocking(write)
-            self._wrote("appendLine" if isinstance(effect, AppendSnapshot) else "compact", loop.time() - began)
+            self._wrote("appendLine" if isinstance(effect, AppendSnapshot) else "compact", loop.time() - started_at)
         except OSError as error:
             self._log.error("Failed to update snapshot", path=path, error=str(error))

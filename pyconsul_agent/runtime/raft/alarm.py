@@ -16,7 +16,7 @@ class Alarm:
 
     def __init__(self, clock: Clock, ring: Callable[[], None]) -> None:
         self._clock = clock
-        self._ring = ring
+        self._callback = ring
         self._timer: asyncio.TimerHandle | None = None
         self._due = 0.0
 
@@ -39,4 +39,4 @@ class Alarm:
 
     def _fire(self) -> None:
         self._timer = None
-        self._ring()
+        self._callback()

@@ -171,16 +171,16 @@ class Applier:
             self._queue.popleft()
             self.done_count += 1
             for answer in batch.answers:
-                self._answer(answer)
+                self._complete_ticket(answer)
             self._progress.set()
-            self._tell_room()
+            self._notify_if_room()
 
-    def _tell_room(self) -> None:
+    def _notify_if_room(self) -> None:
         if self._full and self.has_room():
             self._on_room()
 
     async def _apply(self, entries: tuple[LogEntry, ...]) -> None:
-        began, count, applied = self._clock.monotonic(), 0, self.bytes
+        started_at, count, applied = self._clock.monotonic(), 0, self.bytes
         for entry in entries:
             if entry.index <= self.index:
                 # The leader's entries may overlap a snapshot that was just installed.
@@ -198,13 +198,13 @@ class Applier:
             self.index, self.term = entry.index, entry.term
             self.backlog -= 1
             count += 1
-            if count >= SLICE_ENTRIES or self._clock.monotonic() - began > SLICE_S:
+            if count >= SLICE_ENTRIES or self._clock.monotonic() - started_at > SLICE_S:
                 self._progress.set()
-                self._tell_room()
+                self._notify_if_room()
                 await sleep(0)
-                began, count = self._clock.monotonic(), 0
+                started_at, count = self._clock.monotonic(), 0
 
-    def _answer(self, answer: TicketResult) -> None:
+    def _complete_ticket(self, answer: TicketResult) -> None:
         result = None
         if answer.ticket in self._proposals:
             self._proposals.discard(answer.ticket)

@@ -77,12 +77,12 @@ class Persister:
 
     async def _restore_stored(self, snapshot: SnapshotMeta) -> None:
         source = await self.storage.open_snapshot(snapshot.id)
-        began = self._now()
+        started_at = self._now()
         try:
             switch = await self._blocking(lambda: self._machine.restore(source.chunks()))
             if switch is not None:
                 switch()
-            self._meter.record_duration("raft.fsm.restore", self._now() - began)
+            self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
         except DecodeError as error:
             raise StorageError(f"failed to restore snapshot {snapshot.id}: {error}") from error
         finally:
@@ -96,7 +96,7 @@ class Persister:
             return await (self._revert(ready, applier, position) if ready.revert else self._commit(ready))
 
     async def _commit(self, ready: Ready) -> CompletedWork:
-        began = self._now()
+        started_at = self._now()
         await self.storage.commit(
             hard_state=ready.hard_state,
             truncate_from=ready.truncate_from,
@@ -105,7 +105,7 @@ class Persister:
             settled=ready.settle,
         )
         if ready.compact_to is not None:
-            self._meter.record_duration("raft.compactLogs", self._now() - began)
+            self._meter.record_duration("raft.compactLogs", self._now() - started_at)
         if ready.truncate_from is not None:
             self.stable_index = min(self.stable_index, ready.truncate_from - 1)
         if ready.entries:
@@ -117,7 +117,7 @@ class Persister:
         await applier.wait_drained(position)
         sink = self.sinks.pop(install.token)
         name, meta = sink.meta.id, install.meta
-        began = self._now()
+        started_at = self._now()
         try:
             switch = await self._blocking(lambda: self._machine.restore(sink.chunks()))
         except StorageError:
@@ -139,7 +139,7 @@ class Persister:
             switch()
         applier.skip_to_snapshot(meta.index, meta.term)
         self.stable_index = meta.index
-        self._meter.record_duration("raft.fsm.restore", self._now() - began)
+        self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
         self._log.info("raft snapshot installed", id=name, index=meta.index, bytes=sink.meta.size)
         return CompletedWork(stable_index=meta.index, installed=True, snapshot_id=name)
 

@@ -120,7 +120,7 @@ class RaftNode(RaftStatus):
             log=log,
         )
         self.running = False
-        self._kicked = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._to_store: asyncio.Queue[tuple[Ready, int, bool]] = asyncio.Queue()
         self._unstored = 0
         self._stored = asyncio.Event()
@@ -149,13 +149,13 @@ class RaftNode(RaftStatus):
         self._snapshotter = self._make_snapshotter()
         self.running = True
         for name, work in (
-            ("raft pump", self._pump),
-            ("raft storage", self._store_all),
+            ("raft pump", self._ready_loop),
+            ("raft storage", self._storage_loop),
             ("raft apply", lambda: self._apply_all(initial.snapshot)),
             ("raft snapshots", self._snapshotter.run_periodically),
             ("raft snapshots by size", self._snapshotter.run_by_size),
         ):
-            self._tasks.start(self._essential(work), name)
+            self._tasks.start(self._run_critical_task(work), name)
 
     def _new_log_id(self) -> bytes:
         """Generate a unique log ID that sorts by age: the time in nanoseconds, followed by a hash of the server ID."""
@@ -207,7 +207,7 @@ class RaftNode(RaftStatus):
             self._machine,
             self._applier,
             self,
-            self._all_stored,
+            self._wait_until_stored,
             clock=self._clock,
             blocking=self._blocking,
             rng=self._random,
@@ -216,7 +216,7 @@ class RaftNode(RaftStatus):
             meter=self._meter,
         )
 
-    async def _essential(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def _run_critical_task(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a task that Raft cannot do without, and stop Raft if it fails.
 
         This takes a function instead of a coroutine, so that none is left unawaited if the server stops before the task
@@ -266,7 +266,7 @@ class RaftNode(RaftStatus):
         data = bytes((kind,)) + body
         pieces = split_command(kind, data, self._random.getrandbits(64) if needs_chunking(kind, data) else 0)
         clock, count, size = self._clock, len(pieces), len(data)
-        began = clock.monotonic()
+        started_at = clock.monotonic()
         self._meter.applied.add(count)
         if not self._admission.reserve(count, size):
             await self._admission.wait_and_take(count, size)
@@ -279,14 +279,14 @@ class RaftNode(RaftStatus):
             for piece, extensions in pieces:
                 ticket = self._raft.propose(EntryType.COMMAND, piece, now, extensions, at)
                 futures.append(self._applier.expect(ticket, proposal=True))
-            self._kicked.set()
+            self._wakeup.set()
             for future in futures:
                 answer, result = await future
                 if answer.error is not None:
                     raise answer.error
         finally:
             self._admission.release(count, size)
-        self._meter.commit_time.add((clock.monotonic() - began) * 1000)
+        self._meter.commit_time.add((clock.monotonic() - started_at) * 1000)
         return result
 
     def propose(self, data: bytes, ended: Callable[[object, float], None], extensions: bytes | None = None) -> bool:
@@ -300,7 +300,7 @@ class RaftNode(RaftStatus):
         self._meter.applied.add(1)
         ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), extensions, appended_at(clock))
         self._applier.on_end(ticket, partial(self._proposal_ended, ended, size, clock.monotonic()))
-        self._kicked.set()
+        self._wakeup.set()
         return True
 
     def _proposal_ended(
@@ -316,7 +316,7 @@ class RaftNode(RaftStatus):
         """Wait until all previously committed entries have been applied locally. Raises RaftError."""
         self.check_running()
         self._meter.barriers.add()
-        await self._answered(self._propose_empty(EntryType.BARRIER))
+        await self._wait_for_ticket(self._propose_empty(EntryType.BARRIER))
 
     async def verify(self) -> None:
         """Confirm leadership with a quorum, and wait for the commit index to be applied.
@@ -373,7 +373,7 @@ class RaftNode(RaftStatus):
     async def transfer_leadership(self, id: str = "") -> None:
         """Transfer leadership to the server with this ID, by default the most up-to-date voter."""
         self.check_running()
-        await self._answered(self._raft.transfer(self._clock.boottime(), id))
+        await self._wait_for_ticket(self._raft.transfer(self._clock.boottime(), id))
 
     def leader_unreachable(self, server_id: str) -> None:
         """Report to this leader that its server port cannot be reached. An empty ID withdraws the report."""
@@ -386,12 +386,14 @@ class RaftNode(RaftStatus):
 
     async def _change(self, kind: str, server: Server = Server(), addresses: Mapping[str, str] | None = None) -> None:  # noqa: B008 -- frozen
         self.check_running()
-        await self._answered(self._raft.change(Change(kind, server, addresses=addresses or {}), self._clock.boottime()))
+        await self._wait_for_ticket(
+            self._raft.change(Change(kind, server, addresses=addresses or {}), self._clock.boottime())
+        )
 
     def _propose_empty(self, kind: EntryType) -> int:
         return self._raft.propose(kind, None, self._clock.boottime(), None, appended_at(self._clock))
 
-    async def _answered(self, ticket: int) -> int:
+    async def _wait_for_ticket(self, ticket: int) -> int:
         future = self._applier.expect(ticket)
         self.kick()
         return index_or_raise(await future)
@@ -430,22 +432,22 @@ class RaftNode(RaftStatus):
 
     async def noop(self) -> int:
         """Commit a no-op entry and return its index. Raises RaftError."""
-        return await self._answered(self._propose_empty(EntryType.NOOP))
+        return await self._wait_for_ticket(self._propose_empty(EntryType.NOOP))
 
     # -- the pump -------------------------------------------------------------------------------------------------
 
     def kick(self) -> None:
         """Wake the pump, so that it fetches Readies from the core."""
-        self._kicked.set()
+        self._wakeup.set()
 
-    async def _pump(self) -> None:
+    async def _ready_loop(self) -> None:
         while True:
             if not self.running:
                 return  # the disk failed: stop responding even to heartbeats, so that the leader notices
-            self._kicked.clear()
+            self._wakeup.clear()
             ready = self._raft.ready(self._clock.boottime(), room=self._applier.has_room())
             if ready is not None:
-                self._perform(ready)
+                self._process_ready(ready)
                 self._observe()
                 continue
             if (loss := self._raft.lost_writes) is not None and loss.is_own_cluster:
@@ -453,7 +455,7 @@ class RaftNode(RaftStatus):
             deadline = self._raft.deadline
             if deadline is not None:
                 self._alarm.schedule_by(deadline)
-            await self._kicked.wait()
+            await self._wakeup.wait()
             now = self._clock.boottime()
             if deadline is not None and now >= deadline:
                 self._raft.tick(now)
@@ -481,7 +483,7 @@ class RaftNode(RaftStatus):
         Otherwise the writers would stay in two groups, each with its own sync. This waits for no timer, and the entries
         are still sent to peers immediately.
         """
-        self._perform(ready)
+        self._process_ready(ready)
         self._observe()
         await sleep(0)  # let the applier resolve the tickets
         await sleep(0)  # let the event loop read newly arrived requests
@@ -493,7 +495,7 @@ class RaftNode(RaftStatus):
         if contact is not None:
             self._meter.last_contact.add(contact * 1000)
 
-    def _perform(self, ready: Ready) -> None:
+    def _process_ready(self, ready: Ready) -> None:
         self._send(ready.before_sync)
         for event in ready.events:
             self._log_event(event)
@@ -509,13 +511,13 @@ class RaftNode(RaftStatus):
         if (ready.committed or ready.answers) and not applies_after:
             self._applier.put(ready.committed, ready.answers)
 
-    async def _store_all(self) -> None:
+    async def _storage_loop(self) -> None:
         while True:
             ready, position, applies = await self._to_store.get()
-            began = self._clock.monotonic()
+            started_at = self._clock.monotonic()
             done = await self._disk.store(ready, self._applier, position)
             if ready.entries:
-                self._meter.record_store(len(ready.entries), self._clock.monotonic() - began, leads=self.is_leader)
+                self._meter.record_store(len(ready.entries), self._clock.monotonic() - started_at, leads=self.is_leader)
             self._send(ready.after_sync)
             if applies and ready.committed:
                 self._applier.put(ready.committed, ())
@@ -524,7 +526,7 @@ class RaftNode(RaftStatus):
             self._raft.advance(done, self._clock.boottime())
             self.kick()
 
-    async def _all_stored(self) -> None:
+    async def _wait_until_stored(self) -> None:
         while self._unstored:
             self._stored.clear()
             await self._stored.wait()
@@ -554,11 +556,11 @@ class RaftNode(RaftStatus):
         token, future = self._requests.open()
         if sink is not None:
             self._disk.sinks[token] = sink
-        kind, began = request_kind(request), self._clock.monotonic()
+        kind, started_at = request_kind(request), self._clock.monotonic()
 
         def answered(reply: asyncio.Future[Reply]) -> None:
             if not reply.cancelled():
-                self._meter.request(kind, self._clock.monotonic() - began)
+                self._meter.request(kind, self._clock.monotonic() - started_at)
 
         if kind:
             future.add_done_callback(answered)

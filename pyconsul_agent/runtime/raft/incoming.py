@@ -115,13 +115,13 @@ class IncomingConnections:
         decoder = RequestDecoder()
         while True:
             request = await _next_request(reader, decoder)
-            self._note(peer, request)
+            self._identify_peer(peer, request)
             if isinstance(request, InstallSnapshotRequest):
-                await replies.put(await self._snapshot(reader, decoder, request))
+                await replies.put(await self._handle_snapshot(reader, decoder, request))
             else:
                 await replies.put(self._submit(request, None))
 
-    def _note(self, peer: _Peer, request: RaftRequest) -> None:
+    def _identify_peer(self, peer: _Peer, request: RaftRequest) -> None:
         if peer.server is not None:
             return
         address = request.addr or b""
@@ -135,7 +135,7 @@ class IncomingConnections:
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 
-    async def _snapshot(
+    async def _handle_snapshot(
         self, reader: asyncio.StreamReader, decoder: RequestDecoder, request: InstallSnapshotRequest
     ) -> asyncio.Future[Reply]:
         sink: SnapshotSink | None = None
@@ -157,7 +157,7 @@ class IncomingConnections:
                     raise ConnectionLost("short read")
                 left -= len(chunk)
                 if sink is not None and not error:
-                    error = await self._keep(sink, chunk)
+                    error = await self._write_chunk(sink, chunk)
             if sink is not None and not error:
                 await sink.finish()
                 taken = True
@@ -173,7 +173,7 @@ class IncomingConnections:
         refused.set_result(Reply(0, InstallSnapshotResponse(), error))
         return refused
 
-    async def _keep(self, sink: SnapshotSink, chunk: bytes) -> str:
+    async def _write_chunk(self, sink: SnapshotSink, chunk: bytes) -> str:
         try:
             await sink.write(chunk)
         except StorageError as error:

@@ -57,7 +57,7 @@ class HighWaterFile:
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._reached = HighWater()
+        self._high_water = HighWater()
         data = os.pread(self._file, SIZE + _COMMITTED.size + _CRC.size, 0)
         self.damaged = bool(data) and (
             len(data) < SIZE or zlib.crc32(data[: _LAYOUT.size]) != _CRC.unpack_from(data, _LAYOUT.size)[0]
@@ -66,7 +66,7 @@ class HighWaterFile:
         self.committed = 0
         """An index that is committed and durable. A new value is written when the mark next changes."""
         if data and not self.damaged:
-            self._reached = HighWater(*_LAYOUT.unpack_from(data))
+            self._high_water = HighWater(*_LAYOUT.unpack_from(data))
             committed = data[SIZE : SIZE + _COMMITTED.size]
             if data[SIZE + _COMMITTED.size :] == _CRC.pack(zlib.crc32(data[: _LAYOUT.size] + committed)):
                 (self.committed,) = _COMMITTED.unpack(committed)
@@ -74,11 +74,11 @@ class HighWaterFile:
     @property
     def reached(self) -> HighWater:
         """The mark that was last written."""
-        return self._reached
+        return self._high_water
 
     def raise_to(self, to: HighWater) -> None:
         """Raise the mark to newly durable values. Values below the current mark are ignored."""
-        before = self._reached
+        before = self._high_water
         vote = to if to.vote_term > before.vote_term else before
         after = HighWater(max(to.index, before.index), max(to.term, before.term), vote.vote_term, vote.vote)
         if after != before:
@@ -87,8 +87,8 @@ class HighWaterFile:
     def lower_to(self, index: int) -> None:
         """Durably lower the mark, before the log is truncated after `index`."""
         self.committed = min(self.committed, index)
-        if index < self._reached.index:
-            self._write(replace(self._reached, index=index))
+        if index < self._high_water.index:
+            self._write(replace(self._high_water, index=index))
             fsync(self._file)
 
     def close(self) -> None:
@@ -103,4 +103,4 @@ class HighWaterFile:
         data = fields + _CRC.pack(zlib.crc32(fields)) + committed + _CRC.pack(zlib.crc32(fields + committed))
         if os.pwrite(self._file, data, 0) != len(data):
             raise OSError("short write")
-        self._reached = reached
+        self._high_water = reached

@@ -110,10 +110,10 @@ class Peers:
         """
         self._lives_at = lives_at
         self._knows_pre_vote = knows_pre_vote
-        self._nameless: set[str] = set()
+        self._peers_without_id: set[str] = set()
         """IDs of peers whose responses have no ID. Their Raft predates pre-votes, whatever gossip suggests."""
         self._dialed: dict[str, tuple[str, int]] = {}
-        self._strangers: set[str] = set()
+        self._mismatched_peers: set[str] = set()
         """IDs of peers at whose address a different server responds."""
         self.answered = answered
         self._dialer = dialer
@@ -141,7 +141,7 @@ class Peers:
             self.tasks.start(self._send_snapshot(request, request.message), f"raft snapshot to {request.to.id}")
             return
         if isinstance(request.message, RequestPreVoteRequest) and (
-            request.to.id in self._nameless or not self._knows_pre_vote(request.to.id)
+            request.to.id in self._peers_without_id or not self._knows_pre_vote(request.to.id)
         ):
             request = presence_check(request)  # an old peer would log an error and disconnect on a pre-vote
         # A leader that cannot replicate must be able to hand over, so TimeoutNow does not queue behind entries.
@@ -167,8 +167,8 @@ class Peers:
 
     def retain(self, server_ids: set[str]) -> None:
         """Close the connections to servers that are no longer members."""
-        self._strangers &= server_ids
-        self._nameless &= server_ids
+        self._mismatched_peers &= server_ids
+        self._peers_without_id &= server_ids
         for server_id in self.dial_errors.keys() - server_ids:
             del self.dial_errors[server_id]
         for key in [key for key in self._lanes if key[0] not in server_ids]:
@@ -257,7 +257,7 @@ class Peers:
             if isinstance(error, DialRefused) and not self._open.get(server.id):
                 self.events.refused(server.id)
             raise
-        if server.id not in self._strangers:
+        if server.id not in self._mismatched_peers:
             self.dial_errors.pop(server.id, None)
         return dialed
 
@@ -274,12 +274,12 @@ class Peers:
         who = (answer.id or b"").decode("utf-8", "replace")
         is_right = who == server.id if who else self._lives_at(server.id, host, port)
         if is_right or server.id == server.address:  # protocol 2 uses addresses as IDs
-            (self._nameless.discard if who else self._nameless.add)(server.id)
-            if server.id in self._strangers:
-                self._strangers.discard(server.id)
+            (self._peers_without_id.discard if who else self._peers_without_id.add)(server.id)
+            if server.id in self._mismatched_peers:
+                self._mismatched_peers.discard(server.id)
                 self.dial_errors.pop(server.id, None)
             return True
-        self._strangers.add(server.id)
+        self._mismatched_peers.add(server.id)
         error = AnotherServer(f"a different server is listening at {host}:{port}")
         self.dial_errors[server.id] = str(error)
         raise error
@@ -292,21 +292,21 @@ class Peers:
 
     async def _send_snapshot(self, request: Request, message: InstallSnapshotRequest) -> None:
         reply: RaftResponse | str | None = None
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         try:
             source = await self._open_snapshot(request.snapshot_id)
             try:
                 steps = source.meta.size // SNAPSHOT_BYTES_PER_TIMEOUT
                 async with timeout(max(1, steps) * SNAPSHOT_TIMEOUT_MIN_S):
-                    reply = await self._stream(request.to, replace(message, size=source.meta.size), source)
-                self.answered(request.to.id, "installSnapshot", 0, asyncio.get_running_loop().time() - began)
+                    reply = await self._stream_snapshot(request.to, replace(message, size=source.meta.size), source)
+                self.answered(request.to.id, "installSnapshot", 0, asyncio.get_running_loop().time() - started_at)
             finally:
                 await source.close()
         except (*CONNECTION_ERRORS, StorageError) as error:
             self.log.warn("failed to send a snapshot", peer=request.to.id, error=describe(error))
         self.events.replied(request.sequence, reply)
 
-    async def _stream(
+    async def _stream_snapshot(
         self, to: Server, message: InstallSnapshotRequest, source: SnapshotSource
     ) -> RaftResponse | str | None:
         reader, writer = await self.connect(to)
@@ -370,7 +370,7 @@ class Lane(MutableRecord, eq=False):
     async def run(self) -> None:
         """Connect and send queued requests until cancelled."""
         while True:
-            await self._pause()  # back off first, so that a lane that was idle after a failure dials immediately
+            await self._back_off()  # back off first, so that a lane that was idle after a failure dials immediately
             while not self._queue:
                 self._wake.clear()
                 await self._wake.wait()
@@ -381,13 +381,13 @@ class Lane(MutableRecord, eq=False):
             except CONNECTION_ERRORS as error:
                 self.peers.log.debug("raft dial failed", peer=self.server_id, error=describe(error))
                 self._failures += 1
-                self._lose(self._queue)
+                self._fail_requests(self._queue)
                 continue
             finally:
                 self._dial = None
             await self._serve(server, reader, writer)
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         if self._failures:
             self._hurry.clear()
             with suppress(TimeoutError):
@@ -430,16 +430,16 @@ class Lane(MutableRecord, eq=False):
             else:
                 lost.append(item)
         self._queue.extendleft(reversed(again))
-        self._lose(lost)
+        self._fail_requests(lost)
         if not self._answered:
             self._failures += 1
 
     def fail_all(self) -> None:
         """Report all queued and in-flight requests as lost."""
-        self._lose(self._in_flight)
-        self._lose(self._queue)
+        self._fail_requests(self._in_flight)
+        self._fail_requests(self._queue)
 
-    def _lose(self, items: deque[_Item]) -> None:
+    def _fail_requests(self, items: deque[_Item]) -> None:
         while items:
             self.peers.events.replied(items.popleft().request.sequence, None)
 

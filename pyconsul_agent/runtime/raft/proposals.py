@@ -21,7 +21,7 @@ PROPOSALS_MAX = 4096
 PROPOSAL_BYTES_MAX = 48 * 1024 * 1024
 """Limits on pending proposals, set below the core's own. Further proposals wait up to ENQUEUE_TIMEOUT_S."""
 
-_NOTED = frozenset(
+_JOURNALED_TYPES = frozenset(
     kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
 ) | {CommandType.INTENTION, CommandType.CONFIG_ENTRY}
 """The command types that can produce journal rows."""
@@ -93,12 +93,15 @@ def needs_chunking(kind: int, data: bytes) -> bool:
 
 def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
     """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
-    actor, forgets = _CAUSE.get() if kind in _NOTED else ("", b"")
+    actor, forgets = _CAUSE.get() if kind in _JOURNALED_TYPES else ("", b"")
     if not forgets and not needs_chunking(kind, data):
         return [(data, single_chunk_extensions(actor) if actor else None)]
     count = -(-len(data) // CHUNK_BYTES)
     notes = [b""] * (count - 1) + [encode_note(actor, forgets) if actor or forgets else b""]
     return [
-        (data[at * CHUNK_BYTES : (at + 1) * CHUNK_BYTES], encode_chunk_info(ChunkInfo(op_num, at, count, note=note)))
-        for at, note in enumerate(notes)
+        (
+            data[position * CHUNK_BYTES : (position + 1) * CHUNK_BYTES],
+            encode_chunk_info(ChunkInfo(op_num, position, count, note=note)),
+        )
+        for position, note in enumerate(notes)
     ]

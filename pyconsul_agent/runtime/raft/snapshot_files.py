@@ -123,7 +123,7 @@ class SnapshotFiles:
 
         def work() -> SnapshotMeta:
             try:
-                for chunk in _joined(chunks()):
+                for chunk in _coalesce(chunks()):
                     sink.write_now(chunk)
                 stored = sink.finish_now()
                 sink.publish_now()
@@ -301,7 +301,7 @@ class FileSink:
             os.makedirs(self._temporary, mode=0o700)
             free = os.statvfs(self._directory)
             self._room = free.f_bavail * free.f_frsize // FREE_SPACE_SHARE
-            self._file = open(os.path.join(self._temporary, "state.bin"), "wb", opener=_private)  # noqa: SIM115
+            self._file = open(os.path.join(self._temporary, "state.bin"), "wb", opener=_open_private)  # noqa: SIM115
         return self._file
 
 
@@ -339,7 +339,7 @@ class FileSource:
         self._file.close()
 
 
-def _joined(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _coalesce(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Join small pieces into larger chunks, to reduce the overhead of one write per record."""
     held: list[bytes] = []
     size = 0
@@ -361,13 +361,13 @@ def _file_chunks(path: str) -> Iterator[bytes]:
 
 
 def _write_durably(path: str, data: bytes) -> None:
-    with open(path, "wb", opener=_private) as file:
+    with open(path, "wb", opener=_open_private) as file:
         file.write(data)
         file.flush()
         fsync(file.fileno())
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 

@@ -171,14 +171,14 @@ class Snapshotter:
                 index=index, term=term, configuration=configuration, configuration_index=configuration_index
             )
             now, meter = self._clock.monotonic, self._meter
-            began = now()
+            started_at = now()
             image, total = self._machine.snapshot(), self._applier.bytes.total
             frozen = now()
             stored = await self._disk.storage.create_snapshot(meta, image)
             self._snapshot_total = total
-            meter.record_duration("raft.fsm.snapshot", frozen - began)
+            meter.record_duration("raft.fsm.snapshot", frozen - started_at)
             meter.record_duration("raft.snapshot.persist", now() - frozen)
-            meter.record_duration("raft.snapshot.takeSnapshot", now() - began)
+            meter.record_duration("raft.snapshot.takeSnapshot", now() - started_at)
             newest = self._raft.snapshot
             if newest is None or newest.index < stored.index:
                 keep_after = self._applier.bytes.index_before(self._log_bytes_max())
@@ -190,7 +190,7 @@ class Snapshotter:
     async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
         """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""
         self._meter.record_restore()
-        began = self._clock.monotonic()
+        started_at = self._clock.monotonic()
         async with self._one_at_a_time:
             await self._all_stored()
             self._driver.check_running()
@@ -204,7 +204,7 @@ class Snapshotter:
                 await self._replace_state(meta, chunks)
             # Committing an entry proves that a quorum has the restored state.
             await self._driver.noop()
-        self._meter.record_duration("raft.restoreUserSnapshot", self._clock.monotonic() - began)
+        self._meter.record_duration("raft.restoreUserSnapshot", self._clock.monotonic() - started_at)
 
     def _check_restored(self, what: str) -> None:
         """Raise RaftError if the snapshot found at startup is still being restored."""

@@ -161,7 +161,7 @@ class SqliteRaftStorage:
         self._writer: sqlite3.Connection | None = None
         self._reader: SqliteLogReader | None = None
         self._mark: HighWaterFile | None = None
-        self._order = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         self._failure = ""
         """The error of the first failed commit or revert. All later ones are refused."""
 
@@ -173,7 +173,7 @@ class SqliteRaftStorage:
 
     async def load(self) -> InitialState:
         """Open and verify the storage, and return its state. Raises StorageDamaged if `set_aside` would help."""
-        async with self._order:
+        async with self._write_lock:
             state = await self._blocking(self._open)
         self._reader = await self._blocking(lambda: SqliteLogReader(self._path))
         snapshot = state.snapshot
@@ -196,12 +196,12 @@ class SqliteRaftStorage:
                 term = max(self._mark.reached.term if self._mark else 0, 1)
                 return os.path.join(self._directory, set_aside.begin_move(self._directory, term, prefix).directory)
 
-        async with self._order:
+        async with self._write_lock:
             return await self._blocking(work)
 
     async def current_copy(self) -> LogCopy:
         """Return the good prefix of the log, which may be damaged."""
-        async with self._order:
+        async with self._write_lock:
             return await self._blocking(lambda: self._good_prefix(self._directory))
 
     async def damaged_copies(self) -> list[LogCopy]:
@@ -276,9 +276,9 @@ class SqliteRaftStorage:
                     writer.execute("DELETE FROM log WHERE idx <= ?", (compact_to,))
             with storage_errors(self._commit):
                 last = entries[-1].index if entries else 0
-                mark.raise_to(HighWater(last) if hard_state is None else _reached(last, hard_state))
+                mark.raise_to(HighWater(last) if hard_state is None else _high_water_of(last, hard_state))
 
-        await self._exclusively(work)
+        await self._run_exclusively(work)
 
     async def revert(self) -> InitialState:
         """Durably discard the restored snapshot and all later entries, and return the state from before it."""
@@ -295,7 +295,7 @@ class SqliteRaftStorage:
                     self._snapshots.remove(row[0])
                 return self._state(writer, self._snapshots.newest())
 
-        return await self._exclusively(work)
+        return await self._run_exclusively(work)
 
     async def create_snapshot(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
         """Durably store a snapshot, and return its metadata with the ID and size filled in."""
@@ -328,12 +328,12 @@ class SqliteRaftStorage:
                         raise
                     return False
 
-        while await self._exclusively(step):
+        while await self._run_exclusively(step):
             pass
 
     async def close(self) -> None:
         """Close the database and release its resources. Idempotent."""
-        async with self._order:
+        async with self._write_lock:
             writer, self._writer = self._writer, None
             if self._reader is not None:
                 self._reader.close()
@@ -347,7 +347,7 @@ class SqliteRaftStorage:
             raise StorageError("raft storage: closed")
         return self._writer
 
-    async def _exclusively(self, work: Callable[[], T]) -> T:
+    async def _run_exclusively(self, work: Callable[[], T]) -> T:
         def first_failure_is_final() -> T:
             if self._failure:
                 raise StorageError(f"raft storage: cannot commit after an earlier commit failed: {self._failure}")
@@ -357,7 +357,7 @@ class SqliteRaftStorage:
                 self._failure = str(error)
                 raise
 
-        async with self._order:
+        async with self._write_lock:
             try:
                 return await self._blocking(first_failure_is_final)
             except asyncio.CancelledError:
@@ -407,7 +407,9 @@ class SqliteRaftStorage:
                 snapshot = self._snapshots.newest()
                 self._check_entries(writer, snapshot)
                 state = replace(self._state(writer, snapshot), committed=mark.committed)
-                mark.raise_to(_reached(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state))
+                mark.raise_to(
+                    _high_water_of(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state)
+                )
                 if not fresh:
                     self._rebuild_if_mostly_free(writer)
             except BaseException:
@@ -457,10 +459,10 @@ class SqliteRaftStorage:
 
     def _state(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> InitialState:
         hard_state = read_hard_state(writer)
-        self._refuse_amnesia(writer)
+        self._check_snapshot_coverage(writer)
         if self._mark is not None:
             (end,) = writer.execute("SELECT max(idx) FROM log").fetchone()
-            self._refuse_loss(self._mark, end or 0, hard_state, snapshot)
+            self._check_high_water(self._mark, end or 0, hard_state, snapshot)
         unproven = self._is_unproven(writer, snapshot)
         if not unproven:
             self._drop_superseded(writer, snapshot)
@@ -514,7 +516,7 @@ class SqliteRaftStorage:
             writer.execute("DELETE FROM restored")
         return False
 
-    def _refuse_amnesia(self, writer: sqlite3.Connection) -> None:
+    def _check_snapshot_coverage(self, writer: sqlite3.Connection) -> None:
         """Raise StorageDamaged if a newer snapshot is damaged and the log does not cover its entries.
 
         compat: 1.10 starts with the older one, and may then vote for a leader without entries that it had acknowledged.
@@ -532,7 +534,7 @@ class SqliteRaftStorage:
                     f"from {self._directory} to continue with what is left"
                 )
 
-    def _refuse_loss(
+    def _check_high_water(
         self, mark: HighWaterFile, last: int, hard_state: HardState, snapshot: SnapshotMeta | None
     ) -> None:
         """Raise StorageDamaged if the log ends before the high-water mark, which means that durable data was lost.
@@ -543,7 +545,7 @@ class SqliteRaftStorage:
         """
         if mark.damaged:
             self._log.warn("cannot read the raft mark file, so lost log entries cannot be detected", file=MARK_FILE)
-        here = _reached(max(last, snapshot.index if snapshot else 0), hard_state)
+        here = _high_water_of(max(last, snapshot.index if snapshot else 0), hard_state)
         if not here.covers(mark.reached):
             raise StorageDamaged(
                 f"raft storage: {self._path} is at {here}, but had already reached {mark.reached}: this server has "
@@ -565,7 +567,7 @@ class SqliteRaftStorage:
                 writer.execute("DELETE FROM log")
 
 
-def _reached(index: int, state: HardState) -> HighWater:
+def _high_water_of(index: int, state: HardState) -> HighWater:
     return high_water_at(index, state.term, state.vote_term, state.voted_for)
 
 

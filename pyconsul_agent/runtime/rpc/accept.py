@@ -72,22 +72,22 @@ class Acceptor:
             first = (await reader.readexactly(1))[0]
         contexts = self._tls.now
         if first == FirstByte.TLS:
-            secured = await self._secure(self._tls.rpc_listener(), reader, writer, peer, timeout_s)
-            return None if secured is None else await self._inner(*secured, peer, timeout_s)
+            secured = await self._start_tls(self._tls.rpc_listener(), reader, writer, peer, timeout_s)
+            return None if secured is None else await self._accept_inside_tls(*secured, peer, timeout_s)
         if first == FirstByte.TLS_INSECURE:
-            secured = await self._secure(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
+            secured = await self._start_tls(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
             return None if secured is None else AcceptedConnection(FirstByte.CONSUL, *secured, anonymous=True)
         if first == HANDSHAKE_RECORD and contexts.rpc_native is not None:
-            secured = await self._secure(contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first]))
-            return None if secured is None else self._named(*secured, peer)
+            secured = await self._start_tls(contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first]))
+            return None if secured is None else self._accept_by_alpn(*secured, peer)
         if contexts.rpc_settings.verify_incoming:
-            self._refused("Non-TLS connection attempted with VerifyIncoming set", peer=peer)
+            self._log_refusal("Non-TLS connection attempted with VerifyIncoming set", peer=peer)
             return None
         if contexts.rpc is not None:
-            self._note_plain(peer)
+            self._log_unencrypted(peer)
         return AcceptedConnection(first, reader, writer)
 
-    def _note_plain(self, peer: str) -> None:
+    def _log_unencrypted(self, peer: str) -> None:
         """Log an unencrypted connection, once an hour for each host, to show what `verify_incoming` would reject."""
         now = self._clock.monotonic()
         if now - self._plain_since >= PLAIN_WINDOW_S:
@@ -98,7 +98,7 @@ class Acceptor:
             self._plain_hosts.add(host)
             self._log.info("connection without TLS; verify_incoming would refuse it", peer=peer)
 
-    async def _secure(
+    async def _start_tls(
         self,
         context: ssl.SSLContext | None,
         reader: asyncio.StreamReader,
@@ -114,7 +114,7 @@ class Acceptor:
                 if not hello:
                     raise ConnectionLost("EOF")
                 if context is None:
-                    self._refused("failed to read byte", peer=peer, error="tls: no certificates configured")
+                    self._log_refusal("failed to read byte", peer=peer, error="tls: no certificates configured")
                     writer.write(UNRECOGNIZED_NAME)
                     return None
                 return await upgrade_to_tls(
@@ -126,14 +126,14 @@ class Acceptor:
                     kind=PortProtocol,
                 )
         except TimeoutError:
-            self._refused("failed to read byte", peer=peer, error="TLS handshake timed out")
+            self._log_refusal("failed to read byte", peer=peer, error="TLS handshake timed out")
             writer.transport.abort()
             return None
         except (ssl.SSLError, NotTLS) as error:
-            self._refused("failed to read byte", peer=peer, error=tls_reason(error))
+            self._log_refusal("failed to read byte", peer=peer, error=tls_reason(error))
             return None
 
-    async def _inner(
+    async def _accept_inside_tls(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str, timeout_s: float
     ) -> AcceptedConnection | None:
         """Read the protocol byte inside TLS, and accept the connection if the peer may use that protocol."""
@@ -144,20 +144,20 @@ class Acceptor:
             writer.transport.abort()
             raise
         if inner in (FirstByte.TLS, FirstByte.TLS_INSECURE):
-            self._refused("TLS connection attempting to establish inner TLS connection", peer=peer)
+            self._log_refusal("TLS connection attempting to establish inner TLS connection", peer=peer)
         elif self._may_speak(inner, writer, peer):
             return AcceptedConnection(inner, reader, writer)
         writer.close()
         return None
 
-    def _named(
+    def _accept_by_alpn(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
     ) -> AcceptedConnection | None:
         """Accept a connection that started directly with TLS, where ALPN selects the protocol."""
         name = writer.get_extra_info("ssl_object").selected_alpn_protocol()
         protocol = RPC_PROTOCOLS.get(name or "")
         if protocol is None:
-            self._refused("TLS connection did not negotiate an ALPN protocol", peer=peer)
+            self._log_refusal("TLS connection did not negotiate an ALPN protocol", peer=peer)
         elif self._may_speak(protocol, writer, peer):
             return AcceptedConnection(protocol, reader, writer)
         writer.close()
@@ -165,7 +165,7 @@ class Acceptor:
 
     def _may_speak(self, protocol: int, writer: asyncio.StreamWriter, peer: str) -> bool:
         if not self._tls.accepts(writer):
-            self._refused("refusing a connection from a machine that was removed or is not enrolled", peer=peer)
+            self._log_refusal("refusing a connection from a machine that was removed or is not enrolled", peer=peer)
             return False
         return protocol != FirstByte.RAFT or self._may_be_peer(writer, peer)
 
@@ -177,7 +177,7 @@ class Acceptor:
         settings = self._tls.now.rpc_settings
         shown = writer.get_extra_info("ssl_object").getpeercert()
         if any(map(is_of_connect, alternative_names(shown, "URI"))):
-            self._refused("refusing a raft connection with a certificate from the Connect CA", peer=peer)
+            self._log_refusal("refusing a raft connection with a certificate from the Connect CA", peer=peer)
             return False
         if not (settings.verify_incoming and settings.verify_server_hostname):
             return True
@@ -185,12 +185,12 @@ class Acceptor:
         names = alternative_names(shown, "DNS")
         if any(dns_name_matches(name, wanted) for name in names):
             return True
-        self._refused(
+        self._log_refusal(
             f"AuthorizeServerConn failed certificate validation for certificate with a SAN.DNSName of {wanted}",
             peer=peer,
             names=", ".join(names) or "none",
         )
         return False
 
-    def _refused(self, message: str, **pairs: object) -> None:
+    def _log_refusal(self, message: str, **pairs: object) -> None:
         self._throttled.emit(self._log.error, message, **pairs)

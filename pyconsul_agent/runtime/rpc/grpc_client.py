@@ -209,14 +209,14 @@ class _Connection:
     """An HTTP/2 connection to one server, and the calls in progress on it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, clock: Clock) -> None:
-        self.http = HTTP2Connection(reader, writer, clock, self._event, is_client=True)
+        self.http = HTTP2Connection(reader, writer, clock, self._on_event, is_client=True)
         self._calls: dict[int, _Call] = {}
-        self._going = False
+        self._is_going_away = False
 
     @property
     def usable(self) -> bool:
         """Whether new calls may be made on this connection."""
-        return not self.http.closed and not self._going
+        return not self.http.closed and not self._is_going_away
 
     @property
     def has_calls(self) -> bool:
@@ -227,7 +227,7 @@ class _Connection:
         try:
             await self.http.run(lambda: self.has_calls)
         finally:
-            self._going = True
+            self._is_going_away = True
             for call in self._calls.values():
                 call.fail(GRPCError(Status.UNAVAILABLE, "transport is closing"))
             await self.http.close()
@@ -294,15 +294,15 @@ class _Connection:
         except ConnectionLost as error:
             raise GRPCError(Status.UNAVAILABLE, str(error)) from error
 
-    def _event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         match event:
             case (
                 ResponseReceived(stream_id=number, headers=headers)
                 | TrailersReceived(stream_id=number, headers=headers)
             ):
-                self._headers(number, text_headers(headers))
+                self._on_headers(number, text_headers(headers))
             case DataReceived(stream_id=number, data=data, flow_controlled_length=size):
-                self._data(number, data, size)
+                self._on_data(number, data, size)
             case StreamEnded(stream_id=number):
                 if (call := self._calls.get(number)) is not None:
                     call.fail(GRPCError(Status.INTERNAL, "the response ended without a status"))
@@ -310,11 +310,11 @@ class _Connection:
                 if (call := self._calls.get(number)) is not None:
                     call.fail(GRPCError(Status.INTERNAL, f"stream terminated by RST_STREAM with error code: {code}"))
             case ConnectionTerminated():
-                self._going = True
+                self._is_going_away = True
             case _:
                 pass
 
-    def _headers(self, number: int, headers: dict[str, str]) -> None:
+    def _on_headers(self, number: int, headers: dict[str, str]) -> None:
         call = self._calls.get(number)
         if call is None:
             return
@@ -332,7 +332,7 @@ class _Connection:
                 call.over = True
                 call.changed.set()
 
-    def _data(self, number: int, data: bytes, size: int) -> None:
+    def _on_data(self, number: int, data: bytes, size: int) -> None:
         call = self._calls.get(number)
         if call is None:
             self.http.credit(number, size)

@@ -44,7 +44,7 @@ class GRPCPort:
         self._server: GRPCServer | None = None
         self._listeners: list[Listener] = []
         self._connections = TaskOwner(log)
-        self._shares = PeerQuotas(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self._quotas = PeerQuotas(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -58,13 +58,13 @@ class GRPCPort:
 
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             address = peer_address(writer)[0]
-            if not self._shares.try_acquire(address):
+            if not self._quotas.try_acquire(address):
                 self._throttled.emit(self._log.warn, "gRPC connection limit reached", peer=address)
                 writer.transport.abort()
                 return
             task = self._connections.start_task(self._serve(reader, writer, tls), "gRPC connection")
             task.add_done_callback(lambda _: writer.transport.abort())
-            task.add_done_callback(lambda _: self._shares.release(address))
+            task.add_done_callback(lambda _: self._quotas.release(address))
 
         def protocol() -> asyncio.BaseProtocol:
             return stream_protocol(connected, asyncio.StreamReader(limit=STREAM_BUFFER_BYTES))

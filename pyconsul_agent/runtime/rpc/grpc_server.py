@@ -121,7 +121,7 @@ class _Connection:
         self._peer = f"{peer[0]}:{peer[1]}"
         self._tasks = TaskOwner(server.log)
         self._calls: dict[int, _Call] = {}
-        self._http = HTTP2Connection(reader, writer, server.clock, self._event, is_client=False)
+        self._http = HTTP2Connection(reader, writer, server.clock, self._on_event, is_client=False)
 
     async def run(self) -> None:
         try:
@@ -135,16 +135,16 @@ class _Connection:
             self._calls.clear()
             await self._http.close()
 
-    def _event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         match event:
             case RequestReceived(stream_id=number, headers=headers):
                 self._open(number, text_headers(headers))
             case DataReceived(stream_id=number, data=data, flow_controlled_length=size):
-                self._body(number, data, size)
+                self._on_body(number, data, size)
             case StreamEnded(stream_id=number):
-                self._complete(number)
+                self._on_request_end(number)
             case StreamReset(stream_id=number):
-                self._gone(number)
+                self._release_call(number)
             case _:
                 pass
 
@@ -157,14 +157,14 @@ class _Connection:
         if refusal is not None:
             self._refuse(number, refusal)
             return
-        timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self._late, number)
+        timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self._on_timeout, number)
         call = self._calls[number] = _Call(path, headers if path in self._server.unary else {}, timer)
         if path in self._server.duplex:
             timer.cancel()
             call.inbox = _Inbox(headers)
-            self._begin(number, call)
+            self._start_call(number, call)
 
-    def _begin(self, number: int, call: _Call) -> None:
+    def _start_call(self, number: int, call: _Call) -> None:
         call.task = self._tasks.start_task(self._serve(number, call), f"grpc {self._peer} stream {number}")
 
     def _admit(self, path: str) -> GRPCError | None:
@@ -180,7 +180,7 @@ class _Connection:
             return GRPCError(Status.UNIMPLEMENTED, f"unknown method {method} for service {service}")
         return GRPCError(Status.UNIMPLEMENTED, f"unknown service {service}")
 
-    def _body(self, number: int, data: bytes, size: int) -> None:
+    def _on_body(self, number: int, data: bytes, size: int) -> None:
         call = self._calls.get(number)
         if call is not None and call.inbox is not None:
             call.received += size
@@ -200,7 +200,7 @@ class _Connection:
         except GRPCError as error:
             self._refuse(number, error)
 
-    def _complete(self, number: int) -> None:
+    def _on_request_end(self, number: int) -> None:
         call = self._calls.get(number)
         if call is not None and call.inbox is not None:
             call.inbox.ended = True
@@ -213,7 +213,7 @@ class _Connection:
         if len(call.messages) != 1 or call.cutter.buffered:
             self._refuse(number, GRPCError(Status.INTERNAL, "the request must be exactly one complete message"))
             return
-        self._begin(number, call)
+        self._start_call(number, call)
 
     async def _receive(self, number: int, call: _Call, inbox: _Inbox) -> bytes | None:
         while not inbox.messages:
@@ -232,9 +232,9 @@ class _Connection:
                 return None
         return inbox.messages.popleft()
 
-    def _late(self, number: int) -> None:
+    def _on_timeout(self, number: int) -> None:
         self._http.reset(number)
-        self._gone(number)
+        self._release_call(number)
         self._tasks.start(self._flush(), "flush")
 
     async def _flush(self) -> None:
@@ -243,7 +243,7 @@ class _Connection:
         except ConnectionLost as error:
             self._server.log.debug("gRPC connection lost", peer=self._peer, error=str(error))
 
-    def _gone(self, number: int) -> None:
+    def _release_call(self, number: int) -> None:
         """Release a call and cancel its task, whichever side ended it."""
         call = self._calls.pop(number, None)
         if call is None:
@@ -284,16 +284,16 @@ class _Connection:
         except ConnectionLost as error:
             self._server.log.debug("gRPC call lost", peer=self._peer, error=str(error))
             self._http.reset(number, ErrorCodes.CANCEL)
-            await self._over(number)
+            await self._end_call(number)
             return
         except Exception as error:
             # A bug in one method must not fail the caller's other calls.
             self._server.log.error("gRPC call failed", peer=self._peer, error=f"{type(error).__name__}: {error}")
             status, text = Status.INTERNAL, "internal error"
         self._finish(number, status, text, began=call.began_answer)
-        await self._over(number)
+        await self._end_call(number)
 
-    async def _over(self, number: int) -> None:
+    async def _end_call(self, number: int) -> None:
         if (call := self._calls.pop(number, None)) is not None:
             self._http.credit(number, call.received)
             self._server.shares.release(self._address)
@@ -302,7 +302,7 @@ class _Connection:
     def _refuse(self, number: int, error: GRPCError) -> None:
         """Respond to a request with an error, without serving it."""
         self._finish(number, error.status, error.text, began=False)
-        self._gone(number)
+        self._release_call(number)
 
     def _finish(self, number: int, status: int, text: str, *, began: bool) -> None:
         trailers = [("grpc-status", str(int(status)))]

@@ -77,7 +77,7 @@ class HTTP2Connection:
         self.h2.local_settings = Settings(client=is_client, initial_values=limits)
         self.h2.decoder.max_header_list_size = HEADER_BYTES_MAX
         self._frame_limit = TokenBucket(FRAMES_PER_S, FRAMES_BURST, clock.monotonic())
-        self._lengths = _Lengths(0 if is_client else PREFACE_BYTES)
+        self._lengths = _FrameLengthGuard(0 if is_client else PREFACE_BYTES)
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._flushing = asyncio.Lock()
         self.closed = False
@@ -98,7 +98,7 @@ class HTTP2Connection:
                 self.h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
             await self.flush()
             while data := await self._read(busy):
-                await self._take(data)
+                await self._process_data(data)
                 # Yield, so that a peer that sends continuously cannot starve other tasks.
                 await sleep(0)
         finally:
@@ -119,17 +119,17 @@ class HTTP2Connection:
         except TimeoutError:
             raise ConnectionLost("keepalive timeout") from None
 
-    async def _take(self, data: bytes) -> None:
+    async def _process_data(self, data: bytes) -> None:
         try:
             self._lengths.feed(data)
             events = self.h2.receive_data(data)
         except ProtocolError as error:
-            await self._farewell()
+            await self._send_goaway()
             raise DecodeError(f"HTTP/2: {type(error).__name__}: {error}") from error
         self._count_frames(events)
         if self._frame_limit.is_overdrawn:
             self.h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
-            await self._farewell()
+            await self._send_goaway()
             raise DecodeError("HTTP/2: too many frames that carry no useful data")
         for event in events:
             self._dispatch(event)
@@ -154,7 +154,7 @@ class HTTP2Connection:
         frames = sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
         self._frame_limit.spend(frames, self._clock.monotonic())
 
-    async def _farewell(self) -> None:
+    async def _send_goaway(self) -> None:
         """Try to send the GOAWAY frame with the reason. The peer may not be reading."""
         self._said_why = True
         try:
@@ -187,7 +187,7 @@ class HTTP2Connection:
                 while at < len(data):
                     room = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
                     if room <= 0:
-                        await self._room(stream)
+                        await self._wait_for_window(stream)
                         continue
                     piece = data[at : at + room]
                     at += len(piece)
@@ -198,9 +198,9 @@ class HTTP2Connection:
         except TimeoutError:
             raise ConnectionLost("the peer is not reading from the connection") from None
         self._frame_limit.refund(FRAMES_PER_MESSAGE)
-        self._pass_on()
+        self._wake_next_sender()
 
-    async def _room(self, stream: int) -> None:
+    async def _wait_for_window(self, stream: int) -> None:
         if self.closed:
             raise ConnectionLost("connection closed")
         self._waiting[stream] = asyncio.get_running_loop().create_future()
@@ -212,13 +212,13 @@ class HTTP2Connection:
     def _wake(self, stream: int) -> None:
         """Wake the sender of a stream whose window grew or that ended. Stream 0 means the connection's window."""
         if stream == 0:
-            self._pass_on()
+            self._wake_next_sender()
             return
         waiting = self._waiting.get(stream)
         if waiting is not None and not waiting.done():
             waiting.set_result(None)
 
-    def _pass_on(self) -> None:
+    def _wake_next_sender(self) -> None:
         """Wake one sender that is waiting for the connection's window. It wakes the next if any capacity remains."""
         if not self._waiting or self.h2.outbound_flow_control_window <= 0:
             return
@@ -269,7 +269,7 @@ class HTTP2Connection:
                 waiting.set_exception(ConnectionLost("connection closed"))
 
 
-class _Lengths:
+class _FrameLengthGuard:
     """Rejects frames by their declared length. h2 checks it only after buffering the whole frame."""
 
     def __init__(self, skip: int) -> None:

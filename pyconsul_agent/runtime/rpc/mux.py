@@ -205,10 +205,10 @@ class MuxConnection:
         """
         if not self._dispatching and not self._sent_in_turn and self.session.has_output:
             self._sent_in_turn = True
-            asyncio.get_running_loop().call_soon(self._turn_over)
+            asyncio.get_running_loop().call_soon(self._on_iteration_end)
             self.flush()
 
-    def _turn_over(self) -> None:
+    def _on_iteration_end(self) -> None:
         self._sent_in_turn = False
         self.flush()
 
@@ -323,11 +323,11 @@ class MuxConnection:
         self._dispatching = True
         try:
             while events := self.session.take_events():
-                self._tell(events)
+                self._dispatch_events(events)
         finally:
             self._dispatching = False
 
-    def _tell(self, events: list[yamux_frames.Event]) -> None:
+    def _dispatch_events(self, events: list[yamux_frames.Event]) -> None:
         for event in events:
             match event:
                 case yamux_frames.StreamData():

@@ -192,7 +192,7 @@ class RPCPool:
             dial = self._dials[server] = asyncio.get_running_loop().create_future()
             dial.add_done_callback(lambda done: done.cancelled() or done.exception())
             task = self._tasks.start_task(self._dial(server, dial), f"dial {server}")
-            task.add_done_callback(lambda _: self._dialed(server, dial))
+            task.add_done_callback(lambda _: self._on_dial_done(server, dial))
         try:
             # If one caller is cancelled while the dial is in progress, the others must still get the session.
             # `asyncio.shield` is unsuitable: Python 3.14 logs a traceback if the dial fails after such a cancellation.
@@ -219,7 +219,7 @@ class RPCPool:
         except NetError as error:
             dial.set_exception(error)
 
-    def _dialed(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
+    def _on_dial_done(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
         """Clean up after a dial.
 
         This is a callback, because a task cancelled before it starts never runs its `finally`.

@@ -39,28 +39,28 @@ class Relay:
         self._retries = retries
         self._count = count
         self._shared = shared
-        self._turn: tuple[ServerAddress, ServerSession, float] | None = None
+        self._current_target: tuple[ServerAddress, ServerSession, float] | None = None
         """The server to call in this turn of the event loop, its session, and the time."""
 
     def forward(self, name: str, body: bytes, answered: ReplyCallback) -> None:
         """Send a call. In a later callback, `answered` receives the outcome, or None to take the general path."""
         pool = self._pool
-        if self._turn is None:
+        if self._current_target is None:
             server = self._server()
             # A relayed call cannot be cancelled. In a backlog it would outlive its caller, and be sent much later.
             if server is None or (session := pool.open_session(server)) is None or session.is_backlogged:
                 pool.loop.call_soon(answered, None)
                 return
-            self._turn = server, session, pool.loop.time()
-            pool.loop.call_soon(self._turn_over)
-        server, session, now = self._turn
-        done = partial(self._answered, server, now, answered)
+            self._current_target = server, session, pool.loop.time()
+            pool.loop.call_soon(self._on_iteration_end)
+        server, session, now = self._current_target
+        done = partial(self._on_reply, server, now, answered)
         session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=self._shared)
 
-    def _turn_over(self) -> None:
-        self._turn = None
+    def _on_iteration_end(self) -> None:
+        self._current_target = None
 
-    def _answered(
+    def _on_reply(
         self, server: ServerAddress, began: float, answered: ReplyCallback, outcome: bytes | RPCError
     ) -> None:
         try:

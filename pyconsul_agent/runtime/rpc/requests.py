@@ -70,7 +70,7 @@ class RequestProcessor:
         while first := data or await read():
             messages.feed(first)
             while messages.in_message:
-                header, body = messages.next() or await self._rest(messages, read)
+                header, body = messages.next() or await self._read_rest(messages, read)
                 outcome = await self.answer(service, header.method, body, peer)
                 if isinstance(outcome, bytes):
                     await write(netrpc.encode_response(header, outcome))
@@ -79,7 +79,7 @@ class RequestProcessor:
             if data:
                 return
 
-    async def _rest(self, messages: MessageReader[RequestHeader], read: Read) -> tuple[RequestHeader, bytes]:
+    async def _read_rest(self, messages: MessageReader[RequestHeader], read: Read) -> tuple[RequestHeader, bytes]:
         counted = 0
         try:
             async with timeout(self.limits.request_timeout_s):

@@ -42,7 +42,7 @@ class ServedSession:
         self._served: dict[_ServedStream, None] = {}
         self._ending: dict[asyncio.Future[None], None] = {}
         self._waiting: deque[MuxStream] = deque()
-        self._connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._opened)
+        self._connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._on_opened)
 
     async def run(self) -> None:
         """Serve the session until it ends, then wait for its cancelled requests."""
@@ -51,7 +51,7 @@ class ServedSession:
         finally:
             await asyncio.gather(*self._ending, return_exceptions=True)
 
-    def _opened(self, stream: MuxStream) -> None:
+    def _on_opened(self, stream: MuxStream) -> None:
         if len(self._served) >= self.requests.limits.streams_per_session_max:
             self._waiting.append(stream)  # bounded by the accept backlog of the session
             stream.on_lost = lambda: self._waiting.remove(stream)
@@ -78,7 +78,7 @@ class ServedSession:
 
     def _admit(self) -> None:
         while self._waiting and len(self._served) < self.requests.limits.streams_per_session_max:
-            self._opened(self._waiting.popleft())
+            self._on_opened(self._waiting.popleft())
 
 
 class _ServedStream:
@@ -91,16 +91,16 @@ class _ServedStream:
         self._stream = stream
         self._job: inline.Job | None = None
         self._request = self._echoed = b""
-        stream.on_lost = self._lost
+        stream.on_lost = self._on_lost
 
     def listen(self) -> None:
         """Serve the next request, now or when it arrives."""
         if self._stream.idle:
-            self._stream.tap = self._received
+            self._stream.tap = self._on_received
         elif self._stream.broken is None:
             self._start(b"")
 
-    def _received(self, data: bytes) -> None:
+    def _on_received(self, data: bytes) -> None:
         # Anything that arrives before the response is sent waits in the stream, which keeps requests in order.
         self._stream.tap = None
         shortcut = self._session.shortcut
@@ -109,23 +109,23 @@ class _ServedStream:
             return
         self._request = data
         self._echoed, name, body = call
-        shortcut(name, body, self._answered)
+        shortcut(name, body, self._on_reply)
 
-    def _answered(self, outcome: bytes | RPCError | None) -> None:
+    def _on_reply(self, outcome: bytes | RPCError | None) -> None:
         request, self._request = self._request, b""
         if self._stream.broken is not None:
             return
         if outcome is None:
             self._start(request)
         elif self._stream.answer(netrpc.echo_response(self._echoed, outcome)):
-            self._stream.tap = self._received
+            self._stream.tap = self._on_received
         else:
             self._start(b"")
 
     def _start(self, data: bytes) -> None:
         self._job = inline.start(self._session.loop, self._serve(data))
 
-    def _lost(self) -> None:
+    def _on_lost(self) -> None:
         job, self._job, self._stream.tap = self._job, None, None
         self._session.release_stream(self, job)
 
@@ -143,7 +143,7 @@ class _ServedStream:
                     stream.write(netrpc.echo_response(call[0], b""))
                     stream.write(outcome)
                 elif stream.answer(netrpc.echo_response(call[0], outcome)):
-                    self._job, stream.tap = None, self._received
+                    self._job, stream.tap = None, self._on_received
                     return
                 data = b""
             await stream.drain(requests.limits.reply_stall_s)
@@ -153,7 +153,7 @@ class _ServedStream:
                 await requests.serve_all(session.service, stream.read, self._write, session.peer, data)
                 data = b""
             else:
-                self._job, stream.tap = None, self._received
+                self._job, stream.tap = None, self._on_received
                 return
             stream.finish()
         except DecodeError as error:

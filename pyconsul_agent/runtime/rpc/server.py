@@ -141,7 +141,7 @@ class RPCServer:
                 writer = accepted.writer
                 if accepted.protocol != FirstByte.RAFT:
                     self._callers.add(writer)
-                await self._speak(accepted, peer)
+                await self._serve_protocol(accepted, peer)
         except TimeoutError:
             self._log.debug("timed out reading a message", peer=text)
         except (asyncio.IncompleteReadError, ConnectionLost, OSError) as error:
@@ -154,7 +154,7 @@ class RPCServer:
             self._callers.discard(writer)
         await close_writer(writer)
 
-    async def _speak(self, accepted: AcceptedConnection, peer: Address) -> None:
+    async def _serve_protocol(self, accepted: AcceptedConnection, peer: Address) -> None:
         handler = self._handlers.get(accepted.protocol)
         if accepted.anonymous:
             handler = None if self._anonymous is None else partial(self._serve_single, self._anonymous)

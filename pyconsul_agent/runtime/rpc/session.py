@@ -86,9 +86,9 @@ class ServerSession:
     def _send_soon(self) -> None:
         if self._unsent and not self._is_due:
             self._is_due = True
-            self.loop.call_soon(self._turn_over)
+            self.loop.call_soon(self._on_iteration_end)
 
-    def _turn_over(self) -> None:
+    def _on_iteration_end(self) -> None:
         self._is_due = False
         if self._unsent:
             self._send()
@@ -102,7 +102,7 @@ class ServerSession:
                 refused.append((call, self.connection.session.ended or "remote end is not accepting connections"))
             elif self.in_flight >= IN_FLIGHT_PER_SERVER_MAX:
                 refused.append((call, "too many calls in flight"))
-            elif call.askers and not self._begin(call, now):
+            elif call.askers and not self._start_call(call, now):
                 break
             del unsent[key]
         self.is_backlogged = bool(unsent)
@@ -110,7 +110,7 @@ class ServerSession:
         for call, reason in refused:
             self.loop.call_soon(call.deliver, RPCError(netrpc.stream_failed(reason)))
 
-    def _begin(self, call: Call, now: float) -> bool:
+    def _start_call(self, call: Call, now: float) -> bool:
         self._sequence += 1
         header = netrpc.encode_request(self._sequence, call.name, b"")
         if (stream := self._idle_stream()) is not None:
@@ -136,7 +136,7 @@ class ServerSession:
             self._idle.append(stream)
         if self._burst_end is None and len(self._idle) > self._idle_streams_max:
             self._burst_end = self.loop.call_later(BURST_S, self._end_burst)
-        self._call_over(call)
+        self._on_call_done(call)
         call.deliver(received_error(netrpc.call_failed(error), code) if error else body)
 
     def fail_call(self, call: Call, failure: Failure | None) -> None:
@@ -151,7 +151,7 @@ class ServerSession:
         call.stream.tap = None
         error = self._error_of(failure)
         call.stream.reset()
-        self._call_over(call)
+        self._on_call_done(call)
         call.deliver(error)
 
     def _end_burst(self) -> None:
@@ -189,7 +189,7 @@ class ServerSession:
         text = f"malformed response: {failure.reason}" if isinstance(failure, DecodeError) else netrpc.EOF
         return RPCError(netrpc.call_failed(text))
 
-    def _call_over(self, call: Call) -> None:
+    def _on_call_done(self, call: Call) -> None:
         del self._deadlines[call]
         self.in_flight -= 1
         if self._retired and not self.in_flight:
@@ -214,7 +214,7 @@ class Call:
     def sent(self, stream: MuxStream, success: bytes) -> None:
         """Record that the request was sent on `stream`. `success` is the header that a successful reply starts with."""
         self.stream, self._success, self.body = stream, success, b""
-        stream.tap = self._received
+        stream.tap = self._on_received
 
     def leave(self, done: DoneCallback) -> None:
         """Remove a caller. When the last one leaves, the stream is reset, which ends a blocking query on the server."""
@@ -229,7 +229,7 @@ class Call:
         for done in askers:
             done(outcome)
 
-    def _received(self, data: bytes) -> None:
+    def _on_received(self, data: bytes) -> None:
         session, stream = self._session, self.stream
         assert stream is not None, "sent"
         if self._messages is None:

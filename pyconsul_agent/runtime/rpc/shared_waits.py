@@ -65,10 +65,10 @@ class SharedBlockingQueries:
     def call(self, method: Method[Any, Any], request: Any) -> Coroutine[Any, Any, Any]:
         """Make a call, sharing it if it is a blocking query."""
         if method.is_shared and request.min_query_index:
-            return self._blocking(method, request)
+            return self._blocking_call(method, request)
         return self._call(method, request)
 
-    async def _blocking(self, method: Method[Any, Any], request: QueryOptions) -> Any:
+    async def _blocking_call(self, method: Method[Any, Any], request: QueryOptions) -> Any:
         key, now = (method.name, msgpack.encode(request)), asyncio.get_running_loop().time
         wait_s = seconds(request.max_query_time if request.max_query_time > 0 else WAIT_DEFAULT)
         deadline = now() + wait_s
@@ -83,7 +83,7 @@ class SharedBlockingQueries:
             if not isinstance(outcome, _NoReply):
                 return outcome
             if outcome is _NoReply.READ_NOW or now() >= deadline:
-                return await self._call(method, _at_once(request))
+                return await self._call(method, _non_blocking(request))
             request = replace(request, max_query_time=duration(deadline - now()) or Duration(1))
         followers = self._followers[key] = {}
         outcome = _NoReply.READ_NOW
@@ -102,7 +102,7 @@ class SharedBlockingQueries:
                 # It would miss a write that preceded its request. The second call starts after the last follower
                 # joined. If it fails, each follower makes its own call.
                 with suppress(RPCError):
-                    outcome = await self._call(method, _at_once(request))
+                    outcome = await self._call(method, _non_blocking(request))
             return reply
         except asyncio.CancelledError:
             outcome = _NoReply.KEEP_WAITING
@@ -115,5 +115,5 @@ class SharedBlockingQueries:
                 self._wakes.wake(partial(follower.woken.set, outcome))
 
 
-def _at_once(request: QueryOptions) -> QueryOptions:
+def _non_blocking(request: QueryOptions) -> QueryOptions:
     return replace(request, min_query_index=0, max_query_time=Duration(0))

@@ -49,9 +49,9 @@ class SnapshotPort:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Serve one connection, after its first byte. Raises DecodeError, without responding, for an invalid head."""
         async with timeout(HEAD_TIMEOUT_S):
-            head, rest = await _head(reader)
+            head, rest = await _read_head(reader)
         request = msgpack.decode(SnapshotRequest, head)
-        body = _pieces(reader, rest)
+        body = _read_pieces(reader, rest)
         try:
             answer = await self._answer(request, body)
         except ConsulError as error:
@@ -88,7 +88,7 @@ async def call(
     handed_over = False
     try:
         sending = tasks.start_task(_send(writer, request, archive, failures), f"snapshot to {server}")
-        head, rest = await _response(reader, sending, failures)
+        head, rest = await _read_response(reader, sending, failures)
         response = msgpack.decode(SnapshotResponse, head)
         if response.error:
             raise RPCError(response.error)
@@ -98,7 +98,7 @@ async def call(
             await tasks.close()
             await close_writer(writer)
 
-        return SnapshotAnswer(response, ArchiveStream(_pieces(reader, rest), close))
+        return SnapshotAnswer(response, ArchiveStream(_read_pieces(reader, rest), close))
     except DecodeError as error:
         raise RPCError(f"failed to decode response: {error}") from error
     except OSError as error:
@@ -130,11 +130,11 @@ async def _send(
         failures.append(error)
 
 
-async def _response(
+async def _read_response(
     reader: asyncio.StreamReader, sending: asyncio.Task[None], failures: list[ConsulError]
 ) -> tuple[bytes, bytes]:
     """Read the head of the response, which may arrive before sending is done. Raises any error from sending."""
-    answered = asyncio.ensure_future(_head(reader))
+    answered = asyncio.ensure_future(_read_head(reader))
     try:
         await asyncio.wait({answered, sending}, return_when=asyncio.FIRST_COMPLETED)
         if failures:
@@ -149,7 +149,7 @@ async def _response(
             await answered
 
 
-async def _head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
+async def _read_head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     """Read one msgpack value, and return it with the bytes read beyond it. Raises DecodeError or ConnectionLost."""
     buffer, scanner = bytearray(), ValueScanner(HEAD_BYTES_MAX)
     while (end := scanner.end(buffer)) is None:
@@ -163,7 +163,7 @@ async def _head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     return bytes(buffer[:end]), bytes(buffer[end:])
 
 
-async def _pieces(reader: asyncio.StreamReader, first: bytes) -> AsyncGenerator[bytes, None]:
+async def _read_pieces(reader: asyncio.StreamReader, first: bytes) -> AsyncGenerator[bytes, None]:
     """Yield the rest of a stream, until the sender half-closes."""
     if first:
         yield first

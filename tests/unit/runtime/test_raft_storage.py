@@ -793,7 +793,7 @@ async def test_a_cancelled_commit_ends_only_after_its_work_and_one_that_waited_n
         loop.call_soon_threadsafe(begun.set)
         done.append(go_on.wait(60))
 
-    commit = asyncio.ensure_future(storage._exclusively(work))
+    commit = asyncio.ensure_future(storage._run_exclusively(work))
     waiting = asyncio.ensure_future(worker(work))
     await begun.wait()
     commit.cancel()
