@@ -56,7 +56,7 @@ class Coalescer(MutableRecord):
     user_period_s: float = 0.0
     user_quiescent_s: float = 0.0
     _members: dict[str, MemberEvent] = field(default_factory=dict)
-    _told: dict[str, MemberEventKind] = field(default_factory=dict)
+    _last_reported: dict[str, MemberEventKind] = field(default_factory=dict)
     _user: dict[str, list[UserEvent]] = field(default_factory=dict)
     _member_window: _Window = field(default_factory=lambda: _Window(0.0, 0.0))
     _user_window: _Window = field(default_factory=lambda: _Window(0.0, 0.0))
@@ -115,12 +115,12 @@ class Coalescer(MutableRecord):
         if self._member_window.close_if_due(now):
             for event in sorted(self._members.values(), key=lambda event: event.kind.value):
                 name = event.member.name
-                if event.kind is MemberEventKind.UPDATE or self._told.get(name) is not event.kind:
+                if event.kind is MemberEventKind.UPDATE or self._last_reported.get(name) is not event.kind:
                     told.append(event)
                 if event.kind is MemberEventKind.REAP:
-                    self._told.pop(name, None)
+                    self._last_reported.pop(name, None)
                 else:
-                    self._told[name] = event.kind
+                    self._last_reported[name] = event.kind
             self._members.clear()
         if self._user_window.close_if_due(now):
             told += [event for waiting in self._user.values() for event in waiting]

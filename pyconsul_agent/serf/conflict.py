@@ -63,7 +63,7 @@ class NameConflicts:
             self._emit(log_line(LogLevel.ERROR, text, node=other.name, address=address))
             if not same_identity(existing.meta, other.meta):  # otherwise it is this node at a previous address
                 self.taken_by = other.endpoint
-            self._ask_for_our_name(existing, now)
+            self._start_name_vote(existing, now)
         else:
             pairs = {"existing": f"{existing.address}:{existing.port}", "other": f"{other.address}:{other.port}"}
             self._emit(
@@ -85,7 +85,7 @@ class NameConflicts:
                 text = "majority in name conflict resolution"
                 self._emit(log_line(LogLevel.INFO, text, answers=vote.answers, agreed=vote.agreed))
 
-    def _ask_for_our_name(self, me: Node, now: float) -> None:
+    def _start_name_vote(self, me: Node, now: float) -> None:
         if self._ask_owner is None or self._vote is not None:
             return
         try:

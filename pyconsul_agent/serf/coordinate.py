@@ -122,10 +122,10 @@ class CoordinateClient:
             )
         if node not in self._latencies and len(self._latencies) >= NODES_MAX:
             raise CoordinateError("too many nodes")
-        rtt_s = self._filtered(node, rtt_s)
-        self._vivaldi(other, rtt_s)
-        self._adjust(other, rtt_s)
-        self._gravity()
+        rtt_s = self._latency_filter(node, rtt_s)
+        self._update_vivaldi(other, rtt_s)
+        self._update_adjustment(other, rtt_s)
+        self._update_gravity()
         if not is_valid(self._me):
             self.resets += 1
             self._me = new_coordinate()
@@ -137,11 +137,11 @@ class CoordinateClient:
         self._latencies.pop(node, None)
         self._cache.pop(node, None)
 
-    def _filtered(self, node: str, rtt_s: float) -> float:
+    def _latency_filter(self, node: str, rtt_s: float) -> float:
         samples = self._latencies[node] = (*self._latencies.get(node, ()), rtt_s)[-LATENCY_FILTER_SIZE:]
         return sorted(samples)[len(samples) // 2]
 
-    def _vivaldi(self, other: VivaldiCoordinate, rtt_s: float) -> None:
+    def _update_vivaldi(self, other: VivaldiCoordinate, rtt_s: float) -> None:
         distance = distance_s(self._me, other)
         rtt_s = max(rtt_s, ZERO)
         wrongness = abs(distance - rtt_s) / rtt_s
@@ -149,10 +149,10 @@ class CoordinateClient:
         weight = self._me.error / total_error
         error = min(CE * weight * wrongness + self._me.error * (1.0 - CE * weight), ERROR_MAX)
         force = CC * weight * (rtt_s - distance)
-        vec, height = self._pushed(force, other)
+        vec, height = self._apply_force(force, other)
         self._me = VivaldiCoordinate(vec=vec, error=error, adjustment=self._me.adjustment, height=height)
 
-    def _adjust(self, other: VivaldiCoordinate, rtt_s: float) -> None:
+    def _update_adjustment(self, other: VivaldiCoordinate, rtt_s: float) -> None:
         self._samples[self._sample_index] = rtt_s - _raw_distance(self._me, other)
         self._sample_index = (self._sample_index + 1) % ADJUSTMENT_WINDOW
         total = 0.0
@@ -162,13 +162,13 @@ class CoordinateClient:
         me = self._me
         self._me = VivaldiCoordinate(vec=me.vec, error=me.error, adjustment=adjustment, height=me.height)
 
-    def _gravity(self) -> None:
+    def _update_gravity(self) -> None:
         distance = distance_s(self._origin, self._me)
-        vec, height = self._pushed(-1.0 * (distance / GRAVITY_RHO) ** 2.0, self._origin)
+        vec, height = self._apply_force(-1.0 * (distance / GRAVITY_RHO) ** 2.0, self._origin)
         me = self._me
         self._me = VivaldiCoordinate(vec=vec, error=me.error, adjustment=me.adjustment, height=height)
 
-    def _pushed(self, force: float, other: VivaldiCoordinate) -> tuple[tuple[float, ...], float]:
+    def _apply_force(self, force: float, other: VivaldiCoordinate) -> tuple[tuple[float, ...], float]:
         unit, magnitude = self._direction(self._me.vec or (), other.vec or ())
         vec = tuple(x + u * force for x, u in zip(self._me.vec or (), unit, strict=True))
         height = self._me.height

@@ -160,8 +160,8 @@ class QueryHandler:
         self._table = table
         self._rng = rng
         self._emit = emit
-        self._book = QueryBuffer()
-        self._asked: dict[int, _OwnQuery] = {}
+        self._query_buffer = QueryBuffer()
+        self._own_queries: dict[int, _OwnQuery] = {}
         self.keyring: Keyring | None = None
         """The keyring that key queries operate on."""
         self.answers_key_queries = True
@@ -169,15 +169,15 @@ class QueryHandler:
     @property
     def clock(self) -> LamportClock:
         """The Lamport clock for queries."""
-        return self._book.clock
+        return self._query_buffer.clock
 
     def ignore_before(self, ltime: int) -> None:
         """Ignore all queries with a Lamport time before `ltime`."""
-        self._book.min_time = ltime
+        self._query_buffer.min_time = ltime
 
     def receive(self, query: Query, tags: Mapping[str, str], now: float) -> bool:
         """Handle `query` if it is new. Return True if it must be rebroadcast."""
-        if not self._book.receive(query):
+        if not self._query_buffer.receive(query):
             return False
         try:
             asked = is_meant(query, self._name, tags)
@@ -193,7 +193,7 @@ class QueryHandler:
             ack = QueryResponse(ltime=query.ltime, id=query.id, from_=self._name, flags=QUERY_FLAG_ACK)
             self._send(query, encode(ack))
         if not query.name.startswith(INTERNAL_PREFIX):
-            if self._book.open(query, now):
+            if self._query_buffer.open(query, now):
                 self._emit(QueryReceived(query.ltime, query.id, query.name, query.payload or b"", query.source_node))
         elif query.name == CONFLICT_QUERY:
             self._answer_conflict(query)
@@ -207,10 +207,10 @@ class QueryHandler:
 
         Return False if the query is no longer open. Raises ValueError if it is too long.
         """
-        query = self._book.close(ltime, id, now)
+        query = self._query_buffer.close(ltime, id, now)
         if query is None:
             return False
-        self._answer(query, payload)
+        self._respond(query, payload)
         return True
 
     def _answer_conflict(self, query: Query) -> None:
@@ -221,13 +221,13 @@ class QueryHandler:
         record = self._table.records.get(name)
         payload = encode_conflict(None if record is None else _conflict_response(record.member))
         try:
-            self._answer(query, payload)
+            self._respond(query, payload)
         except ValueError as error:
             self._warn("failed to respond to a conflict query", error=str(error))
 
     def _answer_key_query(self, query: Query) -> None:
         if not self.answers_key_queries:
-            self._answer(query, encode(KeyResponse(message=keys.MANAGED_KEYS_ERROR)))
+            self._respond(query, encode(KeyResponse(message=keys.MANAGED_KEYS_ERROR)))
             return
         response, keyring = keys.execute_key_query(query.name, query.payload or b"", self.keyring)
         if keyring is not None and keyring is not self.keyring:
@@ -236,7 +236,7 @@ class QueryHandler:
         overhead = (
             len(encode(QueryResponse(ltime=query.ltime, id=query.id, from_=self._name, payload=bytes(256)))) - 256
         )
-        self._answer(query, keys.encode_truncated(response, QUERY_RESPONSE_BYTES_MAX - overhead))
+        self._respond(query, keys.encode_truncated(response, QUERY_RESPONSE_BYTES_MAX - overhead))
 
     # --- asking -------------------------------------------------------------------------------------------------
 
@@ -253,7 +253,7 @@ class QueryHandler:
         filters: Sequence[Filter] = (),
     ) -> tuple[Query, bytes]:
         """Create and encode a query, which the caller must deliver locally and broadcast. Raises ValueError."""
-        if len(self._asked) >= PENDING_QUERIES_MAX:
+        if len(self._own_queries) >= PENDING_QUERIES_MAX:
             raise ValueError("too many queries are running")
         query = Query(
             ltime=self.clock.time,
@@ -271,12 +271,12 @@ class QueryHandler:
         data = encode(query)
         if len(data) > QUERY_BYTES_MAX:
             raise ValueError(f"query exceeds limit of {QUERY_BYTES_MAX} bytes")
-        self._asked[query.id] = _OwnQuery(query.ltime, now + timeout_s)
+        self._own_queries[query.id] = _OwnQuery(query.ltime, now + timeout_s)
         return query, data
 
     def handle_response(self, response: QueryResponse) -> None:
         """Handle a response or an ack, ignoring duplicates from the same node."""
-        asked = self._asked.get(response.id)
+        asked = self._own_queries.get(response.id)
         if asked is None or asked.ltime != response.ltime:
             self._emit(log_line(LogLevel.DEBUG, "response to an unknown query", id=response.id, sender=response.from_))
             return
@@ -289,23 +289,23 @@ class QueryHandler:
 
     def next_deadline(self) -> float | None:
         """Return when the first of this node's queries expires."""
-        if not self._asked:
+        if not self._own_queries:
             return None
-        return min((asked.deadline for asked in self._asked.values()), default=None)
+        return min((asked.deadline for asked in self._own_queries.values()), default=None)
 
     def expire(self, now: float) -> None:
         """Finish the queries that have reached their deadline."""
-        for number in [number for number, asked in self._asked.items() if asked.deadline <= now]:
+        for number in [number for number, asked in self._own_queries.items() if asked.deadline <= now]:
             self.forget(number)
             self._emit(QueryFinished(number))
 
     def forget(self, id: int) -> None:
         """Stop accepting responses to a query."""
-        self._asked.pop(id, None)
+        self._own_queries.pop(id, None)
 
     # --- sending ------------------------------------------------------------------------------------------------
 
-    def _answer(self, query: Query, payload: bytes) -> None:
+    def _respond(self, query: Query, payload: bytes) -> None:
         data = encode(QueryResponse(ltime=query.ltime, id=query.id, from_=self._name, payload=payload))
         if len(data) > QUERY_RESPONSE_BYTES_MAX:
             raise ValueError(f"response exceeds limit of {QUERY_RESPONSE_BYTES_MAX} bytes")

@@ -44,7 +44,7 @@ class Search:
         self._servers = BoundedCache[str, KnownServer](SERVERS_MAX)
         self._servers.update((server.id, server) for server in memory.servers[-SERVERS_MAX:])
         self._left = memory.left
-        self._ends = now + SETTLED_S
+        self._deadline = now + SETTLED_S
         self._pause_s = PAUSE_MIN_S
 
     @property
@@ -63,12 +63,12 @@ class Search:
             return False
         if event.kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._left = False  # an agent that sees other members has not left the pool
-            return self._meet(event.member)
+            return self._record_server(event.member)
         if event.kind is MemberEventKind.REAP:
             self._servers.pop(server_id, None)
         return event.kind is MemberEventKind.FAILED and server_id in self._servers
 
-    def _meet(self, member: Member) -> bool:
+    def _record_server(self, member: Member) -> bool:
         info = parse_server(member)
         if info is None or not info.id or info.datacenter != self._datacenter:
             return False
@@ -83,24 +83,24 @@ class Search:
 
         `is_settled` means that a leader is known or, on a client agent, that a server is known.
         """
-        if is_settled and now > self._ends:
+        if is_settled and now > self._deadline:
             known = {member.tags.get("id") for member in members}
             for server_id in self._servers.keys() - known:
                 del self._servers[server_id]
-        missing = self._missing(members)
+        missing = self._missing_servers(members)
         if not missing:
             # Remember our own address too, since another agent may have it after the next start. While servers are
             # missing, our previous address is more useful.
             for member in members:
                 if member.tags.get("id") == self._own_id:
-                    self._meet(member)
+                    self._record_server(member)
         is_stranded = not is_settled and not any(self._is_living_peer(member) for member in members)
-        if not missing or self._left or (is_settled and (now > self._ends or not self._is_server)):
+        if not missing or self._left or (is_settled and (now > self._deadline or not self._is_server)):
             if is_stranded:
                 return Round((), (), self._next_pause(), is_stranded)
             self._pause_s = PAUSE_MIN_S
             return Round((), (), PAUSE_MAX_S)
-        taken = {endpoint(each.address, each.port) for each in members if each.status is MemberStatus.ALIVE}
+        taken = {endpoint(member.address, member.port) for member in members if member.status is MemberStatus.ALIVE}
         places = dict.fromkeys(server.address for server in self._servers.values() if server.address not in taken)
         return Round(missing, tuple(places), self._next_pause(), is_stranded)
 
@@ -112,7 +112,7 @@ class Search:
         info = parse_server(member) if member.status is MemberStatus.ALIVE else None
         return info is not None and info.id != self._own_id
 
-    def _missing(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
+    def _missing_servers(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
         """Return the known servers that are absent or failed. A server that was seen leaving is not missing."""
         seen = {member.tags.get("id") for member in members if member.status is not MemberStatus.FAILED}
         return tuple(server for server in self._servers.values() if server.id not in seen)

@@ -123,7 +123,7 @@ class MemberTable(MutableRecord):
             self._unlist(node.name)
         record.member = node_to_member(node, status)
         record.gone_at = 0.0
-        self._changed(MemberEventKind.JOIN, record)
+        self._emit_event(MemberEventKind.JOIN, record)
 
     def handle_leave(self, node: Node, now: float) -> bool:
         """Handle memberlist's notification that `node` is gone.
@@ -144,7 +144,7 @@ class MemberTable(MutableRecord):
         else:
             return False
         record.gone_at = now
-        self._changed(kind, record)
+        self._emit_event(kind, record)
         return True
 
     def handle_update(self, node: Node) -> None:
@@ -153,7 +153,7 @@ class MemberTable(MutableRecord):
         if record is None:
             return
         record.member = node_to_member(node, record.status)
-        self._changed(MemberEventKind.UPDATE, record)
+        self._emit_event(MemberEventKind.UPDATE, record)
 
     # --- intents ----------------------------------------------------------------------------------------------
 
@@ -172,7 +172,7 @@ class MemberTable(MutableRecord):
         self.clock.witness(message.ltime)
         record = self.records.get(message.node)
         if record is None:
-            return self._buffer(IntentKind.JOIN, message.node, message.ltime, now)
+            return self._buffer_intent(IntentKind.JOIN, message.node, message.ltime, now)
         if message.ltime <= record.status_ltime:
             return False
         record.status_ltime = message.ltime
@@ -185,7 +185,7 @@ class MemberTable(MutableRecord):
         self.clock.witness(message.ltime)
         record = self.records.get(message.node)
         if record is None:
-            news = self._buffer(IntentKind.LEAVE, message.node, message.ltime, now)
+            news = self._buffer_intent(IntentKind.LEAVE, message.node, message.ltime, now)
             return LeaveOutcome.REBROADCAST if news else LeaveOutcome.IGNORE
         is_about_us = message.node == self.local_name and local_is_staying
         # Refute on a tie too: nodes that received the leave first treat our join with the same time as old.
@@ -200,7 +200,7 @@ class MemberTable(MutableRecord):
             self._set_status(record, MemberStatus.LEFT)
             self.failed.remove(message.node)
             self.left.append(message.node)
-            self._changed(MemberEventKind.LEAVE, record)
+            self._emit_event(MemberEventKind.LEAVE, record)
         if message.prune:
             self._prune(record, now)
         return LeaveOutcome.REBROADCAST
@@ -213,7 +213,7 @@ class MemberTable(MutableRecord):
             if record.status is MemberStatus.LEAVING and name != self.local_name
         ]
 
-    def _buffer(self, kind: IntentKind, name: str, ltime: int, now: float) -> bool:
+    def _buffer_intent(self, kind: IntentKind, name: str, ltime: int, now: float) -> bool:
         known = self.intents.get(name)
         if known is not None:
             if ltime <= known.ltime:
@@ -242,9 +242,9 @@ class MemberTable(MutableRecord):
 
     def reap(self, now: float) -> None:
         """Erase members that failed or left long ago, and intents for members that never appeared."""
-        for name in self._older(self.failed, now, self.config.reconnect_timeout_s):
+        for name in self._expired_names(self.failed, now, self.config.reconnect_timeout_s):
             self._erase(name)
-        for name in self._older(self.left, now, self.config.tombstone_timeout_s):
+        for name in self._expired_names(self.left, now, self.config.tombstone_timeout_s):
             self._erase(name)
         limit = now - self.config.recent_intent_s
         for name in [name for name, intent in self.intents.items() if intent.seen_at < limit]:
@@ -258,7 +258,7 @@ class MemberTable(MutableRecord):
         found = [(record.member.name, (record.member.address, record.member.port)) for record in failed]
         return [*found, *self.lost.items()]
 
-    def _older(self, names: Iterable[str], now: float, timeout_s: float) -> list[str]:
+    def _expired_names(self, names: Iterable[str], now: float, timeout_s: float) -> list[str]:
         found = []
         for name in names:
             record = self.records[name]
@@ -269,7 +269,7 @@ class MemberTable(MutableRecord):
     def _erase(self, name: str) -> None:
         self._unlist(name)
         record = self.records.pop(name)
-        self._changed(MemberEventKind.REAP, record)
+        self._emit_event(MemberEventKind.REAP, record)
 
     # --- inner workings -----------------------------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class MemberTable(MutableRecord):
     def _set_status(self, record: Record, status: MemberStatus) -> None:
         record.member = replace(record.member, status=status)
 
-    def _changed(self, kind: MemberEventKind, record: Record) -> None:
+    def _emit_event(self, kind: MemberEventKind, record: Record) -> None:
         self.changes.append(MemberEvent(kind, record.member))
 
 
