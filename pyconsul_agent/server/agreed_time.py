@@ -30,8 +30,12 @@ def server_clocks(lan: GossipPool) -> list[float | None]:
     if not lan.has_started:  # there may be other servers
         return [None]
     own, heard = lan.local_member().name, lan.reports.heard
-    servers = (each for each in lan.members() if each.tags.get("role") == ROLE_SERVER and each.name != own)
-    names = [each.name for each in servers if each.status is MemberStatus.ALIVE and supports(each, Capability.REPORTS)]
+    servers = (member for member in lan.members() if member.tags.get("role") == ROLE_SERVER and member.name != own)
+    names = [
+        server.name
+        for server in servers
+        if server.status is MemberStatus.ALIVE and supports(server, Capability.REPORTS)
+    ]
     return [heard[name].clock_ahead_s if name in heard else None for name in names]
 
 
@@ -47,7 +51,7 @@ class AgreedTime:
         self._log = log
         self._believed_s = self._epoch_s()
         self._jumped_at: float | None = None
-        self._doubts = False
+        self._distrusts_clock = False
         self._started_at = clock.monotonic()
 
     def now_ns(self) -> int:
@@ -57,11 +61,11 @@ class AgreedTime:
         if others and len(told) == 1:
             return 0
         ahead_s = max(self._jump_s(), -told[(len(told) - 1) // 2])
-        if ahead_s > DOUBT_S and not self._doubts:
+        if ahead_s > DOUBT_S and not self._distrusts_clock:
             self._log.warn(
                 "this server's clock is ahead, so it is not used to decide what has expired", seconds=round(ahead_s)
             )
-        self._doubts = ahead_s > DOUBT_S
+        self._distrusts_clock = ahead_s > DOUBT_S
         return self._clock.wall_ns() - round(ahead_s * 1e9)
 
     def estimate_ns(self) -> int:

@@ -64,7 +64,7 @@ class IndexThreshold(MutableRecord):
         return index > self.index
 
 
-class _Sleeper:
+class _BlockedRead:
     """A blocked read. `done` becomes True when something that it read changes, and False when it times out."""
 
     __slots__ = ("_queue", "_rows", "done")
@@ -112,7 +112,7 @@ class BlockingQueries:
         self.cache = QueryCache(store, is_enabled=caches_replies)
         self._applied = applied
         self._restored_until = 0.0
-        store.on_replaced = self._restored
+        store.on_replaced = self._on_restore
         self._basis = basis
         self._store = store
         self._consistency = consistency
@@ -149,7 +149,7 @@ class BlockingQueries:
             watch, is_outdated = WatchSet(), False
             reply = query(watch)
             if not isinstance(reply, QueryMeta):
-                reply, is_outdated = await self._in_slices(reply, watch)
+                reply, is_outdated = await self._compute_in_slices(reply, watch)
             # The token may have changed while this read was blocked. The query still uses the old permissions, so
             # return to the guard, which authorizes the caller again.
             if threshold.passed(max(1, reply.index), found(reply)) or not waits or self._basis(options.token) != basis:
@@ -158,7 +158,7 @@ class BlockingQueries:
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
-            sleeper = _Sleeper(self._wakes, count_rows(reply))
+            sleeper = _BlockedRead(self._wakes, count_rows(reply))
             token = self._store.watchers.register(watch, sleeper)
             if token is None:
                 return self.finish(reply)
@@ -191,7 +191,7 @@ class BlockingQueries:
         """
         return self._applied() if asyncio.get_running_loop().time() < self._restored_until else 0
 
-    def _restored(self) -> None:
+    def _on_restore(self) -> None:
         self._restored_until = asyncio.get_running_loop().time() + AFTER_RESTORE_S
 
     def deadline(self, options: QueryOptions) -> float:
@@ -207,7 +207,7 @@ class BlockingQueries:
 
         `ends` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
         """
-        sleeper, has_ended = _Sleeper(self._wakes), False
+        sleeper, has_ended = _BlockedRead(self._wakes), False
 
         def touched() -> None:
             nonlocal has_ended
@@ -229,7 +229,7 @@ class BlockingQueries:
         await self._consistency.verify_before_read(options)
         return waits
 
-    async def _in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:
+    async def _compute_in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:
         """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
         with self._store.watchers.journal() as commits:
             reply = await run_paced(steps)

@@ -65,14 +65,14 @@ class Bootstrapper:
         """Bootstrap the cluster if the expected number of servers is present and none is in a cluster yet."""
         async with self._lock:
             if self.expect:
-                await self._consider()
+                await self._maybe_bootstrap()
 
-    async def _consider(self) -> None:
+    async def _maybe_bootstrap(self) -> None:
         if self._raft.last_index != 0:
             self._log.info("Raft data found, disabling bootstrap mode")
             self.expect = 0
             return
-        servers = self._electors()
+        servers = self._initial_voters()
         if servers is None or len(servers) < self.expect:
             return
         for info in servers:
@@ -95,7 +95,7 @@ class Bootstrapper:
             self._log.error("Failed to bootstrap cluster", error=str(error))
         self.expect = 0
 
-    def _electors(self) -> list[ServerInfo] | None:
+    def _initial_voters(self) -> list[ServerInfo] | None:
         """Return the servers that would become voters, or None if a member's settings prevent bootstrapping."""
         found = []
         for member, info in datacenter_servers(self._members(), self._datacenter):
@@ -114,10 +114,10 @@ class Bootstrapper:
     async def _has_peers(self, info: ServerInfo) -> bool:
         """Return whether a server is already in a cluster. An unreachable server is assumed not to be."""
         server = ServerAddress(info.name, info.address, info.port, info.datacenter)
-        asked = DCSpecificRequest(datacenter=self._datacenter)
+        request = DCSpecificRequest(datacenter=self._datacenter)
         for attempt in range(ATTEMPTS_MAX):
             try:
-                peers: list[str] = await self._pool.call(server, STATUS_PEERS, asked)
+                peers: list[str] = await self._pool.call(server, STATUS_PEERS, request)
                 return bool(peers)
             except ConsulError as error:
                 self._log.error("Failed to confirm peer status for server", server=info.name, error=str(error))

@@ -68,10 +68,10 @@ class GracefulLeave:
         """
         patience_ends = self._clock.monotonic() + REMOVAL_TIMEOUT_S
         self._consensus.leave()
-        if self._consensus.is_leader and self._voters() > 1:
-            await self._hand_over()
+        if self._consensus.is_leader and self._voter_count() > 1:
+            await self._transfer_leadership()
         tasks = TaskOwner(self._log)
-        tasks.start(self._hand_on(), "leadership transfer while leaving")
+        tasks.start(self._keep_transferring_leadership(), "leadership transfer while leaving")
         try:
             await self._withdraw(pools, on_left, patience_ends)
         finally:
@@ -79,14 +79,14 @@ class GracefulLeave:
 
     async def _withdraw(self, pools: Sequence[Pool], on_left: Callable[[], None], patience_ends: float) -> None:
         drained_at = self._clock.monotonic() + self._drain_s
-        were_in = await self._begin(pools)
+        were_in = await self._announce_leave(pools)
         on_left()
         waits = [pool.finish_leave() for pool, was_in in zip(pools, were_in, strict=True) if was_in]
         if not self._consensus.is_leader:
-            waits.append(self._removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, patience_ends)))
+            waits.append(self._wait_until_removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, patience_ends)))
         await asyncio.gather(sleep(drained_at - self._clock.monotonic()), *waits)
 
-    async def _begin(self, pools: Sequence[Pool]) -> list[bool]:
+    async def _announce_leave(self, pools: Sequence[Pool]) -> list[bool]:
         """Announce the leave in each pool, in Consul's order. A slow pool does not hold up the next.
 
         Returns, for each pool, whether this server was a member.
@@ -98,7 +98,7 @@ class GracefulLeave:
                 await asyncio.wait(begun[-1:], timeout=HEAD_START_S)
         return [task.result() for task in begun]
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         try:
             await self._consensus.transfer_leadership()
         except NoSuccessor:
@@ -110,18 +110,18 @@ class GracefulLeave:
             except (RaftError, RPCError) as failure:  # for example NotLeader, if leadership was lost
                 self._log.error("failed to remove ourself as raft peer", error=str(failure))
 
-    async def _hand_on(self) -> None:
+    async def _keep_transferring_leadership(self) -> None:
         """Transfer any leadership won while leaving, until cancelled. A leader that has left never removes itself."""
         while True:
             led = self._consensus.is_leader
             await sleep(REMOVAL_POLL_S)
-            if self._consensus.is_leader and not led and self._voters() > 1:
+            if self._consensus.is_leader and not led and self._voter_count() > 1:
                 try:
                     await self._consensus.transfer_leadership()
                 except (RaftError, RPCError) as error:
                     self._log.warn("elected while leaving, and failed to transfer leadership", error=str(error))
 
-    async def _removed(self, deadline: float) -> None:
+    async def _wait_until_removed(self, deadline: float) -> None:
         """Wait until this server is no longer in the raft configuration, or until the deadline."""
         while self._clock.monotonic() < deadline:
             configuration, _ = self._consensus.configuration()
@@ -131,6 +131,6 @@ class GracefulLeave:
             await sleep(REMOVAL_POLL_S)
         self._log.warn("failed to leave raft configuration gracefully, timeout")
 
-    def _voters(self) -> int:
+    def _voter_count(self) -> int:
         configuration, _ = self._consensus.configuration()
         return sum(server.suffrage == Suffrage.VOTER for server in configuration.servers or ())

@@ -129,7 +129,7 @@ class Dispatcher:
         """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
         endpoint = self._endpoint(method.name)
         try:
-            outcome = await self._answer(endpoint, request, None)
+            outcome = await self._route_call(endpoint, request, None)
         except RaftError as error:
             raise as_rpc_error(error) from error
         if not isinstance(outcome, _Remote):
@@ -140,12 +140,15 @@ class Dispatcher:
         """Serve a call that came over the network. Raises RPCError or RaftError, whose text is sent to the caller."""
         endpoint = self._endpoint(method_name)
         try:
-            if len(body) > CALL_BYTES_FREE and (passed := await self._screened(endpoint.method, body)) is not None:
+            if (
+                len(body) > CALL_BYTES_FREE
+                and (passed := await self._authorize_large_call(endpoint.method, body)) is not None
+            ):
                 return passed
             request = decode_call(endpoint.method, body)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from error
-        outcome = await self._answer(endpoint, request, body)
+        outcome = await self._route_call(endpoint, request, body)
         if isinstance(outcome, _Remote):
             return outcome.body
         if method_name in LIST_METHODS:
@@ -156,7 +159,7 @@ class Dispatcher:
             else msgpack.encode(outcome)
         )
 
-    async def _screened(self, method: Method[Any, Any], body: bytes) -> bytes | None:
+    async def _authorize_large_call(self, method: Method[Any, Any], body: bytes) -> bytes | None:
         """Authorize a large call before decoding it. Returns None if it may be decoded here.
 
         If this server would deny it, forward it undecoded to its destination and return that reply, because the leader
@@ -245,7 +248,7 @@ class Dispatcher:
             raise RPCError(netrpc.unknown_method(name, self._services))
         return endpoint
 
-    async def _answer(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
+    async def _route_call(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Route a call, and return its reply or a `_Remote`. `body` is the encoded request, if it arrived encoded."""
         method = endpoint.method
         if self._is_own_read(endpoint, request):
@@ -283,14 +286,14 @@ class Dispatcher:
             # compat: Consul holds the call. Failing it lets the sender retry on another server, which may be able to
             # serve it.
             raise NoLeader
-        return await self._at_leader(endpoint, request, body)
+        return await self._serve_at_leader(endpoint, request, body)
 
     @property
     def _has_state(self) -> bool:
         """Whether there is a state to serve stale reads from. compat: Consul only requires contact with a leader."""
         return (self._leadership.is_leader or self._leadership.last_contact_s is not None) and self._caught_up()
 
-    async def _at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
+    async def _serve_at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
         first_failure: float | None = None
         while True:
@@ -301,7 +304,7 @@ class Dispatcher:
             seen = self._wait.notifier.version
             try:
                 if self._leadership.is_leader:
-                    return await self._as_leader(endpoint, request)
+                    return await self._serve_as_leader(endpoint, request)
                 body = _encoded(request, body)
                 if not (endpoint.method.is_read and request.min_query_index):
                     return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
@@ -336,7 +339,7 @@ class Dispatcher:
         finally:
             self._wait.forwarded.pop(limit, None)
 
-    async def _as_leader(self, endpoint: Endpoint, request: Any) -> Any:
+    async def _serve_as_leader(self, endpoint: Endpoint, request: Any) -> Any:
         """Run the endpoint here. Raises NotProven if a read cannot be proven current. That is safe to retry."""
         method, consistency = endpoint.method, self._consistency
         if method.write and self._is_transferring():
@@ -385,7 +388,7 @@ def _is_own(method: Method[Any, Any]) -> bool:
     """Return whether the method is a read that its datacenter's leader serves without a quorum round each time."""
     if not method.is_read or not method.may_be_stale or method.where is not Where.FORWARD:
         return False
-    return any(each.name == "datacenter" for each in fields(method.request))
+    return any(field.name == "datacenter" for field in fields(method.request))
 
 
 def _encoded(request: object, body: bytes | None) -> bytes:

@@ -37,7 +37,7 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     lacking = [row for row in STORED_FEATURES if getattr(presented, row) and not getattr(theirs, row)]
     if lacking and not presented.is_default:
         found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")
-    if not theirs.later_mesh_fields and (service := _with_later_headers(store)):
+    if not theirs.later_mesh_fields and (service := _service_with_newer_headers(store)):
         found.append(
             f"{who} and drops Contains and IgnoreCase, which the intentions of {service} use: remove that server"
         )
@@ -52,7 +52,7 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     return found
 
 
-def _with_later_headers(store: Store) -> str:
+def _service_with_newer_headers(store: Store) -> str:
     """Return a service whose intentions use header fields that Consul 1.16 lacks, or "" if there is none."""
     for entry in store.tables.config_entries.scan():
         sources = entry.sources if isinstance(entry, ServiceIntentionsConfigEntry) else None
@@ -63,9 +63,9 @@ def _with_later_headers(store: Store) -> str:
 
 def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:
     """Describe the divergence that has already occurred, followed by the risks of further divergence."""
-    theirs = [each for each in servers if not each.is_ours]
-    ahead = sorted(line for each in theirs for line in divergence_risks(each, store, presented))
-    return (*dropped_data.findings(store), *(_splits(store) if theirs else ()), *ahead)
+    theirs = [server for server in servers if not server.is_ours]
+    ahead = sorted(line for server in theirs for line in divergence_risks(server, store, presented))
+    return (*dropped_data.findings(store), *(_describe_divergences(store) if theirs else ()), *ahead)
 
 
 class DivergenceWatch:
@@ -88,7 +88,7 @@ class DivergenceWatch:
     def lines(self) -> tuple[str, ...]:
         """Return the current divergence report, one line per finding."""
         servers, store = list(self._servers()), self._store()
-        is_mixed = not all(each.is_ours for each in servers)
+        is_mixed = not all(server.is_ours for server in servers)
         if is_mixed or self._was_mixed:  # the Consul server may have left just after a split
             self._mixed_until = max(store.splits.values(), default=0)
         self._was_mixed = is_mixed
@@ -100,7 +100,7 @@ class DivergenceWatch:
         return (*inherited, *divergence(servers, store, self._presented))
 
 
-def _splits(store: Store) -> Iterator[str]:
+def _describe_divergences(store: Store) -> Iterator[str]:
     """Describe where Consul bugs have caused, or will cause, Consul servers to diverge from pyconsul servers."""
     for what, index in store.splits.items():
         yield f"the Consul servers have diverged since index {index}: {what}. {REMEDY}"

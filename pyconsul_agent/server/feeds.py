@@ -108,7 +108,7 @@ class Feed:
         self._store = store
         self._name = name
         self._connect = topic is Topic.SERVICE_HEALTH_CONNECT
-        self._share = share
+        self._bytes_per_feed = share
         self._rows: dict[bytes, dict[bytes, _Row]] = {}
         """The current view, keyed by node and then by the key in the services table."""
         self._sole_name: str | None = None
@@ -116,12 +116,12 @@ class Feed:
 
         None if there are several names, no instances, or gateways.
         """
-        self._looked_at = 0
+        self._read_position = 0
         """How far the view has read in the store's log of changed nodes."""
-        self._told: deque[PublishedEvent] = deque()
+        self._events: deque[PublishedEvent] = deque()
         self._bytes = 0
         self._base = 0
-        """The view's index before the first retained event in `_told`."""
+        """The view's index before the first retained event in `_events`."""
         self.end = 0
         """The total number of events published."""
         self.index = 0
@@ -130,7 +130,7 @@ class Feed:
         self._generation = store.generation
         self._token: int | None = None
         self._due: asyncio.Handle | None = None
-        self._look()
+        self._reread_view()
         self._base = self.index
 
     def close(self) -> None:
@@ -159,16 +159,16 @@ class Feed:
     def since(self, position: int) -> list[bytes]:
         """Return the events published since a position. Raises Interrupted."""
         missing = self.end - position
-        if self.broken or missing > len(self._told):
+        if self.broken or missing > len(self._events):
             raise Interrupted("the requested events are no longer buffered")
-        return [self._told[at].data for at in range(len(self._told) - missing, len(self._told))]
+        return [self._events[at].data for at in range(len(self._events) - missing, len(self._events))]
 
     def position_of(self, index: int) -> int | None:
         """Return the position after the event with `index`, or None if it is not retained."""
-        for at in range(len(self._told) - 1, -1, -1):
-            if self._told[at].index == index:
-                return self.end - (len(self._told) - 1 - at)
-        return self.end - len(self._told) if index == self._base and index > 0 else None
+        for at in range(len(self._events) - 1, -1, -1):
+            if self._events[at].index == index:
+                return self.end - (len(self._events) - 1 - at)
+        return self.end - len(self._events) if index == self._base and index > 0 else None
 
     def refresh(self) -> None:
         """Apply any pending store changes to the view now."""
@@ -178,7 +178,7 @@ class Feed:
 
     # --- following the store ----------------------------------------------------------------------------------
 
-    def _changed(self) -> None:
+    def _schedule_update(self) -> None:
         """Schedule an update.
 
         This runs during a commit, so one later update covers all commits of the loop iteration.
@@ -194,15 +194,15 @@ class Feed:
             self.close()
             return
         try:
-            if (differences := self._look_at_changes()) is None:
-                differences = self._look()
+            if (differences := self._reread_changed_nodes()) is None:
+                differences = self._reread_view()
         except TooManyFeeds:
             self.close()
             return
         if parts := list(differences):
-            self._tell(encode_events(self.index, parts))
+            self._publish(encode_events(self.index, parts))
 
-    def _look(self) -> Iterator[bytes]:
+    def _reread_view(self) -> Iterator[bytes]:
         """Reread the whole view, and return the differences as parts of an event."""
         if self._token is not None:
             self._store.watchers.unregister(self._token)
@@ -211,20 +211,20 @@ class Feed:
         if self._peer:
             watch, looked_at = WatchSet(), watch
             watch_at_peer(watch, self._peer, looked_at)
-        self._token = self._store.watchers.register(watch, self._changed)
+        self._token = self._store.watchers.register(watch, self._schedule_update)
         if self._token is None:
             raise TooManyFeeds("too many watchers")
         names = _names(found).union(view.hidden_services)
         self._sole_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
         return self._replace(sorted(self._rows), found, index)
 
-    def _look_at_changes(self) -> Iterator[bytes] | None:
+    def _reread_changed_nodes(self) -> Iterator[bytes] | None:
         """Update the view by rereading only the changed nodes, and return the differences.
 
         Returns None if the set of watched items might change. That set is stable as long as all instances share one
         name and at least one remains, which is why there must be fewer changes than nodes.
         """
-        nodes = self._store.changed_nodes.since(self._looked_at, at_most=len(self._rows) - 1)
+        nodes = self._store.changed_nodes.since(self._read_position, at_most=len(self._rows) - 1)
         if self._peer or nodes is None or self._sole_name is None or self._has_gateways():
             return None
         found = health.service_on_nodes(self._store, self._name, nodes, connect=self._connect)
@@ -244,7 +244,7 @@ class Feed:
     def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
         """Replace the view's instances on `nodes` with `found`, and return the differences, encoded lazily."""
         if self.rights is not MANAGE and not self._peer:
-            found = [instance for instance in found if self._shows(instance)]
+            found = [instance for instance in found if self._is_visible(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
         new, respelled = [], []
         for instance in found:
@@ -257,7 +257,7 @@ class Feed:
                 row = _Row(instance)
                 new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
-        self.index, self._looked_at = self._index_of(index), self._store.changed_nodes.position
+        self.index, self._read_position = self._index_of(index), self._store.changed_nodes.position
         # Consul agents compare instance names case-sensitively and pyconsul does not, so remove the old spelling first.
         gone_first = map(encode_deregistered, respelled)
         return chain(gone_first, map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
@@ -266,16 +266,16 @@ class Feed:
         """Return the index that a query for the same instances would report."""
         return max(1, connect_index(self._view(), of_instances) if self._connect else of_instances)
 
-    def _shows(self, instance: CheckServiceNode) -> bool:
+    def _is_visible(self, instance: CheckServiceNode) -> bool:
         """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
         return can_see_instance(self.rights, instance) and (not self._connect or self.rights.service_read(self._name))
 
-    def _tell(self, data: bytes) -> None:
-        self._told.append(PublishedEvent(self.index, data))
+    def _publish(self, data: bytes) -> None:
+        self._events.append(PublishedEvent(self.index, data))
         self._bytes += len(data)
         self.end += 1
-        while len(self._told) > 1 and (len(self._told) > EVENTS_MAX or self._bytes > self._share()):
-            oldest = self._told.popleft()
+        while len(self._events) > 1 and (len(self._events) > EVENTS_MAX or self._bytes > self._bytes_per_feed()):
+            oldest = self._events.popleft()
             self._bytes -= len(oldest.data)
             self._base = oldest.index
         for reader in self.readers:
@@ -324,7 +324,7 @@ class Feeds:
         finally:
             feed.readers.pop(reader, None)
             if not feed.readers:
-                self._unread(key, feed)
+                self._on_no_readers(key, feed)
 
     def close(self) -> None:
         """Close all feeds."""
@@ -354,19 +354,19 @@ class Feeds:
             if not feed.broken:
                 return feed
         elif len(self._feeds) >= FEEDS_MAX:
-            self._make_room()
+            self._evict_idle_feed()
         topic, name, rights, peer = key
-        self._feeds[key] = Feed(self._store, topic, name, rights, self._share, peer)
+        self._feeds[key] = Feed(self._store, topic, name, rights, self._bytes_per_feed, peer)
         return self._feeds[key]
 
-    def _make_room(self) -> None:
+    def _evict_idle_feed(self) -> None:
         if not self._idle:
             raise TooManyFeeds("too many services have subscriptions")
         key = next(iter(self._idle))
         self._idle.pop(key).cancel()
         self._feeds.pop(key).close()
 
-    def _unread(self, key: Key, feed: Feed) -> None:
+    def _on_no_readers(self, key: Key, feed: Feed) -> None:
         if self._feeds.get(key) is not feed:
             feed.close()
         elif feed.broken:
@@ -378,5 +378,5 @@ class Feeds:
         del self._idle[key]
         self._feeds.pop(key).close()
 
-    def _share(self) -> int:
+    def _bytes_per_feed(self) -> int:
         return min(FEED_BYTES_MAX, ALL_BYTES_MAX // max(1, len(self._feeds)))

@@ -59,7 +59,7 @@ class ServerGauges:
 
     def read(self) -> Iterator[Gauge]:
         """Yield the current value of every gauge."""
-        yield from self._of_raft()
+        yield from self._raft_gauges()
         if (journal := self._journal) is not None:
             row_bytes, value_bytes = journal.sizes
             yield "history.reach", journal.coverage_s, {}
@@ -71,18 +71,18 @@ class ServerGauges:
         watchers = len(self._store().watchers)
         yield "rpc.queries_blocking", watchers, {}
         yield "runtime.watchers", watchers, {}
-        for name, value, labels in (*self._of_members(), *self._of_state()):
+        for name, value, labels in (*self._member_gauges(), *self._state_gauges()):
             yield name, value, labels
             yield f"consul.{name}", value, labels  # compat: the metric's name in Consul 1.10
 
-    def _of_members(self) -> Iterator[Gauge]:
+    def _member_gauges(self) -> Iterator[Gauge]:
         here = {"datacenter": self._datacenter}
         alive = [member for member in self._members() if member.status is MemberStatus.ALIVE]
         servers = sum(member.tags.get("role") == "consul" for member in alive)
         yield "members.servers", servers, here
         yield "members.clients", len(alive) - servers, here
 
-    def _of_raft(self) -> Iterator[Gauge]:
+    def _raft_gauges(self) -> Iterator[Gauge]:
         raft = self._raft
         yield "raft.last_index", raft.last_index, {}
         yield "raft.applied_index", raft.applied_index, {}
@@ -97,7 +97,7 @@ class ServerGauges:
         if raft.is_leader:
             yield "session_ttl.active", self._sessions(), {}
 
-    def _of_state(self) -> Iterator[Gauge]:
+    def _state_gauges(self) -> Iterator[Gauge]:
         tables, here = self._store().tables, {"datacenter": self._datacenter}
         yield "state.nodes", len(tables.nodes), here
         yield "state.services", sum(1 for _ in tables.services.index_keys("name")), here

@@ -93,7 +93,7 @@ async def _peerings(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
 
 async def _peering(call: RemoteCaller, body: bytes, asked: Metadata) -> Reply:
     reply, name = await _read(call, methods.PEERING_STATES, asked), RawMessage(body).text(1).lower()
-    rows = [peering.PEERING.encode(each) for each in reply.peerings if each.name.lower() == name]
+    rows = [peering.PEERING.encode(row) for row in reply.peerings if row.name.lower() == name]
     return _reply(reply, rows, rows_field=1)
 
 

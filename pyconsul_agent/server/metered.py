@@ -39,7 +39,7 @@ class MeteredDispatch:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Rate-limit and measure `Dispatcher.call`."""
-        began, failed, exceeded = self._now(), True, False
+        started_at, failed, exceeded = self._now(), True, False
         read = method.is_read
         try:
             if self.limiter.active:
@@ -54,11 +54,11 @@ class MeteredDispatch:
             meter = self._meter
             meter.own_call(failed=failed, exceeded=exceeded)
             consistent = read and request.require_consistent  # type: ignore[attr-defined]
-            meter.record_request(self._now() - began, read=read, consistent=consistent, failed=failed)
+            meter.record_request(self._now() - started_at, read=read, consistent=consistent, failed=failed)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Rate-limit and measure `Dispatcher.serve`."""
-        began, failed = self._now(), True
+        started_at, failed = self._now(), True
         self._meter.network_call()
         try:
             if self.limiter.active:
@@ -68,7 +68,7 @@ class MeteredDispatch:
             return reply
         finally:
             read = self._inner.is_read(method_name)
-            self._meter.record_request(self._now() - began, read=read, consistent=False, failed=failed)
+            self._meter.record_request(self._now() - started_at, read=read, consistent=False, failed=failed)
 
 
 LOOKUPS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE_NODES.name: "health"}
@@ -85,11 +85,11 @@ def _metered(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> E
         samples = meter.method(metric)
 
         async def timed(request: Any, **caller: Any) -> Any:
-            began = now()
+            started_at = now()
             try:
                 return await run(request, **caller)
             finally:
-                samples.add((now() - began) * 1000)
+                samples.add((now() - started_at) * 1000)
 
         return replace(endpoint, run=timed)
     if name in LOOKUPS:

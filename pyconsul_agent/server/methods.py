@@ -163,7 +163,7 @@ def build_endpoints(
         ),
         RaftOperator(raft, raft, core.lan, server_states, config.presented),
         UsageOperator(store, blocking, own, datacenters.others, remote),
-        *_of_mesh(core, blocking, consistency, connect, gate, access),
+        *_mesh_services(core, blocking, consistency, connect, gate, access),
         *access.families(blocking),
     )
     federation = Federation(
@@ -217,7 +217,7 @@ def _present_servers(core: Core) -> list[ServerInfo]:
     return [info for info in known if info.id in members or info.status is MemberStatus.ALIVE]
 
 
-def _of_mesh(
+def _mesh_services(
     core: Core,
     blocking: BlockingQueries,
     consistency: Consistency,

@@ -191,7 +191,7 @@ class ServerNode(ServerDelegate):
             access.tokens,
             quota,
         )
-        core.raft.on_leader_change(self._leader_changed)
+        core.raft.on_leader_change(self._on_leader_changed)
         self._watcher = PoolWatcher(
             core.directory,
             self._bootstrapper,
@@ -199,7 +199,7 @@ class ServerNode(ServerDelegate):
             listeners,
             log,
             wan=core.wan,
-            server_moved=self._server_moved,
+            server_moved=self._on_server_moved,
             met=self._search.member_event,
         )
         self._streaming, self._rpc = self._make_ports(core)
@@ -346,9 +346,9 @@ class ServerNode(ServerDelegate):
         # Bootstrap last, so that a lone server sees itself as a gossip member before it elects itself.
         if await bootstrap_alone(self._raft, self._config):
             self._is_new_founder = True
-            self._tasks.start(self._outgrow_founding(), "new founder")
+            self._tasks.start(self._clear_founder_flag(), "new founder")
 
-    async def _outgrow_founding(self) -> None:
+    async def _clear_founder_flag(self) -> None:
         await sleep(NEW_FOUNDER_S)
         self._is_new_founder = False
 
@@ -412,12 +412,12 @@ class ServerNode(ServerDelegate):
     def _has_left(self) -> None:
         self._leaving = True
 
-    def _leader_changed(self, address: str, id_: str) -> None:
+    def _on_leader_changed(self, address: str, id_: str) -> None:
         self._leader_watch.leader_changed(address)
         self._leader_wait.leader_is(address)
         self._forwarder.leader_is(address)
 
-    def _server_moved(self, info: ServerInfo) -> None:
+    def _on_server_moved(self, info: ServerInfo) -> None:
         """Handle a server's (new) gossip address: drop sessions to its old addresses, and let raft retry
         immediately.
         """

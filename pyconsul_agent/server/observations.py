@@ -67,7 +67,7 @@ class ServerObserver:
         peerings = tuple(self._peering.peerings()) if leads else ()
         return ServerObservations(
             leads=leads,
-            judged=tuple(EvaluatedServer(_name(each), each.has_vote, each.silence, each.lag) for each in states),
+            judged=tuple(EvaluatedServer(_name(state), state.has_vote, state.silence, state.lag) for state in states),
             expected_servers=core.config.expect,
             enrolled_servers=self._enrolled_servers() if leads else (),
             failure_tolerance=failure_tolerance(states) if states else None,
@@ -85,7 +85,7 @@ class ServerObserver:
             lifetimes=self._lifetimes,
             unattended=self._unattended,
             peerings=peerings,
-            unknown_peers=unknown_peers(core.store, {each.name.lower() for each in peerings}) if leads else {},
+            unknown_peers=unknown_peers(core.store, {peering.name.lower() for peering in peerings}) if leads else {},
             peering_port_problem=self._peering.port_problem(),
         )
 

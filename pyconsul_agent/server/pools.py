@@ -61,30 +61,30 @@ class PoolWatcher:
     async def _follow_lan(self, pool: GossipPool) -> None:
         subscription = pool.subscribe()
         for member in pool.members():
-            self._lan(MemberEvent(MemberEventKind.JOIN, member))
+            self._on_lan_event(MemberEvent(MemberEventKind.JOIN, member))
         async for event in subscription:
-            self._lan(event)
+            self._on_lan_event(event)
 
-    def _lan(self, event: PoolEvent) -> None:
+    def _on_lan_event(self, event: PoolEvent) -> None:
         if isinstance(event, UserEvent):
-            self._user_event(event)
+            self._on_user_event(event)
         elif isinstance(event, MemberEvent):
-            self._member(event)
+            self._on_member_event(event)
 
-    def _user_event(self, event: UserEvent) -> None:
+    def _on_user_event(self, event: UserEvent) -> None:
         if event.name == NEW_LEADER:
             self._log.event("leader_elected", node=event.payload.decode("utf-8", "replace"))
         elif event.name.startswith(USER_EVENT_PREFIX):
             self._listeners.user_event(event)
 
-    def _member(self, event: MemberEvent) -> None:
+    def _on_member_event(self, event: MemberEvent) -> None:
         self._met(event)
         info = self._directory.lan_event(event.kind, event.member)
         if info is not None:
-            self._server(event.kind, info)
+            self._on_server_event(event.kind, info)
         self._leader.member_event(event)
 
-    def _server(self, kind: MemberEventKind, info: ServerInfo) -> None:
+    def _on_server_event(self, kind: MemberEventKind, info: ServerInfo) -> None:
         fields = {"pool": "lan", "name": info.name, "address": rpc_address(info), "datacenter": info.datacenter}
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             if kind is MemberEventKind.JOIN:
@@ -101,17 +101,17 @@ class PoolWatcher:
         """Periodically retry, one at a time, the WAN joins that did not succeed when the servers first appeared."""
         while True:
             await sleep(FLOOD_INTERVAL_S)
-            missing = [info for info in self._directory.lan_servers if self._lacks(wan, info)]
+            missing = [info for info in self._directory.lan_servers if self._is_missing_from_wan(wan, info)]
             for info in missing[:FLOOD_JOINS_MAX]:
                 await self._join_wan(wan, info)
 
     def _flood(self, info: ServerInfo) -> None:
         """Join a server from the LAN pool to the WAN pool, if it is missing there."""
-        if self._wan is not None and self._lacks(self._wan, info):
+        if self._wan is not None and self._is_missing_from_wan(self._wan, info):
             self._tasks.start(self._join_wan(self._wan, info), "flood join")
 
     @staticmethod
-    def _lacks(wan: GossipPool, info: ServerInfo) -> bool:
+    def _is_missing_from_wan(wan: GossipPool, info: ServerInfo) -> bool:
         return info.wan_join_port > 0 and wan.member(wan_name(info.name, info.datacenter)) is None
 
     async def _join_wan(self, wan: GossipPool, info: ServerInfo) -> None:
@@ -124,12 +124,12 @@ class PoolWatcher:
     async def _follow_wan(self, pool: GossipPool) -> None:
         subscription = pool.subscribe()
         for member in pool.members():
-            self._wan_member(MemberEvent(MemberEventKind.JOIN, member))
+            self._on_wan_member_event(MemberEvent(MemberEventKind.JOIN, member))
         async for event in subscription:
             if isinstance(event, MemberEvent):
-                self._wan_member(event)
+                self._on_wan_member_event(event)
 
-    def _wan_member(self, event: MemberEvent) -> None:
+    def _on_wan_member_event(self, event: MemberEvent) -> None:
         info = self._directory.wan_event(event.kind, event.member)
         if info is None:
             return

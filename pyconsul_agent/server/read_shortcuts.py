@@ -126,7 +126,7 @@ class ServerReads:
         if name in METHODS and len(body) <= CALL_BYTES_MAX and NOT_BLOCKING in body:
             try:
                 if name != KVS_GET.name:
-                    request = self._decoded(name, body)
+                    request = self._decode_read(name, body)
                     outcome = None if request is None else self._list_reply(name, request)
                 elif (call := self._key_call(body)) is not None:
                     request, key = call
@@ -148,7 +148,7 @@ class ServerReads:
             return
         answered(outcome)
 
-    def _decoded(self, name: str, body: bytes) -> Any:
+    def _decode_read(self, name: str, body: bytes) -> Any:
         """Decode a request. Returns None unless it is a single complete read that qualifies for the fast path."""
         method = METHODS[name]
         try:
@@ -168,7 +168,7 @@ class ServerReads:
         before, key, after = parts
         request = self._key_calls.get((before, after))
         if request is None:
-            request = self._decoded(KVS_GET.name, body)
+            request = self._decode_read(KVS_GET.name, body)
             if request is None or request.key != key:
                 return None
             self._key_calls.put((before, after), request)

@@ -95,13 +95,13 @@ class Snapshots:
     async def answer(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         """Save or restore a snapshot, forwarding if needed. Raises ConsulError, whose text is sent to the caller."""
         if request.datacenter != self._datacenter:
-            return await self._elsewhere(request, archive)
+            return await self._forward(request, archive)
         if not request.allow_stale and not self._leadership.is_leader:
             address = self._leadership.leader_address
             server = self._servers.server_at(address) if address else None
             if server is None:
                 raise NoLeader
-            return await self._ask(server, request, archive)
+            return await self._call_server(server, request, archive)
         await self._admit(request.token)
         if request.op == SAVE:
             return await self._save(request)
@@ -111,19 +111,19 @@ class Snapshots:
             return await self._restore(archive, request)
         raise RPCError(f"unrecognized snapshot op {go_character(request.op)}")
 
-    async def _elsewhere(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
+    async def _forward(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         server = self._servers.route(request.datacenter)
         if server is None:
             if self._servers.has_datacenter(request.datacenter):
                 raise RPCError(netrpc.REMOTE_DATACENTER_UNREACHABLE)
             raise NoPathToDatacenter
         try:
-            return await self._ask(server, request, archive)
+            return await self._call_server(server, request, archive)
         except ConsulError:
             self._servers.failed(server)
             raise
 
-    async def _ask(self, server: ServerAddress, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
+    async def _call_server(self, server: ServerAddress, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
         try:
             return await self._remote(server, request, archive)
         except NetError as error:
@@ -165,7 +165,7 @@ class Snapshots:
         try:
             scratch = self._raft.scratch()
             try:
-                meta = await self._judged(archive, scratch)
+                meta = await self._validate_archive(archive, scratch)
                 # Authorize again. The sender can prolong the upload at will, and the token may have been revoked since
                 # the upload began.
                 await self._admit(request.token)
@@ -177,7 +177,7 @@ class Snapshots:
             self._restoring = False
         return SnapshotAnswer(SnapshotResponse(backup=backup), empty_archive())
 
-    async def _judged(self, archive: Archive, scratch: SnapshotSink) -> SnapshotMeta:
+    async def _validate_archive(self, archive: Archive, scratch: SnapshotSink) -> SnapshotMeta:
         """Validate the whole archive, write its state to `scratch`, and return its metadata. Raises DecodeError."""
         state: list[bytes] = []
         reader = ArchiveReader(state.append)

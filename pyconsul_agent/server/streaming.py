@@ -74,7 +74,7 @@ class Streaming:
             from pyconsul_agent.server.subscribe import Subscriptions
 
             subscriptions = Subscriptions(
-                self.feeds, self._tokens, self._datacenter, self._elsewhere, self._settled, self._store
+                self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._settled, self._store
             )
             unary = peering_methods(self.call_peering) if self._call else {}
             if self._call:
@@ -115,7 +115,7 @@ class Streaming:
         if self._pool is not None:
             await self._pool.close()
 
-    async def _elsewhere(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
+    async def _forward_subscription(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         """Forward the subscription to a server in the requested datacenter, and yield its messages. Raises RPCError."""
         server = self._servers.route(request.datacenter)
         if server is None:

@@ -78,13 +78,13 @@ class Subscriptions:
             raise GRPCError(Status.UNKNOWN, str(error)) from None
         try:
             with self._feeds.read(topic, request.key, rights, request.peer_name) as (feed, reader):
-                await self._follow(request, feed, reader, send)
+                await self._stream_events(request, feed, reader, send)
         except (Interrupted, PermissionRevoked):
             raise GRPCError(Status.ABORTED, CLOSED) from None
         except TooManyFeeds as error:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
 
-    async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
+    async def _stream_events(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
         # A position from before the token's last change was read with other permissions, and cannot be resumed.
         changed_at = rights_basis(self._store, effective_secret(request.token)).changed_at
         if request.index < max(1, changed_at) or not reader.resume(request.index):

@@ -62,7 +62,7 @@ class ServerWrites:
         return not self._limiter.limits_writes and self._dispatcher.can_serve_writes()
 
     def write(self, body: bytes, answered: ReplyCallback) -> bool:
-        return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._ended, answered, True))
+        return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._on_proposal_done, answered, True))
 
     def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
         """Serve a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
@@ -80,7 +80,7 @@ class ServerWrites:
             request = msgpack.decode(KVSRequest, body)
         except DecodeError:  # the general path reports it, or reads the rest of the request
             return False
-        return self._propose(request, msgpack.encode(request), partial(self._ended, answered, False))
+        return self._propose(request, msgpack.encode(request), partial(self._on_proposal_done, answered, False))
 
     def _propose(self, request: KVSRequest, body: bytes, ended: partial[None]) -> bool:
         """Propose a request that is encoded in `body`. Return False if it needs the general path."""
@@ -109,7 +109,7 @@ class ServerWrites:
             return False
         return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0
 
-    def _ended(self, answered: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
+    def _on_proposal_done(self, answered: ReplyCallback, is_own: bool, result: object, seconds: float) -> None:
         """Report what the state machine returned, or the error that ended the proposal."""
         failed = isinstance(result, Exception)
         self._samples.add(seconds * 1000)

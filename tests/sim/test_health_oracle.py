@@ -66,7 +66,7 @@ def followers_of(site):
 def no_rule_for_commits_or_disks(monkeypatch):
     hidden = (progress_rules.commit_faults, progress_rules.disk_write_faults)
     monkeypatch.setattr(rules, "RULES", tuple(rule for rule in rules.RULES if rule not in hidden))
-    monkeypatch.setattr(server_health, "_awaited", lambda *_: None)
+    monkeypatch.setattr(server_health, "_next_expected_entry", lambda *_: None)
     return 1, lambda site, faults: faults.hung_disk(site.cluster.leader)
 
 

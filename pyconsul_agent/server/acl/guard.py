@@ -62,7 +62,7 @@ class Guard:
         """
         self._basis = basis
         self._is_local = is_local
-        self._tells_filtered = tells_filtered
+        self._reports_filtered = tells_filtered
         self._names_permissions = names_permissions
         self._tokens = tokens
         self._refused = refused
@@ -113,10 +113,12 @@ class Guard:
             is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
                 is_large = rights is not MANAGE and count_rows(reply) > LARGE_ROW_COUNT
-                reply, filtered = await run_paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)
+                reply, filtered = (
+                    await run_paced(_filter_in_slices(hide, reply, rights)) if is_large else hide(reply, rights)
+                )
             if isinstance(reply, QueryMeta) and (filtered or reply.results_filtered_by_acls):
                 set_frozen_fields(
-                    reply, results_filtered_by_acls=self._tells_filtered and _may_know_of_filtering(caller, request)
+                    reply, results_filtered_by_acls=self._reports_filtered and _may_know_of_filtering(caller, request)
                 )
             return reply
 
@@ -158,9 +160,9 @@ def _as_actor(run: Run, actor: str) -> Run:
     return attributed
 
 
-def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:
+def _filter_in_slices(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:
     """Apply `hide` to a large reply, one slice of its longest list at a time."""
-    name = max((each.name for each in fields(reply)), key=lambda each: count_rows(getattr(reply, each)))
+    name = max((field.name for field in fields(reply)), key=lambda each: count_rows(getattr(reply, each)))
     if type(getattr(reply, name)) is not tuple:
         return hide(reply, rights)
     rows: list[Any] = []

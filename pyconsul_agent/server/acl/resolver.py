@@ -111,10 +111,10 @@ class ServerTokens:
         watch = WatchSet()
         for table in acl.AUTHORIZATION_TABLES:
             watch.table(table)
-        store.watchers.register(watch, self._forget)
+        store.watchers.register(watch, self._clear_cache)
         self._watch = TokenWatch(self, log)
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         self._known.clear()
         self._bases.clear()
 
@@ -148,22 +148,22 @@ class ServerTokens:
         found = self.resolve_nowait(secret)
         # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
         # look it up again afterwards.
-        while found is None and (token := self._stored(secret)) is not None:
+        while found is None and (token := self._stored_token(secret)) is not None:
             await run_paced(self._authorizers.build_in_steps(policy_texts(self._store, token, self._datacenter)))
             found = self.resolve_nowait(secret)
         if found is not None:
             return found
         if self._elsewhere is not None:
-            return self._current(await self._elsewhere.tokens.resolve(secret))
+            return self._reevaluate(await self._elsewhere.tokens.resolve(secret))
         return await self._when_set_up(secret)
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret for a request that must keep working during an outage (see
         `TokenResolver.resolve_promptly`).
         """
-        if self._elsewhere is None or self._stored(secret) is not None:
+        if self._elsewhere is None or self._stored_token(secret) is not None:
             return await self.resolve(secret)
-        return self.resolve_nowait(secret) or self._current(await self._elsewhere.tokens.resolve_promptly(secret))
+        return self.resolve_nowait(secret) or self._reevaluate(await self._elsewhere.tokens.resolve_promptly(secret))
 
     def run_while_authorized(self, secret: str, holds: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
         """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `holds`."""
@@ -191,14 +191,14 @@ class ServerTokens:
 
     def is_local(self, secret: str) -> bool:
         """Return whether the secret belongs to a token that is valid only in this datacenter."""
-        token = self._stored(secret)
+        token = self._stored_token(secret)
         return token.local if token is not None else self._is_server_token(secret)
 
     def _is_server_token(self, secret: str) -> bool:
         stored = SERVER_TOKEN.get(self._store.tables)
         return bool(secret) and stored is not None and compare_digest(exact_key(secret), exact_key(stored))
 
-    def _stored(self, secret: str) -> ACLToken | None:
+    def _stored_token(self, secret: str) -> ACLToken | None:
         return self._store.tables.acl_tokens.get(exact_key(effective_secret(secret)))
 
     def _look_up(self, secret: str) -> ResolvedToken | None:
@@ -206,7 +206,7 @@ class ServerTokens:
             return self._recovery
         if self._is_server_token(secret):
             return ResolvedToken(MANAGE, alias=SERVER_TOKEN.prefix)
-        token = self._stored(secret)
+        token = self._stored_token(secret)
         if token is None:
             if self._has_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:
                 if self._names_bootstrap and not acl_reads.bootstrap_index(self._store):
@@ -215,7 +215,7 @@ class ServerTokens:
             if self._elsewhere is None:
                 return ResolvedToken(self._authorizers.authorizer_for([])) if self._leader_has_acls_off() else None
             found = self._elsewhere.tokens.resolve_nowait(secret)
-            return None if found is None else self._current(found)
+            return None if found is None else self._reevaluate(found)
         ends = expires_ns(token)
         if ends <= self._wall_ns():
             raise TokenNotFound
@@ -223,7 +223,7 @@ class ServerTokens:
             return None
         return self._known.put(secret, (self.resolve_token(token), ends))[0]
 
-    def _current(self, found: ResolvedToken) -> ResolvedToken:
+    def _reevaluate(self, found: ResolvedToken) -> ResolvedToken:
         """Re-evaluate a token from the primary datacenter against the current local copies of its
         policies and roles.
         """

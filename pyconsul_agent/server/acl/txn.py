@@ -31,7 +31,7 @@ class TxnAuthorizer:
 
     def __init__(self, store: Store, authorizer: Authorizer, *, reworded: bool = False) -> None:
         self._store = store
-        self._by = authorizer
+        self._authorizer = authorizer
         self._reworded = reworded
         self._written: dict[bytes, NodeService] = {}
         """The services that earlier operations register, for which later operations may register checks."""
@@ -43,17 +43,17 @@ class TxnAuthorizer:
         """
         if op.kv is not None:
             require_allowed(
-                self._may_key(op.kv), "key:read" if op.kv.verb in CHECK_VERBS else "key:write", op.kv.dir_ent.key
+                self._allows_key_op(op.kv), "key:read" if op.kv.verb in CHECK_VERBS else "key:write", op.kv.dir_ent.key
             )
         elif op.node is not None:
             if op.node.verb != GET:
-                authorize_node(self._store, self._by, op.node.node.node, op.node.node.id)
+                authorize_node(self._store, self._authorizer, op.node.node.node, op.node.node.id)
         elif op.service is not None:
             if op.service.verb != GET:
-                self._judge_service(op.service)
+                self._authorize_service(op.service)
         elif op.check is not None:
             if op.check.verb != GET:
-                self._judge_check(op.check)
+                self._authorize_check(op.check)
         else:
             raise PermissionDenied  # sessions and intentions come only from servers themselves
 
@@ -65,58 +65,58 @@ class TxnAuthorizer:
         if op.kv is not None:
             key = op.kv.dir_ent.key
             if op.kv.verb == "get-tree":
-                return self._by.keys.highest_below(key) < READ
-            return op.kv.verb == GET and not self._by.key_read(key)
+                return self._authorizer.keys.highest_below(key) < READ
+            return op.kv.verb == GET and not self._authorizer.key_read(key)
         if op.node is not None:
             wanted = op.node.node
             known = self._store.tables.nodes.first("id", fold(wanted.id)) if wanted.id else None
-            return op.node.verb == GET and not self._by.node_read((known or wanted).node)
+            return op.node.verb == GET and not self._authorizer.node_read((known or wanted).node)
         if op.service is not None and op.service.verb == GET:
             node, asked = op.service.node, op.service.service
             row = self._store.tables.services.get(service_key(node, asked.id))
             name = (asked.service or asked.id) if row is None else row.service.service
-            return not self._by.service_read(name)
-        return op.check is not None and op.check.verb == GET and not self._by.node_read(op.check.check.node)
+            return not self._authorizer.service_read(name)
+        return op.check is not None and op.check.verb == GET and not self._authorizer.node_read(op.check.check.node)
 
-    def _may_key(self, op: TxnKVOp) -> bool:
+    def _allows_key_op(self, op: TxnKVOp) -> bool:
         key = op.dir_ent.key
         match op.verb:
             case "get" | "get-or-empty" | "get-tree":
                 return True
             case "check-session" | "check-index":
-                return self._by.key_read(key)
+                return self._authorizer.key_read(key)
             case "delete-tree":
-                return self._by.key_write_prefix(key)
-        return self._by.key_write(key)
+                return self._authorizer.key_write_prefix(key)
+        return self._authorizer.key_write(key)
 
-    def _judge_service(self, op: TxnServiceOp) -> None:
+    def _authorize_service(self, op: TxnServiceOp) -> None:
         key = service_key(op.node, op.service.id)
         if op.verb in DELETE_VERBS:
             known = self._store.tables.services.get(key)
             authorize_stored_service(
-                self._by, op.service.service if known is None else known.service.service, op.service.id
+                self._authorizer, op.service.service if known is None else known.service.service, op.service.id
             )
         else:
-            authorize_service(self._store, self._by, op.node, op.service)
+            authorize_service(self._store, self._authorizer, op.node, op.service)
             self._written[key] = op.service
 
-    def _judge_check(self, op: TxnCheckOp) -> None:
+    def _authorize_check(self, op: TxnCheckOp) -> None:
         check = op.check
         if op.verb in DELETE_VERBS:
             # Authorize against the stored check, regardless of what the request claims.
             known = self._store.tables.checks.get(check_key(check.node, check.check_id))
             if known is not None and known.service_name:
-                authorize_stored_service(self._by, known.service_name)
+                authorize_stored_service(self._authorizer, known.service_name)
             else:
-                authorize_node(self._store, self._by, check.node, "")
+                authorize_node(self._store, self._authorizer, check.node, "")
         else:
             key = service_key(check.node, check.service_id)
             service = self._written.get(key)
             if check.service_id and service is None and self._store.tables.services.get(key) is None:
                 authorize_stored_service(
-                    self._by, check.service_name, check.service_name
+                    self._authorizer, check.service_name, check.service_name
                 )  # report a missing permission first
                 # The caller may write any service, so let the state machine check whether this one exists.
-                if self._by.service_write_all():
+                if self._authorizer.service_write_all():
                     service = NodeService(id=check.service_id, service=check.service_name)
-            authorize_check(self._store, self._by, check, service, reworded=self._reworded)
+            authorize_check(self._store, self._authorizer, check, service, reworded=self._reworded)

@@ -79,11 +79,11 @@ class JWTValidator:
         self._config = config
         self._clock = clock
         self._keys: list[jws.Key] = []
-        for at, text in enumerate(config.jwt_validation_pub_keys or ()):
+        for position, text in enumerate(config.jwt_validation_pub_keys or ()):
             try:
                 self._keys.append(jws.parse_pem_key(text))
             except ValueError as error:
-                raise ValueError(f"error parsing public key JWTValidationPubKeys[{at}]: {error}") from None
+                raise ValueError(f"error parsing public key JWTValidationPubKeys[{position}]: {error}") from None
         self._published = None if self._keys else PublishedKeys(config, web, clock)
         self.blank = jwt.empty_identity(config)
 
@@ -133,7 +133,7 @@ class PublishedKeys:
         self._known: list[jws.Key] = []
         self._failure = ""
         self._known_at = self._fetched_at = -math.inf
-        self._turn = asyncio.Lock()
+        self._fetch_lock = asyncio.Lock()
 
     async def keys(self, age_max_s: float) -> list[jws.Key]:
         """Return the keys, fetching them if they are older than `age_max_s`. Raises ValueError.
@@ -144,13 +144,13 @@ class PublishedKeys:
         oldest = self._clock.monotonic() - age_max_s
         if self._known_at > oldest:
             return self._known
-        async with self._turn:
+        async with self._fetch_lock:
             since_s = self._clock.monotonic() - self._fetched_at
             if since_s >= REFETCH_S if self._failure else self._known_at < oldest:
                 await sleep(max(FETCH_GAP_S - since_s, 0))
-                began = self._clock.monotonic()
+                started_at = self._clock.monotonic()
                 try:
-                    self._known, self._failure, self._known_at = await self._fetch(), "", began
+                    self._known, self._failure, self._known_at = await self._fetch(), "", started_at
                 except ValueError as error:
                     self._failure = str(error)
                 self._fetched_at = self._clock.monotonic()
@@ -162,7 +162,11 @@ class PublishedKeys:
         config = self._config
         issuer = config.oidc_discovery_url
         if issuer:
-            url, ca_cert, name = await self._discovered(issuer), config.oidc_discovery_ca_cert, "OIDCDiscoveryURL"
+            url, ca_cert, name = (
+                await self._discover_jwks_url(issuer),
+                config.oidc_discovery_ca_cert,
+                "OIDCDiscoveryURL",
+            )
         else:
             url, ca_cert, name = config.jwks_url, config.jwks_ca_cert, "JWKSURL"
         try:
@@ -170,7 +174,7 @@ class PublishedKeys:
         except (ValueError, NetError) as error:
             raise ValueError(f"error checking {name}: {error}") from None
 
-    async def _discovered(self, issuer: str) -> str:
+    async def _discover_jwks_url(self, issuer: str) -> str:
         """Return the URL of a provider's keys. The provider must report the same issuer that was requested."""
         try:
             body = await self._web(
@@ -210,17 +214,17 @@ class KubernetesValidator:
         except ValueError as error:
             raise ValueError(f"failed to parse and validate JWT: {error}") from None
         account = kubernetes.parse_service_account(
-            await self._ask(kubernetes.REVIEWS, kubernetes.token_review_body(credential))
+            await self._send_request(kubernetes.REVIEWS, kubernetes.token_review_body(credential))
         )
         try:
             account = kubernetes.apply_name_annotation(
-                account, await self._ask(kubernetes.service_account_path(account))
+                account, await self._send_request(kubernetes.service_account_path(account))
             )
         except (ValueError, NetError) as error:
             raise ValueError(f"annotation lookup failed: {error}") from None
         return kubernetes.identity(account)
 
-    async def _ask(self, path: str, body: bytes | None = None) -> bytes:
+    async def _send_request(self, path: str, body: bytes | None = None) -> bytes:
         config = self._config
         host = (config.host if "://" in config.host else f"https://{config.host}").rstrip("/")
         return await self._web(

@@ -56,7 +56,7 @@ class VisibleRows(Generic[RowT]):
 
     def get(self, key: bytes) -> RowT | None:
         row = self._table.get(key)
-        return row if row is not None and self._kept([row]) else None
+        return row if row is not None and self._visible_rows([row]) else None
 
     def scan(self, prefix: bytes = b"") -> list[RowT]:
         return run_steps(self.scan_in_steps(prefix))
@@ -68,10 +68,12 @@ class VisibleRows(Generic[RowT]):
         if self._is_blind_below(prefix):
             self._view.has_hidden |= self._table.has_prefix(prefix)
             return []
-        return (yield from in_slices((yield from self._table.scan_in_steps(prefix)), self._kept, LARGE_ROW_COUNT))
+        return (
+            yield from in_slices((yield from self._table.scan_in_steps(prefix)), self._visible_rows, LARGE_ROW_COUNT)
+        )
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
-        return in_slices(self._candidates(index, key), self._kept, LARGE_ROW_COUNT)
+        return in_slices(self._candidates(index, key), self._visible_rows, LARGE_ROW_COUNT)
 
     def _candidates(self, index: str, key: bytes) -> list[RowT]:
         if not self._blind:
@@ -82,7 +84,7 @@ class VisibleRows(Generic[RowT]):
     def _is_blind_below(self, prefix: bytes) -> bool:
         return self._blind
 
-    def _kept(self, rows: Sequence[RowT]) -> list[RowT]:
+    def _visible_rows(self, rows: Sequence[RowT]) -> list[RowT]:
         rights, sees = self._view.rights, self._sees
         kept = [row for row in rows if sees(rights, row)]
         self._view.has_hidden |= len(kept) < len(rows)
@@ -106,7 +108,7 @@ class _Keys(VisibleRows[Any]):
 class _Instances(VisibleRows[ServiceRow]):
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[ServiceRow]]:
         rows = self._candidates(index, key)
-        kept = yield from in_slices(rows, self._kept, LARGE_ROW_COUNT)
+        kept = yield from in_slices(rows, self._visible_rows, LARGE_ROW_COUNT)
         if len(kept) < len(rows):
             self._view.hidden_services.update(row.service.service for row in rows)
         return kept
@@ -143,7 +145,7 @@ def _sees_mapping(rights: Authorizer, row: GatewayService) -> bool:
 
 
 def _sees_gateways(rights: Authorizer, row: FederationState) -> bool:
-    return not row.mesh_gateways or any(visible.can_see_instance(rights, each) for each in row.mesh_gateways)
+    return not row.mesh_gateways or any(visible.can_see_instance(rights, gateway) for gateway in row.mesh_gateways)
 
 
 class View:
@@ -158,10 +160,10 @@ class View:
         """Whether any row was omitted because the caller may not read it."""
         self.hidden_services: set[str] = set()
         """The services with instances that this view has hidden from the caller (see `Store.hidden_services`)."""
-        self._whole = whole
+        self._unfiltered = whole
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._whole, name)
+        return getattr(self._unfiltered, name)
 
     def _table(
         self,
@@ -177,49 +179,53 @@ class View:
 
     @cached_property
     def nodes(self) -> Any:
-        return self._table(self._whole.nodes, visible.can_see_node, (self.rights.nodes,))
+        return self._table(self._unfiltered.nodes, visible.can_see_node, (self.rights.nodes,))
 
     @cached_property
     def coordinates(self) -> Any:
-        return self._table(self._whole.coordinates, visible.can_see_node, (self.rights.nodes,))
+        return self._table(self._unfiltered.coordinates, visible.can_see_node, (self.rights.nodes,))
 
     @cached_property
     def services(self) -> Any:
-        return self._table(self._whole.services, _sees_instance, (self.rights.nodes, self.rights.services), _Instances)
+        return self._table(
+            self._unfiltered.services, _sees_instance, (self.rights.nodes, self.rights.services), _Instances
+        )
 
     @cached_property
     def checks(self) -> Any:
-        rights, table = self.rights, self._whole.checks
+        rights, table = self.rights, self._unfiltered.checks
         if rights.node_read_all() and rights.service_read_all():
             return table
         return _Checks(self, table, visible.can_see_check, rights.nodes.highest < READ)
 
     @cached_property
     def gateway_services(self) -> Any:
-        return self._table(self._whole.gateway_services, _sees_mapping, (self.rights.services,))
+        return self._table(self._unfiltered.gateway_services, _sees_mapping, (self.rights.services,))
 
     @cached_property
     def federation_states(self) -> Any:
         """The federation states, for listing mesh gateways. Hidden gateways are removed later by the reply filter."""
-        return self._table(self._whole.federation_states, _sees_gateways, (self.rights.nodes, self.rights.services))
+        return self._table(
+            self._unfiltered.federation_states, _sees_gateways, (self.rights.nodes, self.rights.services)
+        )
 
     @cached_property
     def sessions(self) -> Any:
-        return self._table(self._whole.sessions, visible.can_see_session, (self.rights.sessions,))
+        return self._table(self._unfiltered.sessions, visible.can_see_session, (self.rights.sessions,))
 
     @cached_property
     def kvs(self) -> Any:
-        return self._table(self._whole.kvs, visible.can_see_key, (self.rights.keys,), _Keys)
+        return self._table(self._unfiltered.kvs, visible.can_see_key, (self.rights.keys,), _Keys)
 
     @cached_property
     def tombstones(self) -> Any:
         """The tombstones, which only affect indexes. Skipping those of unreadable keys does not count as filtering."""
-        aside = View(self._whole, self.rights)
-        return aside._table(self._whole.tombstones, lambda rights, row: True, (self.rights.keys,), _Keys)
+        aside = View(self._unfiltered, self.rights)
+        return aside._table(self._unfiltered.tombstones, lambda rights, row: True, (self.rights.keys,), _Keys)
 
     @cached_property
     def prepared_queries(self) -> Any:
-        rights, table = self.rights, self._whole.prepared_queries
+        rights, table = self.rights, self._unfiltered.prepared_queries
         if rights.acl_write():
             return table
         return VisibleRows(self, table, visible.can_see_query, rights.queries.highest < READ)
@@ -230,14 +236,14 @@ class NameView(View):
 
     @cached_property
     def nodes(self) -> Any:
-        return self._whole.nodes
+        return self._unfiltered.nodes
 
     @cached_property
     def services(self) -> Any:
         def sees(rights: Authorizer, row: ServiceRow) -> bool:
             return rights.service_read(row.service.service)
 
-        return self._table(self._whole.services, sees, (self.rights.services,), _Instances)
+        return self._table(self._unfiltered.services, sees, (self.rights.services,), _Instances)
 
 
 class EntryView(View):
@@ -246,10 +252,10 @@ class EntryView(View):
     @cached_property
     def config_entries(self) -> Any:
         blind = max(self.rights.services.highest, self.rights.intentions.highest) < READ and not self.rights.mesh_read()
-        return _Entries(self, self._whole.config_entries, visible.can_see_config_entry, blind)
+        return _Entries(self, self._unfiltered.config_entries, visible.can_see_config_entry, blind)
 
 
-class _Viewed:
+class _StoreView:
     """The part of a `Store` that queries use, backed by a view."""
 
     __slots__ = ("hidden_services", "index", "tables")
@@ -262,7 +268,7 @@ class _Viewed:
 
 def filtered_store(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
     """Return the current store as seen with these permissions."""
-    return store if rights is MANAGE else cast(Store, _Viewed(store, form(store.tables, rights)))
+    return store if rights is MANAGE else cast(Store, _StoreView(store, form(store.tables, rights)))
 
 
 @lru_cache(maxsize=AUTHORIZERS_MAX)

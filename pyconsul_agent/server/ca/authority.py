@@ -105,7 +105,7 @@ class Authority:
             try:
                 stored = self._tables.config()
                 config: CAConfiguration = await self._worker(self._initial) if stored is None else stored
-                await self._replace(config)
+                await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
                 self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_KEPT_S
                 raise
@@ -124,10 +124,10 @@ class Authority:
             if wanted.state and wanted.state != (stored.state if stored else None):
                 raise RPCError("Provider State is read-only. It must be omitted or identical to the current value")
             if await self._keeps_key(wanted):
-                await self._tables.apply(CARequest(op="set-config", config=self._over_stored(wanted)))
+                await self._tables.apply(CARequest(op="set-config", config=self._prepare_cas(wanted)))
                 self._log.info("CA provider config updated")
             else:
-                await self._replace(wanted)
+                await self._replace_signing_key(wanted)
 
     async def maintain(self) -> None:
         """Do any maintenance that is due: prune old roots, renew the intermediate, and follow the primary's root."""
@@ -138,7 +138,7 @@ class Authority:
                 return
             rotated = self._primary is not None and (await self._primary.roots()).active_root_id != root.id
             if rotated or intermediate_is_due(root, self.now()) or not await provider.can_sign(root):
-                await self._replace(replace(config, force_without_cross_signing=False))
+                await self._replace_signing_key(replace(config, force_without_cross_signing=False))
 
     def now(self) -> int:
         """Return the time in seconds since 1970."""
@@ -165,7 +165,7 @@ class Authority:
             settings = vault_settings(given, self._own_block, self._env.environ)
         except ValueError as error:
             raise RPCError(f"error configuring provider: {error}") from None
-        api = next((each for each in self._vaults if each.settings == settings), None)
+        api = next((vault for vault in self._vaults if vault.settings == settings), None)
         if api is None:
             self._vaults.append(api := VaultAPI(settings, self._http, self._env, self._refused_logins))
         return api
@@ -194,17 +194,17 @@ class Authority:
         same_key = (before.private_key, before.root_cert) == (after.private_key, after.root_cert)
         return same_key and same_kind and await provider.can_sign(root)
 
-    async def _replace(self, wanted: CAConfiguration) -> None:
+    async def _replace_signing_key(self, wanted: CAConfiguration) -> None:
         """Install a new signing key under the provider's root, or under the primary datacenter's."""
-        provider, config = self._provider(wanted), self._over_stored(wanted)
+        provider, config = self._provider(wanted), self._prepare_cas(wanted)
         (index, known), old = self._tables.roots(), self._tables.active_root()
         if self._primary is None:
             root, pair = await self._own_root(provider, config, old)
         else:
             theirs = await self._primary.roots()
             config = replace(config, cluster_id=theirs.trust_domain.removesuffix(".consul"))
-            known = list({each.id: each for each in (*(theirs.roots or ()), *known)}.values())
-            root, pair = next(each for each in theirs.roots or () if each.active), KeyPair("")
+            known = list({root.id: root for root in (*(theirs.roots or ()), *known)}.values())
+            root, pair = next(root for root in theirs.roots or () if root.active), KeyPair("")
         intermediate = ""
         if self._primary is not None or not provider.root_signs_leaves:
             pair = await self._intermediate(provider, root, trust_domain(config.cluster_id))
@@ -215,7 +215,7 @@ class Authority:
             root_cert=root.root_cert,
             intermediate_cert=intermediate,
         )
-        retired = [self._retired(each) for each in known if each.id != root.id]
+        retired = [self._retire_root(other_root) for other_root in known if other_root.id != root.id]
         await self._tables.replace_ca(index, (*retired, with_intermediate(root, intermediate)), config, key)
         if old is not None:
             done = "CA signing key renewed" if old.id == root.id else "CA rotated to new root"
@@ -253,19 +253,19 @@ class Authority:
 
         return await provider.new_intermediate(domain, sign)
 
-    def _retired(self, root: CARoot) -> CARoot:
+    def _retire_root(self, root: CARoot) -> CARoot:
         if root.active or root.rotated_out_at.is_zero:
             return replace(root, active=False, rotated_out_at=GoTime(self.now()))
         return root
 
-    def _over_stored(self, wanted: CAConfiguration) -> CAConfiguration:
+    def _prepare_cas(self, wanted: CAConfiguration) -> CAConfiguration:
         """Prepare a configuration for a check-and-set, keeping the cluster ID and therefore the trust domain."""
         stored = self._tables.config() or CAConfiguration()
         cluster_id = stored.cluster_id or wanted.cluster_id or self._env.uuid()
-        return replace(wanted, cluster_id=cluster_id, state=_shown_state(wanted), modify_index=stored.modify_index)
+        return replace(wanted, cluster_id=cluster_id, state=_reported_state(wanted), modify_index=stored.modify_index)
 
 
-def _shown_state(config: CAConfiguration) -> dict[str, str] | None:
+def _reported_state(config: CAConfiguration) -> dict[str, str] | None:
     """Return the provider state to report.
 
     compat: the built-in provider has no state, but echoes the strings in its `test_state` setting.

@@ -38,7 +38,7 @@ class BuiltinProvider:
         self._uuid = env.uuid
         self._worker = worker
         self._pacer = Pacer()
-        self._loading = asyncio.Lock()
+        self._load_lock = asyncio.Lock()
         self._loaded: tuple[CARoot, Signer] | None = None
 
     async def root(self, trust_domain: str) -> KeyPair:
@@ -47,7 +47,9 @@ class BuiltinProvider:
             self._worker(lambda: issuing.load_key(given.private_key)) if given.private_key else self._new_key()
         )
         if given.root_cert:
-            return KeyPair(issuing.certificate_pem(_fitting(key, given.root_cert, "root")), issuing.key_pem(key))
+            return KeyPair(
+                issuing.certificate_pem(_matching_certificate(key, given.root_cert, "root")), issuing.key_pem(key)
+            )
         template = issuing.Template(
             serial=await self._tables.next_serial(),
             subject=issuing.common_name(ca_name("consul", trust_domain, self._uuid(), is_root=True)),
@@ -61,7 +63,9 @@ class BuiltinProvider:
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
         key, name = await self._new_key(), ca_name("consul", trust_domain, self._uuid(), is_root=False)
         signed = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
-        return KeyPair(issuing.certificate_pem(_fitting(key, signed, "intermediate")), issuing.key_pem(key))
+        return KeyPair(
+            issuing.certificate_pem(_matching_certificate(key, signed, "intermediate")), issuing.key_pem(key)
+        )
 
     async def can_sign(self, root: CARoot) -> bool:
         try:
@@ -110,10 +114,10 @@ class BuiltinProvider:
         if row is None:
             raise ValueError("the active root's private key is missing from the state store")
         role = "intermediate" if row.intermediate_cert else "root"
-        async with self._loading:
+        async with self._load_lock:
             if self._loaded is None or self._loaded[0] is not root:
                 key = await self._worker(lambda: issuing.load_key(row.private_key))
-                self._loaded = root, (key, _fitting(key, row.intermediate_cert or row.root_cert, role))
+                self._loaded = root, (key, _matching_certificate(key, row.intermediate_cert or row.root_cert, role))
             key, certificate = self._loaded[1]
         check_ca(certificate, role, self._now())
         return key, certificate
@@ -129,7 +133,7 @@ class BuiltinProvider:
         return self._clock.wall_ns() // NANOSECONDS_PER_SECOND
 
 
-def _fitting(key: issuing.Key, text: str, role: str) -> x509.Certificate:
+def _matching_certificate(key: issuing.Key, text: str, role: str) -> x509.Certificate:
     certificate = issuing.load_certificate(text)
     if key.public_key() != certificate.public_key():
         raise ValueError(f"the private key does not match the {role} certificate")

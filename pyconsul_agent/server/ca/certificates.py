@@ -84,7 +84,7 @@ def check_new_root(text: str, trust_domain: str) -> None:
         (x509.DirectoryName, "subject", f"CN={common}"),
     ):
         permitted, excluded = (
-            [_is_within(name, each) for each in subtrees or () if isinstance(each, kind)]
+            [_is_within(name, subtree) for subtree in subtrees or () if isinstance(subtree, kind)]
             for subtrees in (constraints.permitted_subtrees, constraints.excluded_subtrees)
         )
         if any(excluded) or (permitted and not any(permitted)):
@@ -116,13 +116,15 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
 def issuers_in(chain: str, own: str) -> str:
     """Return the certificates in `chain` other than `own`."""
     first = issuing.load_certificate(own)
-    return "".join(issuing.certificate_pem(each) for each in _all_of(chain) if each != first)
+    return "".join(
+        issuing.certificate_pem(certificate) for certificate in _load_certificates(chain) if certificate != first
+    )
 
 
 def is_issued_under(text: str, root: CARoot) -> bool:
     """Return whether the first certificate in `text` was signed by any certificate that `root` publishes."""
     certificate = issuing.load_certificate(text)
-    for parent in _all_of(root.root_cert):
+    for parent in _load_certificates(root.root_cert):
         try:
             certificate.verify_directly_issued_by(parent)
         except (InvalidSignature, *issuing.PARSE_ERRORS):
@@ -131,7 +133,7 @@ def is_issued_under(text: str, root: CARoot) -> bool:
     return False
 
 
-def _all_of(text: str) -> list[x509.Certificate]:
+def _load_certificates(text: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(text.encode()) if text.strip() else []
     except issuing.PARSE_ERRORS:

@@ -32,7 +32,7 @@ def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest
     hosts = tuple(name for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
     if len(hosts) + 1 != len(names):
         raise ValueError("CSR SAN may only contain a URI, DNS names and IP addresses")
-    for host in (str(each.value) for each in hosts):
+    for host in (str(host.value) for host in hosts):
         if not HOST.fullmatch(host):
             raise ValueError(f"CSR SAN contains an invalid name: {quote(host)}")
         # compat: agents with auto_encrypt trust this CA, and would mistake the holder of such a name for a server.

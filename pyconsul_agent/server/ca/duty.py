@@ -99,9 +99,9 @@ class CADuty:
 
     async def run(self) -> None:
         """Retry until the CA exists, then maintain it and its provider's credentials."""
-        await run_until_first_done(self._maintain(), self._keep_credentials())
+        await run_until_first_done(self._maintain(), self._renew_credentials())
 
-    async def _keep_credentials(self) -> None:
+    async def _renew_credentials(self) -> None:
         """Renew the provider's credentials. This runs separately, because maintenance pauses may outlast a token."""
         index = 0
         while True:

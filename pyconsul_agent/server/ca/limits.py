@@ -19,7 +19,7 @@ class SigningLimiter:
     def __init__(self) -> None:
         self._last_at = float("-inf")
         self._running = 0
-        self._ended = asyncio.Event()
+        self._slot_freed = asyncio.Event()
 
     @asynccontextmanager
     async def wait_turn(self, per_second: float, concurrent: int) -> AsyncIterator[None]:
@@ -27,13 +27,13 @@ class SigningLimiter:
         if per_second > 0:
             await self._pace(1 / per_second)
         elif concurrent > 0:
-            await self._fewer_than(concurrent)
+            await self._wait_for_slot(concurrent)
         self._running += 1
         try:
             yield
         finally:
             self._running -= 1
-            self._ended.set()
+            self._slot_freed.set()
 
     async def _pace(self, interval_s: float) -> None:
         now = asyncio.get_running_loop().time()
@@ -43,11 +43,11 @@ class SigningLimiter:
         self._last_at = at
         await sleep(at - now)
 
-    async def _fewer_than(self, limit: int) -> None:
+    async def _wait_for_slot(self, limit: int) -> None:
         try:
             async with timeout(WAIT_MAX_S):
                 while self._running >= limit:
-                    self._ended.clear()
-                    await self._ended.wait()
+                    self._slot_freed.clear()
+                    await self._slot_freed.wait()
         except TimeoutError:
             raise RPCError(RATE_LIMITED) from None

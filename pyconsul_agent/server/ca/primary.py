@@ -22,9 +22,9 @@ class PrimaryCA:
 
     async def roots(self, index: int = 0, wait_s: float = 0.0) -> IndexedCARoots:
         """Fetch the primary's roots, one of which is active. With `index`, this is a blocking query."""
-        asked = DCSpecificRequest(datacenter=self._datacenter, min_query_index=index, max_query_time=duration(wait_s))
+        request = DCSpecificRequest(datacenter=self._datacenter, min_query_index=index, max_query_time=duration(wait_s))
         try:
-            found = await self._remote(CONNECT_CA_ROOTS, asked)
+            found = await self._remote(CONNECT_CA_ROOTS, request)
         except RPCError as error:
             raise RPCError(f"cannot read the CA roots of the primary datacenter {self._datacenter}: {error}") from None
         if not any(root.active for root in found.roots or ()):

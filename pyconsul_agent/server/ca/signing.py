@@ -37,9 +37,9 @@ class CSRSigner:
         await self._pacer.wait_turn()
         config, _, provider = self._authority.active()
         try:
-            request = self._admitted(read_request(csr, self._server_name), caller, trust_domain(config.cluster_id))
+            request = self._authorize(read_request(csr, self._server_name), caller, trust_domain(config.cluster_id))
             async with self._limiter.wait_turn(provider.settings.max_per_second, provider.settings.max_concurrent):
-                root, leaf = await self._signed(request)
+                root, leaf = await self._sign_with_retry(request)
         except ValueError as error:
             raise RPCError(str(error)) from None
         index = await self._tables.count_leaf(self._datacenter)
@@ -58,7 +58,7 @@ class CSRSigner:
             raise RPCError(str(error)) from None
         return signed
 
-    async def _signed(self, request: SigningRequest) -> tuple[CARoot, str]:
+    async def _sign_with_retry(self, request: SigningRequest) -> tuple[CARoot, str]:
         """Sign a leaf, retrying if the CA changed concurrently: Vault switches keys just before the tables do."""
         while True:
             _, root, provider = self._authority.active()
@@ -69,7 +69,7 @@ class CSRSigner:
                 if self._tables.active_root() is root:
                     raise
 
-    def _admitted(self, request: SigningRequest, caller: ResolvedToken, domain: str) -> SigningRequest:
+    def _authorize(self, request: SigningRequest, caller: ResolvedToken, domain: str) -> SigningRequest:
         """Authorize a request. An agent's trust domain is replaced, because the agent cannot know it yet."""
         named, rights = request.identity, caller.authorizer
         if named.role:

@@ -45,7 +45,7 @@ class VaultProvider:
         self._has_role = False
 
     async def root(self, trust_domain: str) -> KeyPair:
-        if found := await self._mount(self._root, self.settings.root_ttl):
+        if found := await self._ensure_mount(self._root, self.settings.root_ttl):
             _, chain = await self._api.read(f"{self._root}/ca_chain", absent=(NO_ISSUER, NO_MOUNT))
             return KeyPair(found, issuers=issuers_in(chain, found))
         fields = self._names(trust_domain, is_root=True) | self._key_kind() | {"ttl": _ttl(self.settings.root_ttl)}
@@ -53,7 +53,7 @@ class VaultProvider:
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
         mount = self._intermediate
-        if found := await self._mount(mount, self.settings.intermediate_ttl):
+        if found := await self._ensure_mount(mount, self.settings.intermediate_ttl):
             present = issuing.load_certificate(found)
             if present.issuer == present.subject:
                 raise ValueError(
@@ -70,9 +70,9 @@ class VaultProvider:
         return KeyPair(signed)
 
     async def can_sign(self, root: CARoot) -> bool:
-        if self._is_primary and not await self._holds(self._root, key_id(root.root_cert)):
+        if self._is_primary and not await self._mount_has_key(self._root, key_id(root.root_cert)):
             return False
-        if not await self._holds(self._intermediate, root.signing_key_id):
+        if not await self._mount_has_key(self._intermediate, root.signing_key_id):
             return False
         if not self._has_role:
             # Certificates can be read without a token, so this write is what verifies the token.
@@ -115,7 +115,7 @@ class VaultProvider:
     async def _issuer_of(self, root: CARoot) -> str:
         """Return the path that signs with `root`, which is not the default issuer after a rotation within the mount."""
         wanted = key_id(root.root_cert)
-        if await self._holds(self._root, wanted):
+        if await self._mount_has_key(self._root, wanted):
             return f"{self._root}/root"
         for issuer in (await self._api.data(f"{self._root}/issuers?list=true")).get("keys") or ():
             path = f"{self._root}/issuer/{quote(str(issuer), safe='')}"
@@ -131,11 +131,11 @@ class VaultProvider:
         left_s = intermediate_validity(root)[1] - self._now() - CLOCK_SKEW_S
         return min(self.settings.leaf_ttl, duration(left_s)) if left_s > 0 else self.settings.leaf_ttl
 
-    async def _holds(self, mount: str, wanted_key_id: str) -> bool:
+    async def _mount_has_key(self, mount: str, wanted_key_id: str) -> bool:
         _, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
         return bool(found) and key_id(found) == wanted_key_id
 
-    async def _mount(self, mount: str, ttl: Duration) -> str:
+    async def _ensure_mount(self, mount: str, ttl: Duration) -> str:
         """Create the mount if it is missing. Return its certificate, or an empty string if it has none."""
         status, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
         if status == NO_MOUNT:

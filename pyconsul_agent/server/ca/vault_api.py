@@ -51,7 +51,7 @@ class VaultAPI:
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
         """Send a GET, and return its status and text. The text is empty if the status is in `absent`."""
-        return await self._ask("GET", path, b"", absent)
+        return await self._send_request("GET", path, b"", absent)
 
     async def data(self, path: str) -> Mapping[str, Any]:
         """Send a GET, and return the response's `data`."""
@@ -59,7 +59,7 @@ class VaultAPI:
 
     async def write(self, path: str, *, absent: tuple[int, ...] = (), **fields: object) -> Mapping[str, Any]:
         """Send a POST, and return the response's `data`, which is empty if the status is in `absent`."""
-        _, text = await self._ask("POST", path, json.dumps(fields).encode(), absent)
+        _, text = await self._send_request("POST", path, json.dumps(fields).encode(), absent)
         return _part("data", path, text)
 
     async def pem(self, path: str, field: str, **fields: object) -> str:
@@ -76,13 +76,15 @@ class VaultAPI:
         left_s, lease_s = _seconds(token, "ttl"), _seconds(token, "creation_ttl")
         if token.get("renewable"):
             path = "auth/token/renew-self"
-            left_s = _seconds(_part("auth", path, (await self._ask("POST", path, b"{}", ()))[1]), "lease_duration")
+            left_s = _seconds(
+                _part("auth", path, (await self._send_request("POST", path, b"{}", ()))[1]), "lease_duration"
+            )
         if self._method is not None and left_s < lease_s / 2:  # the token is close to its maximum TTL
             await self._log_in(instead_of=self._token)
             left_s = lease_s
         return min(max(left_s / 3, RENEWAL_MIN_S), RENEWAL_MAX_S) if left_s else RENEWAL_MAX_S
 
-    async def _ask(self, method: str, path: str, body: bytes, absent: tuple[int, ...]) -> tuple[int, str]:
+    async def _send_request(self, method: str, path: str, body: bytes, absent: tuple[int, ...]) -> tuple[int, str]:
         if not self._token:
             await self._log_in(instead_of="")
         token = self._token

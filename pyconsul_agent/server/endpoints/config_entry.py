@@ -78,7 +78,7 @@ class ConfigEntries(StoreService):
         self._prove = prove
         self._gate = gate
         self._connect_enabled = connect_enabled
-        self._beside_consul = asyncio.Lock()
+        self._mixed_cluster_lock = asyncio.Lock()
         self._is_settled = True
         """False while the last write in a mixed cluster may still commit, although it was cancelled or failed."""
 
@@ -106,26 +106,26 @@ class ConfigEntries(StoreService):
 
         compat: an entry identical to the stored one is not written again, and its ModifyIndex is ignored (1.10.11).
         """
-        entry = self._checked(self._entry(request, caller))
+        entry = self._validate_entry(self._entry(request, caller))
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
         # A new leader may have replaced the entry without this server knowing. Skipping the write based on local state
         # alone would then acknowledge a value that is no longer stored.
-        if self._stored(entry) and await self._is_proven(entry):
+        if self._is_stored(entry) and await self._is_proven(entry):
             return True
         logged = replace(request, entry=config_entry.to_log_form(entry), op=op)
         if self._gate.own_refusal(""):
-            return await self._apply_beside_consul(entry, logged)
+            return await self._apply_in_mixed_cluster(entry, logged)
         return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
 
-    async def _apply_beside_consul(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
+    async def _apply_in_mixed_cluster(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
         """Write one entry at a time, because two that are harmless alone can together make Consul diverge or crash."""
-        async with self._beside_consul:
+        async with self._mixed_cluster_lock:
             # The previous writer may have been cancelled after proposing, and released the lock before its entry was
             # applied. Without a barrier, this entry would be validated against a state that lacks that one.
             if not self._is_settled:
                 await self._proposer.barrier()
                 self._is_settled = True
-            self._require_applied_alike(entry)
+            self._reject_diverging_entry(entry)
             self._is_settled = False
             try:
                 is_stored = bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
@@ -135,7 +135,7 @@ class ConfigEntries(StoreService):
             self._is_settled = True
             return is_stored
 
-    def _require_applied_alike(self, entry: ConfigEntry) -> None:
+    def _reject_diverging_entry(self, entry: ConfigEntry) -> None:
         """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
         if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
             problem := self._gate.own_refusal(
@@ -161,7 +161,7 @@ class ConfigEntries(StoreService):
         if (needed := required_feature(entry)) and (problem := self._gate.refusal(*needed)):
             raise RPCError(problem)
 
-    def _checked(self, given: ConfigEntry) -> ConfigEntry:
+    def _validate_entry(self, given: ConfigEntry) -> ConfigEntry:
         self._require_stored(given)
         entry: Any = validate_entry(given, self._gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
@@ -171,9 +171,9 @@ class ConfigEntries(StoreService):
             from pyconsul_agent.server.ca.key_pair import check_key_pair
 
             check_key_pair(entry.certificate, entry.private_key)
-        return self._hashed(replace(entry, hash=0))
+        return self._with_hash(replace(entry, hash=0))
 
-    def _hashed(self, entry: ConfigEntry) -> ConfigEntry:
+    def _with_hash(self, entry: ConfigEntry) -> ConfigEntry:
         """Add a `Hash` to the entry if the presented version has one. Changing an intention clears its entry's hash."""
         if entry.hash or not self._gate.presented.entries_have_hash:
             return entry
@@ -181,19 +181,19 @@ class ConfigEntries(StoreService):
 
         return replace(entry, hash=hash_value(config_entry.without_local_fields(entry)))
 
-    def _shown(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
+    def _visible_entry(self, entry: ConfigEntry, watch: WatchSet, caller: ResolvedToken) -> ConfigEntry:
         """Return a stored entry as the caller may see it."""
-        shown: Any = self._hashed(entry)
+        shown: Any = self._with_hash(entry)
         if entry_kind(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.acl.certificate_keys import may_read_private_key
 
             kinds = (API_GATEWAY, BOUND_API_GATEWAY)
-            gateways = (each for kind in kinds for each in config_entry.by_kind(self._store, watch, kind)[1])
+            gateways = (gateway for kind in kinds for gateway in config_entry.by_kind(self._store, watch, kind)[1])
             if not may_read_private_key(caller.authorizer, entry_name(entry), gateways):
                 shown = replace(shown, private_key=HIDDEN)
         return cast(ConfigEntry, shown)
 
-    def _stored(self, entry: ConfigEntry) -> bool:
+    def _is_stored(self, entry: ConfigEntry) -> bool:
         _, known = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
         if known is None:
             return False
@@ -203,7 +203,7 @@ class ConfigEntries(StoreService):
     async def _is_proven(self, entry: ConfigEntry) -> bool:
         """Prove leadership, then return whether the entry is still stored. This server may have been deposed."""
         await self._prove()
-        return self._stored(entry)
+        return self._is_stored(entry)
 
     @rpc_handler(methods.CONFIG_ENTRY_DELETE)
     async def delete(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> ConfigEntryDeleteResponse:
@@ -223,7 +223,7 @@ class ConfigEntries(StoreService):
         """Read one entry. The reply has no entry if it does not exist."""
         _refuse_unknown(request.kind)
         index, entry = config_entry.get(store, watch, request.kind, request.name)
-        return ConfigEntryResponse(index=index, entry=entry and self._shown(entry, watch, caller))
+        return ConfigEntryResponse(index=index, entry=entry and self._visible_entry(entry, watch, caller))
 
     @query_handler(methods.CONFIG_ENTRY_LIST, EntryView)
     def list(
@@ -238,7 +238,7 @@ class ConfigEntries(StoreService):
         index, rows = config_entry.by_kind(store, watch, request.kind)
         kept = run_steps(filter_rows(expression, ServiceConfigEntry, rows)) or ()
         return IndexedConfigEntries(
-            index=index, kind=request.kind, entries=tuple(self._shown(row, watch, caller) for row in kept)
+            index=index, kind=request.kind, entries=tuple(self._visible_entry(row, watch, caller) for row in kept)
         )
 
     @query_handler(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
@@ -248,7 +248,7 @@ class ConfigEntries(StoreService):
         """List the entries of several kinds, by default those of Consul 1.10. An unknown kind has no entries."""
         wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
-        kept = tuple(self._shown(row, watch, caller) for row in rows if entry_kind(row) in wanted)
+        kept = tuple(self._visible_entry(row, watch, caller) for row in rows if entry_kind(row) in wanted)
         if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
             from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 

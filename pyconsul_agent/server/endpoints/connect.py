@@ -38,7 +38,7 @@ CONNECT_DISABLED = "Connect must be enabled in order to use this endpoint"
 NO_CA_CONFIG = "no cluster ca config setup"
 
 
-def _enabled(ca: CADuty | None) -> CADuty:
+def _require_enabled(ca: CADuty | None) -> CADuty:
     if ca is None:
         raise RPCError(CONNECT_DISABLED)
     return ca
@@ -57,7 +57,7 @@ class DiscoveryChains(StoreService):
     @rpc_handler(methods.DISCOVERY_CHAIN_GET)
     async def get(self, request: DiscoveryChainRequest) -> DiscoveryChainResponse:
         """Return a service's compiled discovery chain."""
-        await _enabled(self._ca()).ensure()
+        await _require_enabled(self._ca()).ensure()
         if not request.name:
             raise RPCError("Must provide service name")
 
@@ -65,7 +65,7 @@ class DiscoveryChains(StoreService):
             _, config = connect_ca.config(self._store, watch)
             if config is None:
                 raise RPCError(NO_CA_CONFIG)
-            asked = CompileRequest(
+            rpc_request = CompileRequest(
                 service=request.name,
                 datacenter=request.evaluate_in_datacenter or self._datacenter,
                 trust_domain=trust_domain(config.cluster_id),
@@ -76,7 +76,7 @@ class DiscoveryChains(StoreService):
                 used_in=self._datacenter,
             )
             try:
-                index, chain = config_entry.discovery_chain(self._store, watch, asked)
+                index, chain = config_entry.discovery_chain(self._store, watch, rpc_request)
             except RPCError as error:
                 raise RPCError(f"failed to compile discovery chain: {error}") from None
             return DiscoveryChainResponse(index=index, chain=chain)
@@ -94,7 +94,7 @@ class ConnectCA(StoreService):
     @rpc_handler(methods.CONNECT_CA_ROOTS)
     async def roots(self, request: DCSpecificRequest) -> IndexedCARoots:
         """List the CA roots, without their private keys."""
-        await _enabled(self._ca()).ensure()
+        await _require_enabled(self._ca()).ensure()
 
         def query(watch: WatchSet) -> IndexedCARoots:
             index, rows = connect_ca.roots(self._store, watch)
@@ -103,7 +103,7 @@ class ConnectCA(StoreService):
                 index=max(index, changed),
                 trust_domain=trust_domain(config.cluster_id) if config is not None else "",
                 active_root_id=next((row.id for row in rows if row.active), ""),
-                roots=tuple(map(_public, rows)) or None,
+                roots=tuple(map(_public_root, rows)) or None,
             )
 
         return await self._blocking.run(request, query)
@@ -111,7 +111,7 @@ class ConnectCA(StoreService):
     @rpc_handler(methods.CONNECT_CA_CONFIGURATION_GET)
     async def configuration(self, request: DCSpecificRequest) -> CAConfiguration:
         """Return the CA's configuration."""
-        await _enabled(self._ca()).ensure()
+        await _require_enabled(self._ca()).ensure()
         _, config = connect_ca.config(self._store, WatchSet())
         if config is None:
             raise RPCError(NO_CA_CONFIG)
@@ -120,24 +120,24 @@ class ConnectCA(StoreService):
     @rpc_handler(methods.CONNECT_CA_CONFIGURATION_SET)
     async def set_configuration(self, request: CARequest) -> Empty:
         """Replace the configuration, which may rotate the root."""
-        await _enabled(self._ca()).authority.configure(request.config or CAConfiguration())
+        await _require_enabled(self._ca()).authority.configure(request.config or CAConfiguration())
         return Empty()
 
     @rpc_handler(methods.CONNECT_CA_SIGN)
     async def sign(self, request: CASignRequest, *, caller: ResolvedToken) -> IssuedCert:
         """Sign a leaf certificate for a service or agent to which the caller has write access."""
-        ca = _enabled(self._ca())
+        ca = _require_enabled(self._ca())
         await ca.ensure()
         return await ca.signing.sign_leaf(request.csr, caller)
 
     @rpc_handler(methods.CONNECT_CA_SIGN_INTERMEDIATE)
     async def sign_intermediate(self, request: CASignRequest) -> str:
         """Sign the intermediate certificate of a secondary datacenter's CA."""
-        ca = _enabled(self._ca())
+        ca = _require_enabled(self._ca())
         await ca.ensure()
         return await ca.signing.sign_intermediate(request.csr)
 
 
-def _public(root: CARoot) -> CARoot:
+def _public_root(root: CARoot) -> CARoot:
     """Return the root with its private fields removed, so that any caller may see it."""
     return replace(root, signing_cert="", signing_key="", rotated_out_at=CARoot().rotated_out_at)

@@ -87,7 +87,7 @@ class History(RPCService):
     ) -> None:
         journal = keeper.journal
         self._parts = None if journal is None else (journal, Reader(journal))
-        self._ask = keeper.ask
+        self._call_server = keeper.ask
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
@@ -139,7 +139,9 @@ class History(RPCService):
         # A client that follows changes makes many requests, so skip searching other servers for values that are not
         # kept here.
         prefixes = journal.values.prefixes if request.follows else (b"",)
-        recent = (each for each in changes if each.time_ns >= journal.oldest_ns and each.key.startswith(prefixes))
+        recent = (
+            change for change in changes if change.time_ns >= journal.oldest_ns and change.key.startswith(prefixes)
+        )
         return request.values and any(map(lacks_value, recent))
 
     def _with_others(self, reason: str, silent: list[str]) -> str:
@@ -169,13 +171,13 @@ class History(RPCService):
             if not self._settled():
                 raise RPCError(RESTORING_ERROR)
             if reason := self._not_of_this_log(journal, request):
-                return self._gone(journal, reason)
+                return self._gone_reply(journal, reason)
             selection.oldest_ns = journal.oldest_ns
             page, through = Page(request, selection), request.after if request.rest else journal.head
             through = min(through, request.before - 1) if request.before else through
-            if not await _fill(page, reader, journal, request, after - bool(request.rest), through):
+            if not await _fill_page(page, reader, journal, request, after - bool(request.rest), through):
                 if request.follows:
-                    return self._gone(journal, _dropped(journal))
+                    return self._gone_reply(journal, _dropped_message(journal))
             elif page.changes or selection.unattributed or not waits:
                 return self._reply(journal, page, request, max(after, through))
             # Sleep only if nothing was committed while the page was read from disk. Such a commit came before the watch
@@ -195,10 +197,10 @@ class History(RPCService):
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
         # A request for the rest of one commit cannot cross a gap.
         if request.follows and not request.rest and request.after < journal.complete_after and journal.has_gap:
-            return _dropped(journal)
+            return _dropped_message(journal)
         if request.follows and request.history and not journal.terms.has(request.history, request.after):
             if request.after < journal.since:
-                return _dropped(journal)
+                return _dropped_message(journal)
             return OTHER_HISTORY if journal.terms.history_at(request.after) else UNKNOWN_HISTORY
         return None
 
@@ -221,7 +223,7 @@ class History(RPCService):
             )
         )
 
-    def _gone(self, journal: Journal, reason: str) -> IndexedChanges:
+    def _gone_reply(self, journal: Journal, reason: str) -> IndexedChanges:
         if not self._settled():
             raise RPCError(RESTORING_ERROR)
         history = journal.terms.history_at(journal.head)
@@ -239,7 +241,7 @@ class History(RPCService):
         # operations compare each key's index with this frozen state, so that write makes the transaction fail and is
         # not overwritten.
         keys, index, generation = self._store.tables.kvs.frozen(), self._applied(), self._store.generation
-        asked = ChangesRequest(
+        rpc_request = ChangesRequest(
             token=request.token,
             follows=True,
             after=request.index,
@@ -249,8 +251,8 @@ class History(RPCService):
             values=True,
         )
         own = Plan()
-        gone = await self._collect(own, asked, index)
-        plan, silent = await self._completed(None if gone else own, asked, index)
+        gone = await self._collect(own, rpc_request, index)
+        plan, silent = await self._complete_plan(None if gone else own, rpc_request, index)
         # If a snapshot was restored while the journals were read, the plan describes a state that no longer exists.
         if self._store.generation != generation or not self._settled():
             raise RPCError(RESTORING_ERROR)
@@ -270,7 +272,9 @@ class History(RPCService):
                 return replace(reply, refusal=WRITTEN_SINCE)
         return replace(reply, done=True)
 
-    async def _completed(self, plan: Plan | None, asked: ChangesRequest, through: int) -> tuple[Plan | None, list[str]]:
+    async def _complete_plan(
+        self, plan: Plan | None, asked: ChangesRequest, through: int
+    ) -> tuple[Plan | None, list[str]]:
         """Fill the gaps in a rollback plan from the other servers' journals.
 
         Also returns the names of the servers that did not respond.
@@ -321,7 +325,7 @@ class History(RPCService):
         while (rest or after < through) and not plan.refusal:
             page = Page(replace(asked, rest=rest), selection)
             if not await reader.forward(page, after - bool(rest), after if rest else through):
-                return _dropped(journal)
+                return _dropped_message(journal)
             plan.add(page.changes)
             if not rest:
                 after = page.changes[-1].index if page.is_full or page.is_closed else through
@@ -346,7 +350,7 @@ class History(RPCService):
         self._log.info(
             "erasing earlier values from the journal", key=request.key.decode(errors="replace"), actor=actor or UNKNOWN
         )
-        return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
+        return ForgetReply(index=index, pending=await self._unconfirmed_servers(request.token))
 
     @rpc_handler(methods.HISTORY_FORGET_TREE)
     async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
@@ -366,12 +370,12 @@ class History(RPCService):
         0.3.0 servers are always reported as unconfirmed, because they ignore prefix commands but would confirm them.
         """
         older = set(servers_lacking(self._peers.others(), Capability.HISTORY_PREFIXES))
-        return tuple(sorted(older.union(await self._unconfirmed(token))))
+        return tuple(sorted(older.union(await self._unconfirmed_servers(token))))
 
-    async def _unconfirmed(self, token: str) -> tuple[str, ...]:
+    async def _unconfirmed_servers(self, token: str) -> tuple[str, ...]:
         """Wait for the servers to finish all pending erasures, and return the names of those that did not confirm."""
-        servers, asked = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied())
-        confirmed = await asyncio.gather(*(self._confirms(server_id, asked) for server_id in servers))
+        servers, request = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied())
+        confirmed = await asyncio.gather(*(self._confirms(server_id, request) for server_id in servers))
         pending = (name for name, has_erased in zip(servers.values(), confirmed, strict=True) if not has_erased)
         return tuple(sorted(pending))
 
@@ -380,7 +384,7 @@ class History(RPCService):
             return (await self.head(asked)).has_erased
         try:
             async with timeout(CONFIRM_WAIT_S):
-                return (await self._ask(server_id, asked)).has_erased
+                return (await self._call_server(server_id, asked)).has_erased
         except (ConsulError, TimeoutError) as error:
             if has_code(error, ErrorCode.UNKNOWN_RPC_SERVICE):  # a Consul server, which has no journal
                 return True
@@ -400,11 +404,11 @@ class History(RPCService):
         return JournalHead(index=journal.head, history=history, has_erased=journal.has_erased(through))
 
 
-def _dropped(journal: Journal) -> str:
+def _dropped_message(journal: Journal) -> str:
     return f"the changes up to index {journal.complete_after} are gone: {journal.why_incomplete}"
 
 
-async def _fill(
+async def _fill_page(
     page: Page, reader: Reader, journal: Journal, request: ChangesRequest, after: int, through: int
 ) -> bool:
     """Fill the page in the requested direction. Returns False if changes that belong in it are gone."""

@@ -87,8 +87,8 @@ class Intentions(StoreService):
         """Return the endpoints. As in Consul, each server rejects reads locally if Connect is disabled."""
         where = Where.FORWARD if self._may_be_on else Where.LOCAL
         return [
-            each if each.method.write else replace(each, method=replace(each.method, where=where))
-            for each in super().endpoints()
+            endpoint if endpoint.method.write else replace(endpoint, method=replace(endpoint.method, where=where))
+            for endpoint in super().endpoints()
         ]
 
     def _refuse_disabled(self) -> None:
@@ -186,7 +186,7 @@ class Intentions(StoreService):
         if request.intention is None:
             raise RPCError("the request contains no intention")
         row = request.intention
-        self._allow_write(caller, row)
+        self._authorize_write(caller, row)
         for name, given in (
             ("SourcePeer", row.source_peer),
             ("SourceSamenessGroup", row.source_sameness_group),
@@ -214,7 +214,7 @@ class Intentions(StoreService):
             raise RPCError(f"Invalid Intention operation: {request.op}")
         if not intention.in_config_entries(self._store.tables):  # servers before 1.9 cannot apply a mutation
             raise RPCError(NOT_MIGRATED)
-        if await self._changed_beside_peer(request, mutation):
+        if await self._rewrite_if_peer_clashes(request, mutation):
             return ""
         body = IntentionRequest(datacenter=request.datacenter, op=request.op, mutation=mutation, token=request.token)
         await propose(self._proposer, CommandType.INTENTION, body)
@@ -222,7 +222,7 @@ class Intentions(StoreService):
             return mutation.value.legacy_id
         return mutation.id
 
-    async def _changed_beside_peer(self, request: IntentionRequest, mutation: IntentionMutation) -> bool:
+    async def _rewrite_if_peer_clashes(self, request: IntentionRequest, mutation: IntentionMutation) -> bool:
         """Apply a mutation by rewriting the whole entry, if a peer's source has the same name as the local one.
 
         An ordinary mutation could change the peer's source by mistake.
@@ -240,9 +240,9 @@ class Intentions(StoreService):
             raise RPCError(f"the intentions of {quote(entry.name)} were modified concurrently; try again")
         return True
 
-    def _allow_write(self, caller: ResolvedToken, row: Intention) -> None:
+    def _authorize_write(self, caller: ResolvedToken, row: Intention) -> None:
         """Require write access to both the old and the new destination, including the name as it is stored."""
-        known = self._known(row) if row.id else None
+        known = self._find_stored(row) if row.id else None
         names = [] if known is None else [known.destination_name]
         if row.destination_name or not row.id:
             _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
@@ -256,17 +256,17 @@ class Intentions(StoreService):
         if row.id:
             raise RPCError("ID must be empty when creating a new intention")
         now = self._now()
-        row = _checked(replace(row, id=self._uuid(), created_at=now, updated_at=now))
+        row = _validate_intention(replace(row, id=self._uuid(), created_at=now, updated_at=now))
         return IntentionMutation(destination=ServiceName(name=row.destination_name), value=_source(row))
 
-    def _known(self, row: Intention) -> Intention | None:
+    def _find_stored(self, row: Intention) -> Intention | None:
         try:
             return intention.get(self._store, WatchSet(), row.id)[1]
         except RPCError as error:
             raise RPCError(f"Intention lookup failed: {error}") from None
 
     def _update(self, row: Intention) -> IntentionMutation:
-        known = self._known(row)
+        known = self._find_stored(row)
         if known is None:
             raise RPCError(f"Cannot modify non-existent intention: '{row.id}'")
         if row.destination_name != known.destination_name:
@@ -275,7 +275,7 @@ class Intentions(StoreService):
             raise RPCError(f"Cannot modify {fields} for an intention once it exists.")
         # The state machine keeps the stored creation time.
         now = self._now()
-        row = _checked(replace(row, created_at=now, updated_at=now))
+        row = _validate_intention(replace(row, created_at=now, updated_at=now))
         return IntentionMutation(id=row.id, value=_source(row))
 
     def _upsert(self, row: Intention) -> IntentionMutation:
@@ -291,13 +291,13 @@ class Intentions(StoreService):
             return IntentionMutation(
                 destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name)
             )
-        known = self._known(row)
+        known = self._find_stored(row)
         if known is None:
             raise RPCError(f"Cannot delete non-existent intention: '{row.id}'")
         return IntentionMutation(id=row.id)
 
 
-def _checked(row: Intention) -> Intention:
+def _validate_intention(row: Intention) -> Intention:
     """Validate a legacy API intention, and fill in its type. Raises RPCError that lists every problem."""
     problems = []
     for side, namespace, name in (

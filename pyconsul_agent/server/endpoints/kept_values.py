@@ -46,7 +46,7 @@ class KeptValuesSetting(RPCService):
         self._config = config or NO_JOURNAL
         self._log = log
         self._unconfirmed = unconfirmed
-        self._changing = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
 
     def _current(self) -> Setting:
         return (KEPT_VALUES.get(self._store.tables) or Setting()).effective(self._config)
@@ -67,7 +67,7 @@ class KeptValuesSetting(RPCService):
         # An earlier change that adds a prefix may be in the log but not applied yet. Compared with the older setting,
         # this request would appear to drop nothing, and would erase that prefix's values without consent.
         # The barrier covers that case. The lock covers two requests that pass the barrier before either has proposed.
-        async with self._changing:
+        async with self._change_lock:
             await self._proposer.barrier()
             before, after = self._current(), wanted.effective(self._config)
             dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))

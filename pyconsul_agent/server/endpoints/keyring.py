@@ -63,18 +63,18 @@ class Keyrings(RPCService):
         if request.operation not in OPERATIONS:
             raise RPCError(f"unknown keyring operation {request.operation!r}")
         if request.local_only or request.forwarded or self._wan is None:
-            return KeyringResponses(responses=(await self._in_pool(self._lan, request, wan=False),))
+            return KeyringResponses(responses=(await self._run_in_pool(self._lan, request, wan=False),))
         answers = [
-            await self._in_pool(self._wan, request, wan=True),
-            await self._in_pool(self._lan, request, wan=False),
+            await self._run_in_pool(self._wan, request, wan=True),
+            await self._run_in_pool(self._lan, request, wan=False),
         ]
         others = [name for name in self._datacenters() if name != self._datacenter]
         forwarded = replace(request, forwarded=True)
-        for reply in await asyncio.gather(*(self._ask(name, forwarded) for name in others)):
+        for reply in await asyncio.gather(*(self._call_datacenter(name, forwarded) for name in others)):
             answers += reply.responses or ()
         return KeyringResponses(responses=tuple(answers))
 
-    async def _in_pool(self, pool: KeyPool, request: KeyringRequest, *, wan: bool) -> KeyringResponse:
+    async def _run_in_pool(self, pool: KeyPool, request: KeyringRequest, *, wan: bool) -> KeyringResponse:
         response = KeyringResponse(wan=wan, datacenter=self._datacenter, messages={}, keys={}, primary_keys={})
         if request.operation != "list" and (problem := base64_problem(request.key)):
             return replace(response, error=problem)
@@ -92,6 +92,6 @@ class Keyrings(RPCService):
             error=outcome.error or "",
         )
 
-    async def _ask(self, datacenter: str, request: KeyringRequest) -> KeyringResponses:
+    async def _call_datacenter(self, datacenter: str, request: KeyringRequest) -> KeyringResponses:
         method = methods.INTERNAL_KEYRING_OPERATION
         return msgpack.decode(method.reply, await self._elsewhere(datacenter, method.name, msgpack.encode(request)))

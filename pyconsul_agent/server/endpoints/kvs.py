@@ -77,12 +77,12 @@ class KeyValues(StoreService):
     async def write(self, request: KVSRequest) -> bool:
         """Validate and commit a write like `apply`, but allow it to have an expiry."""
         check_entry(request.op, request.dir_ent)
-        if request.op == "lock" and await self._refuses(request.dir_ent):
+        if request.op == "lock" and await self._must_refuse_lock(request.dir_ent):
             return False  # refused without a log entry
         result = await propose(self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed=self._proposed)
         return result is True
 
-    async def _refuses(self, entry: DirEntry) -> bool:
+    async def _must_refuse_lock(self, entry: DirEntry) -> bool:
         """Return True if the lock must be refused without writing to the log.
 
         compat: Consul 1.10 checks the lock delay immediately, so a request that races with the session's end gets the

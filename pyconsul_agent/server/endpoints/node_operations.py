@@ -101,8 +101,8 @@ class NodeOperations(RPCService):
         if member is not None and order.service_id == SERVERS_SERVICE:
             return OrderOutcome(problem=f"The leader maintains the service {SERVERS_SERVICE}, which lists the servers.")
         if member is None or member.status is not MemberStatus.ALIVE:
-            return await self._without_agent(node, order, caller, has_agent=member is not None)
-        if not self._takes_orders(member):
+            return await self._apply_without_agent(node, order, caller, has_agent=member is not None)
+        if not self._supports_operations(member):
             problem = f"{node} runs Consul or an earlier pyconsul. Run this on that machine: {_command(member, order)}"
             return OrderOutcome(problem=problem)
         if len(self._pending) >= PENDING_MAX:
@@ -110,7 +110,7 @@ class NodeOperations(RPCService):
         pending = PendingOperation(node, replace(order, id=self._uuid()))
         self._pending[pending.order.id] = pending
         try:
-            return await self._through_agent(member, pending, caller)
+            return await self._apply_through_agent(member, pending, caller)
         finally:
             del self._pending[pending.order.id]
             pending.decided.set()
@@ -118,7 +118,11 @@ class NodeOperations(RPCService):
     @rpc_handler(methods.ORDER_TAKE)
     async def fetch(self, request: OrderRequest) -> Orders:
         """Return a node's pending maintenance and deregistration requests, once they are applied to the catalog."""
-        new = [each for each in self._pending.values() if each.node == request.node and not each.fetched.is_set()]
+        new = [
+            pending
+            for pending in self._pending.values()
+            if pending.node == request.node and not pending.fetched.is_set()
+        ]
         for pending in new:
             pending.fetched.set()
         for pending in new:
@@ -137,10 +141,12 @@ class NodeOperations(RPCService):
             pending.finished.set()
         return Empty()
 
-    def _takes_orders(self, member: Member) -> bool:
+    def _supports_operations(self, member: Member) -> bool:
         return supports(member, Capability.REMOTE_MAINTENANCE)
 
-    async def _without_agent(self, node: str, order: Order, caller: ResolvedToken, *, has_agent: bool) -> OrderOutcome:
+    async def _apply_without_agent(
+        self, node: str, order: Order, caller: ResolvedToken, *, has_agent: bool
+    ) -> OrderOutcome:
         if has_agent and order.action != DEREGISTER:
             problem = f"The agent on {node} is not running, and would undo the change when it returns."
             return OrderOutcome(problem=problem)
@@ -150,7 +156,9 @@ class NodeOperations(RPCService):
             return OrderOutcome(changed_by=BY_CATALOG, note=f"{note}will register the service again.")
         return OrderOutcome(changed_by=BY_CATALOG, note=f"{node} has no agent, so only the catalog was changed.")
 
-    async def _through_agent(self, member: Member, pending: PendingOperation, caller: ResolvedToken) -> OrderOutcome:
+    async def _apply_through_agent(
+        self, member: Member, pending: PendingOperation, caller: ResolvedToken
+    ) -> OrderOutcome:
         node, order = pending.node, pending.order
         for _ in range(round(FETCH_TIMEOUT_S / WAKE_INTERVAL_S)):
             self._lan.reports.announce_operations(member)

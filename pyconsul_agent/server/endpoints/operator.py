@@ -81,8 +81,8 @@ class AutopilotOperator(StoreService):
         """Add each server's node metadata from the catalog."""
         meta = {str(node.id): node.meta for node in list_nodes(self._store, WatchSet())[1]}
         servers = {
-            key: replace(one, server=replace(one.server, meta=meta.get(key)))
-            for key, one in (state.servers or {}).items()
+            key: replace(server, server=replace(server.server, meta=meta.get(key)))
+            for key, server in (state.servers or {}).items()
         }
         return replace(state, servers=servers or None)
 

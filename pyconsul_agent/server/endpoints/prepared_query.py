@@ -91,11 +91,11 @@ def _query_problem(query: PreparedQuery) -> str | None:
 def _targets_problem(failover: QueryDatacenterOptions) -> str | None:
     if failover.targets and (failover.nearest_n or failover.datacenters):
         return "Targets cannot be populated with NearestN or Datacenters"
-    for place, target in enumerate(failover.targets or ()):
+    for position, target in enumerate(failover.targets or ()):
         if target.peer and target.datacenter:
-            return f"Targets[{place}] must not name both a Datacenter and a Peer"
+            return f"Targets[{position}] must not name both a Datacenter and a Peer"
         if not target.peer and not target.datacenter:
-            return f"Targets[{place}] must name a Datacenter or a Peer"
+            return f"Targets[{position}] must name a Datacenter or a Peer"
     return None
 
 
@@ -178,9 +178,9 @@ class PreparedQueries(StoreService):
         else:
             raise RPCError(f"Unknown prepared query operation: {request.op}")
         if existing is not None:
-            self._allow_write(caller.authorizer, existing)
+            self._authorize_write(caller.authorizer, existing)
         if request.op != "delete":
-            self._allow_write(caller.authorizer, query)
+            self._authorize_write(caller.authorizer, query)
             if query.service.failover.targets and (
                 problem := self._gate.refusal("failover_targets", "Failover.Targets")
             ):
@@ -191,7 +191,7 @@ class PreparedQueries(StoreService):
         )
         return query.id
 
-    def _allow_write(self, rights: Authorizer, query: PreparedQuery) -> None:
+    def _authorize_write(self, rights: Authorizer, query: PreparedQuery) -> None:
         """Authorize a write by the query's name, or else by its session. compat: Consul skips this for unnamed ones."""
         if _has_name(query):
             require_allowed(rights.query_write(query.name), "query:write", query.name)
@@ -330,7 +330,7 @@ class PreparedQueries(StoreService):
         for target in failover_targets(found.service.failover, self._others()):
             tried += 1
             if target.peer:
-                reply = await self._at_peer(found, request, rights, target.peer)
+                reply = await self._execute_at_peer(found, request, rights, target.peer)
                 if reply.nodes:
                     break
                 continue
@@ -351,7 +351,7 @@ class PreparedQueries(StoreService):
                 break
         return replace(reply, failovers=tried, is_incomplete=is_incomplete and not reply.nodes)
 
-    async def _at_peer(
+    async def _execute_at_peer(
         self, found: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer, peer: str
     ) -> PreparedQueryExecuteResponse:
         rows = await self._instances(found, rights, connect=request.connect, peer=peer)

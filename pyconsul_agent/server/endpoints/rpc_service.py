@@ -25,7 +25,9 @@ class RPCService:
     """
 
     def __init_subclass__(cls) -> None:
-        cls._declared = [(name, make) for name, each in vars(cls).items() for make in getattr(each, "declared", ())]
+        cls._declared = [
+            (name, make) for name, attribute in vars(cls).items() for make in getattr(attribute, "declared", ())
+        ]
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoints declared by this class's decorated methods."""
@@ -44,7 +46,9 @@ def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
     """Declare `function(self, request)` as the handler. A keyword `caller` receives the caller's `ResolvedToken`."""
 
     def declare(function: FunctionT) -> FunctionT:
-        return _with(function, lambda family, bound: Endpoint(method, bound, needs_token=_takes_who(function)))
+        return _add_declaration(
+            function, lambda family, bound: Endpoint(method, bound, needs_token=_takes_caller(function))
+        )
 
     return declare
 
@@ -61,7 +65,7 @@ def query_handler(
     """
 
     def declare(function: FunctionT) -> FunctionT:
-        takes_who = _takes_who(function)
+        takes_who = _takes_caller(function)
         viewed: Any = on_frozen_view if isgeneratorfunction(function) else on_view
 
         def found(reply: object) -> bool:
@@ -85,16 +89,16 @@ def query_handler(
 
             return Endpoint(method, run, needs_token=takes_who or view is not None)
 
-        return _with(function, make)
+        return _add_declaration(function, make)
 
     return declare
 
 
-def _with(function: FunctionT, make: Callable[[Any, Any], Endpoint]) -> FunctionT:
+def _add_declaration(function: FunctionT, make: Callable[[Any, Any], Endpoint]) -> FunctionT:
     vars(function).setdefault("declared", []).append(make)
     return function
 
 
-def _takes_who(function: Callable[..., Any]) -> bool:
+def _takes_caller(function: Callable[..., Any]) -> bool:
     code = function.__code__
     return "caller" in code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]

@@ -89,10 +89,10 @@ class Sessions(StoreService):
         if request.op != "destroy":
             require_allowed(caller.authorizer.session_write(session.node), "session:write", session.node)
         elif caller is not UNRESTRICTED:
-            known = await self._known(session.id)
+            known = await self._find_session(session.id)
             if known is None:
                 return ""  # an unknown session cannot be authorized, so write nothing
-            _allow_write(caller, known)
+            _authorize_write(caller, known)
         if request.op == "create":
             session = replace(session, id=self._fresh_id())
             if self._introduce is not None:
@@ -106,7 +106,7 @@ class Sessions(StoreService):
             self._timers.clear(session.id)
         return result if isinstance(result, str) else ""
 
-    async def _known(self, session_id: str) -> Session | None:
+    async def _find_session(self, session_id: str) -> Session | None:
         """Look up a session. Return None only after this server has proven that its state is current."""
         try:
             known = find_session(self._store, session_id)
@@ -151,7 +151,7 @@ class Sessions(StoreService):
         """
         index, row = sessions.get(self._store, WatchSet(), request.session_id or request.session)
         if row is not None:
-            _allow_write(caller, row)
+            _authorize_write(caller, row)
         # The TTL may have just expired, with the destroy proposed but not applied. The row still exists, but
         # acknowledging the renewal would let the client rely on locks that are about to be released.
         if row is None or row.id in self._timers.ending:
@@ -160,6 +160,6 @@ class Sessions(StoreService):
         return IndexedSessions(index=index, sessions=(row,))
 
 
-def _allow_write(caller: ResolvedToken, session: Session) -> None:
+def _authorize_write(caller: ResolvedToken, session: Session) -> None:
     """Require write access to the session. The error may name the node, because the caller knows the secret ID."""
     require_allowed(caller.authorizer.session_write(session.node), "session:write", session.node)

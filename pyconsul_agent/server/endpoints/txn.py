@@ -41,7 +41,7 @@ from pyconsul_agent.wire.expectations import catalog_expectation_problem
 ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)
 
 
-class _Checked(Record):
+class _ValidatedOps(Record):
     """The validated operations with their positions in the request, and the errors of those that were rejected."""
 
     ops: Sequence[TxnOp]
@@ -93,17 +93,17 @@ class Txn(RPCService):
     @rpc_handler(methods.TXN_APPLY)
     async def apply(self, request: TxnRequest, *, caller: ResolvedToken) -> TxnResponse:
         """Apply a transaction. Rejected operations are listed in the reply's errors, with their positions."""
-        asked = self._checked(request.ops or (), caller)
-        if not asked.errors and caller is not UNRESTRICTED and not any(map(_writes, asked.ops)):
-            return await self._without_entry(request, caller)
+        asked = self._validate_ops(request.ops or (), caller)
+        if not asked.errors and caller is not UNRESTRICTED and not any(map(_is_write, asked.ops)):
+            return await self._run_read_only(request, caller)
         errors = asked.errors
         # A lock holder's session may have its destroy proposed but not applied. A transaction proposed now would follow
         # that entry and take the lock without the lock delay. So wait for earlier entries to be applied, and validate
         # again against the resulting state.
         if not errors and self._is_doubtful(asked):
             await self._proposer.barrier()
-            asked = self._checked(request.ops or (), caller)
-            errors = asked.errors or (asked.placed(self._tried(asked)) if self._is_doubtful(asked) else ())
+            asked = self._validate_ops(request.ops or (), caller)
+            errors = asked.errors or (asked.placed(self._dry_run(asked)) if self._is_doubtful(asked) else ())
         if errors:
             return TxnResponse(results=None, errors=errors)
         body = replace(request, ops=tuple(asked.ops))
@@ -114,7 +114,7 @@ class Txn(RPCService):
             raise RPCError(f"unexpected return type {type(result).__name__}")
         return await asked.reply(TxnResponse, result)
 
-    def _is_doubtful(self, asked: _Checked) -> bool:
+    def _is_doubtful(self, asked: _ValidatedOps) -> bool:
         """Return whether the operations must succeed on the current state before they may enter the log.
 
         This applies to a lock that another session holds: the end of that session, which starts the lock delay, may
@@ -129,32 +129,32 @@ class Txn(RPCService):
                 compares |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
-        errors = self._tried(asked).errors if compares else ()
+        errors = self._dry_run(asked).errors if compares else ()
         return any(transactions.is_overlooked(asked.ops, error) for error in errors)
 
-    async def _without_entry(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
+    async def _run_read_only(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
         """Run a read-only transaction on the current state.
 
         Read access must not allow a caller to append to the log.
         """
         if self._prove is not None:
             await self._prove()
-        asked = self._checked(request.ops or (), caller)
+        asked = self._validate_ops(request.ops or (), caller)
         if asked.errors:
             return TxnResponse(results=None, errors=asked.errors)
-        return await asked.reply(TxnResponse, self._tried(asked))
+        return await asked.reply(TxnResponse, self._dry_run(asked))
 
     @rpc_handler(methods.TXN_READ)
     async def read(self, request: TxnReadRequest, *, caller: ResolvedToken) -> TxnReadResponse:
         """Run a read-only transaction."""
-        asked = self._checked(request.ops or (), caller, read=True)
+        asked = self._validate_ops(request.ops or (), caller, read=True)
         if asked.errors:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
             # compat: later versions omit the index and leader metadata if the state was not read.
             return refusal if self._gate.presented.rejected_txn_read_has_no_meta else self._blocking.finish(refusal)
-        return self._blocking.finish(await asked.reply(TxnReadResponse, self._tried(asked)))
+        return self._blocking.finish(await asked.reply(TxnReadResponse, self._dry_run(asked)))
 
-    def _tried(self, asked: _Checked) -> transactions.Outcome:
+    def _dry_run(self, asked: _ValidatedOps) -> transactions.Outcome:
         """Return the outcome that the operations would have now, without writing anything."""
         txn = self._store.begin(0)
         try:
@@ -162,13 +162,13 @@ class Txn(RPCService):
         finally:
             txn.abort()
 
-    def _checked(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _Checked:
+    def _validate_ops(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _ValidatedOps:
         reworded = self._gate.presented.reworded_registration_errors
         judge = None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, reworded=reworded)
         done, places, errors = [], [], []
-        for place, op in enumerate(ops):
+        for position, op in enumerate(ops):
             try:
-                op = self._checked_op(op, read)
+                op = self._validate_op(op, read)
                 if judge is not None:
                     judge.authorize(op)
                     if judge.hides(op):
@@ -176,11 +176,11 @@ class Txn(RPCService):
                 self._refuse_delayed(op)
             except RPCError as error:
                 shown = explain_denial(error, caller) if self._gate.presented.names_permissions else error
-                errors.append(TxnError(op_index=place, what=truncate_message(str(shown))))
+                errors.append(TxnError(op_index=position, what=truncate_message(str(shown))))
             else:
                 done.append(op)
-                places.append(place)
-        return _Checked(done, places, tuple(errors))
+                places.append(position)
+        return _ValidatedOps(done, places, tuple(errors))
 
     def _refuse_delayed(self, op: TxnOp) -> None:
         if op.kv is None or op.kv.verb != "lock":
@@ -189,7 +189,7 @@ class Txn(RPCService):
             key = op.kv.dir_ent.key.decode("utf-8", "surrogateescape")
             raise RPCError(f'failed to lock key "{key}" due to lock delay')
 
-    def _checked_op(self, op: TxnOp, read: bool) -> TxnOp:
+    def _validate_op(self, op: TxnOp, read: bool) -> TxnOp:
         """Validate the operation, and return it normalized for the log. Raises RPCError."""
         if op.kv is not None:
             check_entry(op.kv.verb, op.kv.dir_ent)
@@ -209,7 +209,7 @@ class Txn(RPCService):
         if op.check is not None and op.check.verb in ("set", "cas"):
             check_storable(self._store, self._gate, op.check.check.node, None, (op.check.check,))
         op = drop_unsupported_fields(op, self._gate)
-        if read and _writes(op):
+        if read and _is_write(op):
             raise RPCError("cannot write in a read-only transaction")  # otherwise the write would appear to succeed
         if op.node is not None and op.node.verb != "get":
             node = op.node.node
@@ -244,7 +244,7 @@ class Txn(RPCService):
         return op
 
 
-def _writes(op: TxnOp) -> bool:
+def _is_write(op: TxnOp) -> bool:
     if op.kv is not None:
         return op.kv.verb in _KV_WRITES
     return any(part is not None and part.verb != "get" for part in (op.node, op.service, op.check, op.session))

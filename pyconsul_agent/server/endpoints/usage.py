@@ -45,9 +45,9 @@ class UsageOperator(StoreService):
         reply = await self._blocking.run(request, self._count)
         usage = dict(reply.usage or {})
         for name in self._others() if request.all_datacenters else ():
-            asked = replace(request, datacenter=name, all_datacenters=False, min_query_index=0)
+            rpc_request = replace(request, datacenter=name, all_datacenters=False, min_query_index=0)
             try:
-                usage.update((await self._remote(OPERATOR_USAGE, asked)).usage or {})
+                usage.update((await self._remote(OPERATOR_USAGE, rpc_request)).usage or {})
             except RPCError as error:
                 raise RPCError(f"usage of datacenter {name}: {error}") from error
         return replace(reply, usage=usage)
@@ -56,12 +56,12 @@ class UsageOperator(StoreService):
         watch.table(NODES)
         watch.table(SERVICES)
         services = [row.service for row in self._store.tables.services.rows.values()]
-        kinds = Counter(NATIVE if each.connect.native else each.kind for each in services)
+        kinds = Counter(NATIVE if service.connect.native else service.kind for service in services)
         counted = ServiceUsage(
-            services=len({each.service.lower() for each in services}),
+            services=len({service.service.lower() for service in services}),
             service_instances=len(services),
             connect_service_instances={kind: kinds[kind] for kind in (NATIVE, CONNECT_PROXY, *GATEWAYS)},
-            billable_service_instances=sum(not each.kind and each.service != "consul" for each in services),
+            billable_service_instances=sum(not service.kind and service.service != "consul" for service in services),
             nodes=len(self._store.tables.nodes),
         )
         return Usage(index=self._store.index(NODES, SERVICES), usage={self._datacenter: counted})

@@ -46,7 +46,9 @@ class ManualIPs(RPCService):
         row = ServiceVirtualIP(service=service, manual_ips=request.addresses)
         reply: ManualIPsResponse = await propose(self._proposer, CommandType.UPDATE_VIRTUAL_IP, row)
         seen = tuple(
-            each for each in reply.unassigned_from or () if caller.authorizer.service_read(each.service_name.name)
+            service
+            for service in reply.unassigned_from or ()
+            if caller.authorizer.service_read(service.service_name.name)
         )
         return replace(reply, unassigned_from=seen or None)
 

@@ -66,7 +66,7 @@ class Admission(RPCService):
         is_ready: Callable[[], bool],
     ) -> None:
         self._rows = rows
-        self._roll = roll
+        self._machines = roll
         self._presence = presence
         self._log = log
         self._now = now
@@ -85,23 +85,23 @@ class Admission(RPCService):
         # machine's row, so that reply must be confirmed behind the barrier below.
         if isinstance(decision, GrantReply) and decision != RETIRED:
             return decision
-        departed = self._displaced(request) if isinstance(decision, Machine) else None
+        departed = self._name_holder(request) if isinstance(decision, Machine) else None
         if departed is not None and await self._is_living(departed, request):
             refusal = f"the name {departed.name} is taken by a running machine: choose another with -node"
             return GrantReply(refusal=refusal)
         with acting_as("enrollment"):
-            async with self._roll.lock_for_change() as trust:
+            async with self._machines.lock_for_change() as trust:
                 # Decide again under the lock. While this request probed or waited, another may have taken the name or
                 # the token's last use, the token may have been revoked, or the name's holder may have come back.
                 if isinstance(decision := self._decide(request), GrantReply):
                     return decision
-                displaced = self._displaced(request)
+                displaced = self._name_holder(request)
                 if displaced is not None and (displaced != departed or self._is_alive(displaced, request)):
                     raise LivenessUnknown(f"{UNDECIDED}: {displaced.name} has just enrolled or returned")
                 await self._write(trust, decision)
         return GrantReply()
 
-    def _displaced(self, request: AdmitRequest) -> Machine | None:
+    def _name_holder(self, request: AdmitRequest) -> Machine | None:
         """Return the other machine that has the requested name."""
         holder = self._rows.machine(request.name)
         return holder if holder is not None and holder.fingerprint != request.fingerprint else None
@@ -131,17 +131,17 @@ class Admission(RPCService):
         earlier = self._rows.machine(machine.name)
         is_same = earlier is not None and earlier.fingerprint == machine.fingerprint
         if earlier is not None and earlier.join_token != machine.join_token:
-            await self._roll.record_token_use(earlier)
+            await self._machines.record_token_use(earlier)
         await self._rows.put(machine)
         if earlier is not None and is_same and earlier.role == machine.role:
             return
         if earlier is not None and not is_same:
-            await self._roll.count_departure()
+            await self._machines.count_departure()
             self._log.info("ephemeral machine retired: another machine is taking its name", node=earlier.name)
         token = self._rows.join_token(machine.join_token)
         if token is not None and not token.retire_after_s and self._is_used_up(token):
             # Publish a new generation, as a revocation does, so that a restore cannot revive the used-up token.
-            await self._roll.publish(trust)
+            await self._machines.publish(trust)
         self._log.info("machine enrolled", node=machine.name, role=machine.role, join_token=machine.join_token)
 
     def _decide(self, request: AdmitRequest) -> Machine | GrantReply:
@@ -162,27 +162,27 @@ class Admission(RPCService):
                 refusal="this key was issued by `cluster credentials`: enroll with an empty data directory"
             )
         if holder is not None and (holder.name, holder.fingerprint) == (request.name, request.fingerprint):
-            return self._enrolled(request, trust, holder)
+            return self._admit_enrolled(request, trust, holder)
         if request.secret:
-            return self._by_token(request, trust, holder)
+            return self._admit_by_token(request, trust, holder)
         if (
             request.name.lower() in trust.takeover.barred
             and not vouchers.parse_unverified(request.voucher).retire_after_s
         ):
             return REMOVED
-        return self._returning(request, trust, holder)
+        return self._admit_returning(request, trust, holder)
 
-    def _enrolled(self, request: AdmitRequest, trust: Trust, holder: Machine) -> Machine | GrantReply:
+    def _admit_enrolled(self, request: AdmitRequest, trust: Trust, holder: Machine) -> Machine | GrantReply:
         """Evaluate an admission request from a machine that is already enrolled."""
         if holder.role == CLIENT and request.promotes:
-            return self._by_token(request, trust, None)
+            return self._admit_by_token(request, trust, None)
         if holder.role == CLIENT and trust.removal != SERVER and is_server_proof(trust, request):
             return _row(request, SERVER)  # a restore has undone this machine's promotion to server
         if request.signs_nonce and not holder.signs_nonce:
             return replace(holder, signs_nonce=True)
         return GrantReply()
 
-    def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
+    def _admit_returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
         """Evaluate a request from a returning machine whose row was lost in a restore or deleted on retirement."""
         voucher = vouchers.verify_voucher(trust, request.name, request.voucher)
         if trust.removal == SERVER or (voucher is not None and voucher.fingerprint != request.fingerprint):
@@ -200,7 +200,7 @@ class Admission(RPCService):
             token_secret(trust.seeds[-1], request.fingerprint), request.agent_token
         )
         is_proven = trust.removal != SERVER and (is_server or has_token or voucher is not None)
-        if not is_proven or holder or self._with_key(request) is not None:
+        if not is_proven or holder or self._machine_with_key(request) is not None:
             return UNKNOWN
         return _row(request, SERVER if is_server or request.fingerprint in trust.servers else CLIENT)
 
@@ -212,9 +212,9 @@ class Admission(RPCService):
             return False
         is_name_free = holder is None or holder.retire_after_s > 0
         is_recent = self._now() < trust.takeover.began + RETURN_AFTER_RESTORE_S
-        return is_name_free and is_recent and self._with_key(request) is None
+        return is_name_free and is_recent and self._machine_with_key(request) is None
 
-    def _by_token(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
+    def _admit_by_token(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
         digest = secret_digest(request.secret)
         token = self._rows.join_token(digest[:ID_CHARACTERS])
         if token is None or not compare_digest(token.digest, digest):
@@ -238,28 +238,30 @@ class Admission(RPCService):
             return f"the join token is used up: {NEW_TOKEN}"
         if request.promotes and token.role != SERVER:
             return "the join token is not valid for servers"
-        if not request.signs_nonce and self._needs_later_release(token, trust):
+        if not request.signs_nonce and self._needs_newer_release(token, trust):
             return "this cluster uses features that release 0.3.0 cannot honor: upgrade pyconsul on this machine"
         if holder is not None and not is_successor:
             return (
                 f"the name {holder.name} is taken: choose another with -node, or run `cluster retire {holder.name}` "
                 "if that machine is gone"
             )
-        if (other := self._with_key(request)) is not None and other.name != request.name:
+        if (other := self._machine_with_key(request)) is not None and other.name != request.name:
             return f"this machine's key is enrolled as {other.name}: use that name, or an empty data directory"
         return None
 
-    def _needs_later_release(self, token: StoredJoinToken, trust: Trust) -> bool:
+    def _needs_newer_release(self, token: StoredJoinToken, trust: Trust) -> bool:
         if token.role != SERVER:
             return token.retire_after_s > 0
         rows: list[Machine | StoredJoinToken] = [*self._rows.machines(), *self._rows.join_tokens()]
-        return bool(trust.admin_salt or trust.horizon) or any(each.retire_after_s for each in rows)
+        return bool(trust.admin_salt or trust.horizon) or any(row.retire_after_s for row in rows)
 
-    def _with_key(self, request: AdmitRequest) -> Machine | None:
-        return next((each for each in self._rows.machines() if each.fingerprint == request.fingerprint), None)
+    def _machine_with_key(self, request: AdmitRequest) -> Machine | None:
+        return next((machine for machine in self._rows.machines() if machine.fingerprint == request.fingerprint), None)
 
     def _is_used_up(self, token: StoredJoinToken) -> bool:
-        return 0 < token.uses_max <= token.spent + sum(each.join_token == token.id for each in self._rows.machines())
+        return (
+            0 < token.uses_max <= token.spent + sum(machine.join_token == token.id for machine in self._rows.machines())
+        )
 
 
 def _row(request: AdmitRequest, role: str) -> Machine:

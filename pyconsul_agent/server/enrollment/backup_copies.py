@@ -100,7 +100,7 @@ class BackupCopies:
             # must trigger another round.
             requested = self._saves.version
             try:
-                await self._round()
+                await self._sync_bucket()
             except (NetError, OSError) as error:
                 failure = str(error) if isinstance(error, NetError) else format_os_error(error)
                 if failure != self._failure:
@@ -113,7 +113,7 @@ class BackupCopies:
                 is_current = copied == self._saves.version
                 self._waiting_since = None if is_current else self._env.clock.monotonic()
 
-    async def _round(self) -> None:
+    async def _sync_bucket(self) -> None:
         """Upload the backups that are missing from the bucket, and only then delete expired copies."""
         now = self._agreed_time.estimate_s()
         both = (self._regular, self._before_restore)

@@ -63,7 +63,7 @@ class BackupFolder:
         """Create the directory, clean up any interrupted save, and check for free space. Return an unused timestamp."""
         self._files.make_dirs(self._path)
         self.discard()
-        self._need_room(state_bytes)
+        self._require_space(state_bytes)
         time = now
         while self._files.exists(self.path_at(time)):
             time += 1
@@ -77,7 +77,7 @@ class BackupFolder:
         Yields between short steps. May also raise DecodeError.
         """
         for piece in backup:
-            self._need_room(size)
+            self._require_space(size)
             self._files.append(self._unverified, piece)
             yield
         self._files.append(self._unverified, b"", sync=True)
@@ -108,7 +108,7 @@ class BackupFolder:
         free, total = self._files.space(self._path)
         return free - min(self._reserve_bytes, total // 4) - 2 * state_bytes
 
-    def _need_room(self, state_bytes: int) -> None:
+    def _require_space(self, state_bytes: int) -> None:
         if (spare := self._spare_bytes(state_bytes)) < 0:
             text = f"the disk is too full: free {-spare // MIB + 1} more megabytes to leave room for raft"
             raise OSError(errno.ENOSPC, text, self._path)

@@ -55,7 +55,7 @@ class BackupKeys:
 
     def current(self) -> BackupKey | None:
         """Return the key for the next backup, or None while this server is too far behind to know it."""
-        in_state = self._in_state()
+        in_state = self._key_in_state()
         # While raft is not settled, the state may come from a restore that is later undone. Its key must not be
         # adopted.
         if in_state.version >= self._newest.version and self._raft.settled:
@@ -65,7 +65,7 @@ class BackupKeys:
         own = self._identity_store
         has_caught_up = self._raft.settled and self._rows.trust().generation >= own.trust.generation
         if own.identity.founding or has_caught_up:
-            return self._derived_from(own.trust.seeds[-1])
+            return self._derive_key(own.trust.seeds[-1])
         return None
 
     async def establish(self) -> None:
@@ -79,8 +79,8 @@ class BackupKeys:
             except (OSError, DecodeError):  # `follow` reports the error and preserves a damaged file
                 earlier = []
             keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), earlier)
-            key = replace(key, version=1, private_keys=tuple(each.hex() for each in keys))
-        if key.version > self._in_state().version:
+            key = replace(key, version=1, private_keys=tuple(private_key.hex() for private_key in keys))
+        if key.version > self._key_in_state().version:
             await self._publish(key)
 
     async def replace_by(self, public_key: bytes) -> BackupKey:
@@ -107,7 +107,7 @@ class BackupKeys:
                     stored, self.failure = key, ""
             await sleep(POLL_S)
 
-    def _derived_from(self, seed: str) -> BackupKey:
+    def _derive_key(self, seed: str) -> BackupKey:
         """Derive the backup key from the seed, as 0.3.0 does.
 
         The first leader to run a newer release stores this key.
@@ -118,7 +118,7 @@ class BackupKeys:
             self._derived = seed, BackupKey(cluster=self._cluster, public_key=public_key, private_keys=(key.hex(),))
         return self._derived[1]
 
-    def _in_state(self) -> BackupKey:
+    def _key_in_state(self) -> BackupKey:
         return self._of_this_cluster(self._stored_key.get())
 
     def _of_this_cluster(self, key: BackupKey | None) -> BackupKey:
@@ -146,10 +146,10 @@ class BackupKeys:
         if key.version and key != self._read_record():
             self._files.write_atomic(self._path(RECORD_FILE), gojson.encode(key, pretty=True))
         if key.private_keys:
-            self._add_keys(backup.KEY_FILE, [bytes.fromhex(each) for each in key.private_keys])
+            self._add_keys(backup.KEY_FILE, [bytes.fromhex(private_key) for private_key in key.private_keys])
             return
         keys = self._keys_or_set_aside(backup.KEY_FILE)
-        if keys and key.public_key not in (backup.public_key_of(each).hex() for each in keys):
+        if keys and key.public_key not in (backup.public_key_of(private_key).hex() for private_key in keys):
             # If the file kept its usual name, an operator would assume that it decrypts new backups.
             self._add_keys(REPLACED_KEY_FILE, keys)
             self._files.remove(self._path(backup.KEY_FILE))

@@ -58,7 +58,7 @@ class Backups:
         self._owner = f"{identity_store.identity.name}-{lineage}"
         self._folder = BackupFolder(env.files, path, f"{self._owner}.backup")
         self._writer = BackupWriter(env, core.raft, core.agreed_time, core.log, self._folder, retention)
-        self._began = self._now()
+        self._started_at = self._now()
         self._saved_at: float | None = None
         self._generation = 0
         """The generation of the trust record in the newest backup."""
@@ -80,7 +80,7 @@ class Backups:
     def status(self) -> BackupStatus:
         """Return the backup status for use in diagnostic findings."""
         age_s = None if self._saved_at is None else self._now() - self._saved_at
-        is_watched = self._interval_s > 0 and self._now() - self._began > GRACE_S
+        is_watched = self._interval_s > 0 and self._now() - self._started_at > GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
         return BackupStatus(
             age_s=age_s,
@@ -116,7 +116,7 @@ class Backups:
         failures = 0
         while True:
             try:
-                await self._turn()
+                await self._run_backup()
             except (OSError, StorageError, DecodeError) as error:
                 failure = format_os_error(error) if isinstance(error, OSError) else str(error)
                 if failure != self._failure:
@@ -128,10 +128,10 @@ class Backups:
             await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
             failures += 1
 
-    async def _turn(self) -> None:
+    async def _run_backup(self) -> None:
         if not self._generation:
-            await self._take_over()
-        due = self._began + FIRST_AFTER_S
+            await self._resume_schedule()
+        due = self._started_at + FIRST_AFTER_S
         await sleep(max(due - self._now(), 0))
         if self._saved_at is not None:
             due = self._saved_at + self._interval_s
@@ -159,7 +159,7 @@ class Backups:
             raise RPCError("this server does not know the backup key yet")
         return bytes.fromhex(key.public_key)
 
-    async def _take_over(self) -> None:
+    async def _resume_schedule(self) -> None:
         """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
         now, generation = self._identity_store.now, self._identity_store.trust.generation
         times = await self._core.env.blocking(lambda: self._folder.times(now))
@@ -205,7 +205,7 @@ class Backups:
     async def _save(self) -> None:
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
-        began, generation = self._now(), self._rows.trust().generation
+        started_at, generation = self._now(), self._rows.trust().generation
         await self._writer.save(self._public_key())
-        self._saved_at, self._generation, self._failure = began, generation, ""
+        self._saved_at, self._generation, self._failure = started_at, generation, ""
         self._request_copy()

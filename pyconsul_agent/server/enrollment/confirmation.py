@@ -30,12 +30,12 @@ class TakeoverConfirmation(RPCService):
         progress: Callable[[OperatorRequest], Awaitable[Progress]],
         log: Log,
     ) -> None:
-        self._roll = roll
+        self._machines = roll
         self._identity_store = identity_store
         self._earlier = earlier
         self._progress = progress
         self._log = log
-        self._ahead: dict[str, int] = {}
+        self._newer_generations: dict[str, int] = {}
         """The generation of each enrolled machine that was ahead of this leader when it last asked, by name."""
 
     def note_generation(self, name: str, generation: int) -> None:
@@ -44,14 +44,16 @@ class TakeoverConfirmation(RPCService):
         No machine can be ahead of the leader, unless the servers have lost committed changes to the trust record.
         """
         own = self._identity_store.trust.generation
-        if generation > own and not is_after_restore(generation, own) and len(self._ahead) < AHEAD_MAX:
-            self._ahead[name.lower()] = generation
+        if generation > own and not is_after_restore(generation, own) and len(self._newer_generations) < AHEAD_MAX:
+            self._newer_generations[name.lower()] = generation
 
     def machines_ahead(self) -> tuple[str, ...]:
         """Return the machines that are locked out because they have secrets which the servers have lost."""
         own = self._identity_store.trust.generation
-        self._ahead = {name: generation for name, generation in self._ahead.items() if generation > own}
-        return tuple(sorted(self._ahead))
+        self._newer_generations = {
+            name: generation for name, generation in self._newer_generations.items() if generation > own
+        }
+        return tuple(sorted(self._newer_generations))
 
     async def machines(self) -> tuple[MachineProgress, ...]:
         """Return the enrolled machines and whether they are current. Must run on the leader. Raises RPCError."""
@@ -64,22 +66,22 @@ class TakeoverConfirmation(RPCService):
         if own.identity.is_trial:
             raise RPCError(TRIAL)
         if self.machines_ahead():
-            await self._overtake(max(self._ahead.values()))
+            await self._republish_trust(max(self._newer_generations.values()))
             return await self._progress(request)
         if not own.trust.restored:
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
         await self._earlier().refuse_if_alive()
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             terms = replace(trust.takeover, began=own.now, confirmed=own.now)
-            await self._roll.publish(replace(trust, takeover=terms))
+            await self._machines.publish(replace(trust, takeover=terms))
         self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
         return await self._progress(request)
 
-    async def _overtake(self, generation: int) -> None:
+    async def _republish_trust(self, generation: int) -> None:
         """Publish the servers' trust record under a later generation, so that the machines go back to its secrets.
 
         This is never automatic, because the lost changes may have removed a stolen machine.
         """
-        async with self._roll.lock_for_change() as trust:
-            await self._roll.publish(replace(trust, generation=generation + GENERATIONS_OVERTAKEN))
+        async with self._machines.lock_for_change() as trust:
+            await self._machines.publish(replace(trust, generation=generation + GENERATIONS_OVERTAKEN))
         self._log.warn("the operator has accepted that the servers were reverted: taking back their machines")

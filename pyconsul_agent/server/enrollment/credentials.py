@@ -36,7 +36,7 @@ class Issuer(RPCService):
         self, rows: EnrollmentRows, roll: MachineList, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
     ) -> None:
         self._rows = rows
-        self._roll = roll
+        self._machines = roll
         self._now = now
         self._servers = servers
 
@@ -54,7 +54,7 @@ class Issuer(RPCService):
         except ValueError as error:
             raise RPCError(str(error)) from None
         fingerprint = certificates.fingerprint(key)
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
             ends = min(self._now() + request.ttl_s, rotation_due(trust))
             # Credentials issued between two stages of a rotation could contain a secret that a later stage drops, and
@@ -79,10 +79,10 @@ class Issuer(RPCService):
     def _refuse_conflict(self, trust: Trust, wanted: Machine) -> None:
         if wanted.fingerprint in trust.removed:
             raise RPCError("this key was removed from the cluster: use an empty directory, without -renew")
-        for each in self._rows.machines():
-            if each.fingerprint == wanted.fingerprint and (each.name, each.role) != (wanted.name, wanted.role):
+        for machine in self._rows.machines():
+            if machine.fingerprint == wanted.fingerprint and (machine.name, machine.role) != (wanted.name, wanted.role):
                 raise RPCError(
-                    f"this key belongs to {each.name}, with the role {each.role}: keep the same name and role"
+                    f"this key belongs to {machine.name}, with the role {machine.role}: keep the same name and role"
                 )
-            if each.fingerprint != wanted.fingerprint and each.name.lower() == wanted.name.lower():
-                raise RPCError(f"the name {each.name} is taken: use -renew, or run `cluster retire {each.name}`")
+            if machine.fingerprint != wanted.fingerprint and machine.name.lower() == wanted.name.lower():
+                raise RPCError(f"the name {machine.name} is taken: use -renew, or run `cluster retire {machine.name}`")

@@ -131,7 +131,7 @@ class GrantService:
             return msgpack.encode(await self._recover(self._from_a_server(body, self._nonces.pop(peer, ""))))
         try:
             request = msgpack.decode(GrantRequest, body)
-            key, signs_nonce = self._proven(request.csr, self._nonces.pop(peer, ""))
+            key, signs_nonce = self._verify_signature(request.csr, self._nonces.pop(peer, ""))
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from None
         except ValueError as error:
@@ -146,7 +146,7 @@ class GrantService:
         """
         try:
             request = msgpack.decode(RecoveryRequest, body)
-            key, signs_nonce = self._proven(request.csr, nonce)
+            key, signs_nonce = self._verify_signature(request.csr, nonce)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_failed(error.reason)) from None
         except ValueError as error:
@@ -172,7 +172,7 @@ class GrantService:
             can_recover=True,
         )
 
-    def _proven(self, csr: str, nonce: str) -> tuple[PublicKey, bool]:
+    def _verify_signature(self, csr: str, nonce: str) -> tuple[PublicKey, bool]:
         """Return the key that signed the request, and whether the signature covers the nonce (never true for 0.3.0)."""
         server = self._identity_store.fingerprint
         if nonce:
@@ -204,7 +204,7 @@ class GrantService:
             if admitted.refusal:
                 return admitted
         elif signs_nonce:
-            await self._mark(admission)
+            await self._mark_signs_nonce(admission)
         if not self._is_known(admission):
             raise RPCError(NOT_CAUGHT_UP_ERROR)
         if self._is_of_earlier_cluster(request, fingerprint):
@@ -266,11 +266,11 @@ class GrantService:
         The name cannot be relied on: it is not signed, and a server receives its credentials under any name.
         """
         if fingerprint in self._identity_store.trust.servers:
-            return next((each for each in self._rows.machines() if each.fingerprint == fingerprint), None)
+            return next((machine for machine in self._rows.machines() if machine.fingerprint == fingerprint), None)
         machine = self._rows.machine(name)
         return machine if machine is not None and machine.fingerprint == fingerprint else None
 
-    async def _mark(self, admission: AdmitRequest) -> None:
+    async def _mark_signs_nonce(self, admission: AdmitRequest) -> None:
         """Record that an upgraded machine signs nonces.
 
         Failures are ignored, because a renewal must work without a leader. The machine's next request tries again.

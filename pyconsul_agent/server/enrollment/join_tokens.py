@@ -50,7 +50,7 @@ class JoinTokenEndpoints(RPCService):
         is_ready: Callable[[], bool],
     ) -> None:
         self._rows = rows
-        self._roll = roll
+        self._machines = roll
         self._presence = presence
         self._now = now
         self._agreed_now = agreed_now
@@ -89,7 +89,7 @@ class JoinTokenEndpoints(RPCService):
             uses_max=request.uses,
             retire_after_s=retire_after_s,
         )
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             # A server's removal has started, but the CA has not been replaced yet. A token created now would pin the
             # old CA, whose private key the removed server still has.
             if trust.removal == SERVER:
@@ -101,13 +101,13 @@ class JoinTokenEndpoints(RPCService):
                 )
             await self._rows.put(row)
             if retire_after_s:
-                await self._roll.count_ephemeral_token()
+                await self._machines.count_ephemeral_token()
         # During the switch, some servers still present the old CA. Pin that one, since it also signs the new CA.
         authority = trust.authorities[:2][-1] if trust.stage == SWITCH else trust.authorities[0]
-        return replace(_shown(row, 0), token=JoinToken(row.role, ca_fingerprint(authority), secret).text())
+        return replace(_token_info(row, 0), token=JoinToken(row.role, ca_fingerprint(authority), secret).text())
 
     async def _delete_expired(self) -> None:
-        stored, uses = self._rows.join_tokens(), self._uses()
+        stored, uses = self._rows.join_tokens(), self._use_counts()
         is_full = len(stored) >= JOIN_TOKENS_MAX
         kept_s = 0 if is_full else ENDED_KEPT_S
         for old in stored:
@@ -121,24 +121,24 @@ class JoinTokenEndpoints(RPCService):
         """Return the join tokens with which a machine can still enroll."""
         if not self._is_ready():
             raise NoLeader
-        uses, now = self._uses(), self._now()
+        uses, now = self._use_counts(), self._now()
         rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row))
-        return JoinTokens(tokens=tuple(_shown(row, uses[row.id]) for row in rows))
+        return JoinTokens(tokens=tuple(_token_info(row, uses[row.id]) for row in rows))
 
     @rpc_handler(enrollment.TOKEN_REVOKE)
     async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:
         """Delete a join token. Machines that enrolled with it stay enrolled."""
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             if (row := self._rows.join_token(request.subject)) is None:
                 raise RPCError("there is no such join token: `cluster token -list` shows their IDs")
             # Publish a generation first: restoring a state of an earlier generation deletes its join tokens. If the row
             # were deleted first and the leader then crashed, a restore could bring the revoked token back.
-            await self._roll.publish(trust)
+            await self._machines.publish(trust)
             await self._rows.delete(row)
-        return _shown(replace(row, spent=0), self._uses()[row.id])
+        return _token_info(replace(row, spent=0), self._use_counts()[row.id])
 
-    def _uses(self) -> Counter[str]:
-        return Counter(each.join_token for each in self._rows.machines())
+    def _use_counts(self) -> Counter[str]:
+        return Counter(machine.join_token for machine in self._rows.machines())
 
 
 def _lets_machines_return(token: StoredJoinToken) -> bool:
@@ -146,7 +146,7 @@ def _lets_machines_return(token: StoredJoinToken) -> bool:
     return token.retire_after_s > 0
 
 
-def _shown(row: StoredJoinToken, machines: int) -> JoinTokenInfo:
+def _token_info(row: StoredJoinToken, machines: int) -> JoinTokenInfo:
     return JoinTokenInfo(
         id=row.id,
         role=row.role,

@@ -51,7 +51,7 @@ class MachineList:
         self._proposer = proposer
         self._identity_store = identity_store
         self._lock = asyncio.Lock()
-        self._completed = (-1, -1)
+        self._reconciled_version = (-1, -1)
         self._published = Trust()
         """The last trust record that this server committed.
 
@@ -62,7 +62,7 @@ class MachineList:
     @property
     def is_complete(self) -> bool:
         """Whether the enrollment rows are unchanged since this server completed its last update."""
-        return self._completed == self._rows.version
+        return self._reconciled_version == self._rows.version
 
     @asynccontextmanager
     async def lock_for_change(self) -> AsyncIterator[Trust]:
@@ -75,9 +75,9 @@ class MachineList:
             # An earlier change may have been cancelled, or its leader replaced, after it proposed an entry that is not
             # applied yet. Without the barrier, this change would start from older rows and overwrite that entry.
             await self._proposer.barrier()
-            await self._complete()
+            await self._reconcile()
             yield self._rows.trust()
-            await self._complete()
+            await self._reconcile()
 
     async def publish(self, trust: Trust) -> None:
         """Commit `trust` as the next generation."""
@@ -96,7 +96,9 @@ class MachineList:
         before = self._rows.departures()
         names = before.names
         if name:
-            names = (*(each for each in names if each != name.lower()), name.lower())[-RETIRED_NAMES_MAX:]
+            names = (*(other_name for other_name in names if other_name != name.lower()), name.lower())[
+                -RETIRED_NAMES_MAX:
+            ]
         known_key = gossip_key_digest(self._rows.trust())
         await self._rows.put(Departures(count=before.count + 1, names=names, gossip_key=known_key))
 
@@ -142,7 +144,7 @@ class MachineList:
             "If a server's disk was stolen, run `cluster remove` for any other server, and enroll that server again"
         )
 
-    async def _complete(self) -> None:
+    async def _reconcile(self) -> None:
         """Bring the rows, the trust record and the ACL tokens into agreement, after a crash, a restore or a change."""
         if self.is_complete:
             return
@@ -160,25 +162,29 @@ class MachineList:
         await self._undo_restore(newest, ephemeral_tokens)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
             if not own.identity.founding:  # restored join tokens may have been revoked since the snapshot
-                await self._delete([each for each in rows.join_tokens() if each not in ephemeral_tokens])
+                await self._delete([token for token in rows.join_tokens() if token not in ephemeral_tokens])
                 self._log.warn(
                     "the restore or recovery revoked the join tokens, which does not affect enrolled machines: "
                     "create new tokens with `cluster token`",
                     ephemeral_tokens_kept=len(ephemeral_tokens),
                 )
             await self.publish(self._with_removals_of_state(newest))
-        await self._delete(self._of_removed(rows.trust()))
+        await self._delete(self._rows_of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:
             await rows.put(Machine(name=own.identity.name, role=SERVER, fingerprint=own.fingerprint, signs_nonce=True))
         trust, machines = rows.trust(), rows.machines()
-        new = [each.fingerprint for each in machines if each.role == SERVER and each.fingerprint not in trust.servers]
+        new = [
+            machine.fingerprint
+            for machine in machines
+            if machine.role == SERVER and machine.fingerprint not in trust.servers
+        ]
         following = self._with_losses_confirmed(replace(trust, servers=(*trust.servers, *new)))
         if following != trust:
             await self.publish(following)
         else:
             await self._tokens.make_true(trust, machines)
-        await self._end_outdated(trust, machines)
-        self._completed = rows.version
+        await self._expire_outdated(trust, machines)
+        self._reconciled_version = rows.version
         self._roster.update()
 
     async def _undo_restore(self, newest: Trust, ephemeral_tokens: Sequence[StoredJoinToken]) -> None:
@@ -199,34 +205,36 @@ class MachineList:
         if not self._identity_store.identity.is_recovering:
             return trust
         removed = tuple(dict.fromkeys((*trust.removed, *self._rows.trust().removed)))
-        return replace(trust, removed=removed, servers=tuple(each for each in trust.servers if each not in removed))
+        return replace(
+            trust, removed=removed, servers=tuple(server for server in trust.servers if server not in removed)
+        )
 
     def _with_losses_confirmed(self, trust: Trust) -> Trust:
         """Treat the removal of a pre-restore server as confirmation that the earlier servers are lost."""
         terms = trust.takeover
-        remaining = tuple(each for each in terms.earlier_servers if each not in trust.removed)
+        remaining = tuple(server for server in terms.earlier_servers if server not in trust.removed)
         if remaining == terms.earlier_servers:
             return trust
         return replace(trust, takeover=replace(terms, earlier_servers=remaining, confirmed=self._identity_store.now))
 
-    async def _end_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
+    async def _expire_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Expire the credentials that contain a secret whose replacement has begun."""
         now = self._identity_store.now
-        for each in machines:
-            if each.ends > now and each.holds != secrets_digest(trust, each.role):
-                await self._rows.put(replace(each, ends=now))
+        for machine in machines:
+            if machine.ends > now and machine.holds != secrets_digest(trust, machine.role):
+                await self._rows.put(replace(machine, ends=now))
 
-    def _of_removed(self, trust: Trust) -> list[Row]:
+    def _rows_of_removed(self, trust: Trust) -> list[Row]:
         """Return the rows of removed machines, and the join tokens that they knew. A server may have seen them all.
 
         Tokens come first. Only a machine's row names its token, so a crash after deleting the row would leave the token
         valid.
         """
         removed = set(trust.removed)
-        machines = [each for each in self._rows.machines() if each.fingerprint in removed]
-        held = {each.join_token for each in machines}
+        machines = [machine for machine in self._rows.machines() if machine.fingerprint in removed]
+        held = {machine.join_token for machine in machines}
         is_all = (trust.stage, trust.removal) == (SHUT, SERVER)
-        return [*(each for each in self._rows.join_tokens() if is_all or each.id in held), *machines]
+        return [*(token for token in self._rows.join_tokens() if is_all or token.id in held), *machines]
 
     async def _delete(self, rows: Sequence[Row]) -> None:
         for row in rows:

@@ -61,14 +61,14 @@ class PresenceTracker:
         now = self._clock.wall_ns() // 10**9
         for machine in self._rows.machines():
             sighting = self._sightings[machine.fingerprint] = earlier.get(machine.fingerprint) or MachineObservation()
-            if (member := self._alive(machine.name)) is not None:
+            if (member := self._alive_member(machine.name)) is not None:
                 sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, announced_release(member.tags)
             elif machine.fingerprint in earlier:
                 sighting.absent_s += counted_s
 
     def is_alive(self, machine: Machine) -> bool:
         """Return whether gossip reports the machine as alive."""
-        return self._alive(machine.name) is not None
+        return self._alive_member(machine.name) is not None
 
     def generation(self, machine: Machine) -> int:
         """Return the trust record generation that the machine advertises through gossip, or 0 if there is none."""
@@ -129,7 +129,7 @@ class PresenceTracker:
             return supports(member, capability)
         return release_supports(release_by_enrollment(signs_nonce=server.signs_nonce), capability)
 
-    def _alive(self, name: str) -> Member | None:
+    def _alive_member(self, name: str) -> Member | None:
         member = self._lan.member(name)
         return member if member is not None and member.status is MemberStatus.ALIVE else None
 

@@ -55,7 +55,7 @@ class Retirement(RPCService):
         self._agreed_time = agreed_time
         self._log = log.named("enrollment")
         self._rows = rows
-        self._roll = roll
+        self._machines = roll
         self._presence = presence
         self._rotation = rotation
         self._is_ready = is_ready
@@ -78,11 +78,11 @@ class Retirement(RPCService):
         probed = self._rows.machine(request.subject)
         if probed is not None and await self._presence.is_living(probed):
             raise RPCError(f"{probed.name} is alive: stop its agent first, or run `cluster remove` if it was stolen")
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             machine = self._rows.machine(request.subject)
             if machine is None:
                 if request.subject.lower() not in self._rows.departures().names:
-                    await self._roll.refuse_unknown(trust, request.subject)
+                    await self._machines.refuse_unknown(trust, request.subject)
                 return Retired(name=request.subject)
             # The probe ran before the lock was taken. Since then, the machine may have returned, or a new one may have
             # enrolled under its name. The probe says nothing about either.
@@ -91,19 +91,19 @@ class Retirement(RPCService):
             if machine.retire_after_s:
                 await self._rows.delete(machine)
             else:
-                await self._refuse_key(trust, machine)
-            await self._roll.count_departure(machine.name)
+                await self._revoke_key(trust, machine)
+            await self._machines.count_departure(machine.name)
         self._log.info("machine retired", node=machine.name, role=machine.role)
         return Retired(name=machine.name, role=machine.role)
 
-    async def _refuse_key(self, trust: Trust, machine: Machine) -> None:
+    async def _revoke_key(self, trust: Trust, machine: Machine) -> None:
         """Add the machine's key to the removed keys. `MachineList` then deletes its row and its join token."""
         if machine.role == SERVER:
             await self._rotation.remove_from_raft(machine)
         if machine.join_token:
-            await self._roll.record_token_use(machine)
+            await self._machines.record_token_use(machine)
             await self._rows.put(replace(machine, join_token=""))
-        await self._roll.publish(stages.with_retired_key(trust, machine))
+        await self._machines.publish(stages.with_retired_key(trust, machine))
 
     async def tidy_up(self) -> None:
         """Run one round of automatic retirement and cleanup. Raises RPCError or RaftError if leadership is lost."""
@@ -124,21 +124,21 @@ class Retirement(RPCService):
             return False
 
     async def _retire_overdue(self) -> None:
-        overdue = [each for each in self._rows.machines() if self._is_overdue(each)][:BATCH_MAX]
+        overdue = [machine for machine in self._rows.machines() if self._is_overdue(machine)][:BATCH_MAX]
         verdicts = await asyncio.gather(*map(self._is_gone, overdue))
         gone = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
         if not gone:
             return
-        async with self._roll.lock_for_change():
+        async with self._machines.lock_for_change():
             for machine in gone:
                 # The machine may have returned or been replaced during the probes, or while earlier rows were being
                 # deleted.
                 if self._rows.machine(machine.name) == machine and self._is_overdue(machine):
                     await self._rows.delete(machine)
                     self._log.info("ephemeral machine retired", node=machine.name, join_token=machine.join_token)
-            await self._roll.count_departure()
+            await self._machines.count_departure()
 
-    def _unnoted(self) -> list[Machine]:
+    def _unrecorded_absences(self) -> list[Machine]:
         """Return updated rows for the absent machines whose last contact time has not been recorded yet."""
         presence, rows = self._presence, []
         for machine in self._rows.machines():
@@ -148,9 +148,9 @@ class Retirement(RPCService):
         return rows[:BATCH_MAX]
 
     async def _note_last_contacts(self) -> None:
-        if self._unnoted():
-            async with self._roll.lock_for_change():
-                for machine in self._unnoted():
+        if self._unrecorded_absences():
+            async with self._machines.lock_for_change():
+                for machine in self._unrecorded_absences():
                     await self._rows.put(machine)
 
     async def _drop_old_records(self) -> None:
@@ -158,8 +158,8 @@ class Retirement(RPCService):
         trust = self._rows.trust()
         is_due = len(trust.removed) > stages.REMOVED_MAX and not trust.stage
         if is_due and not self._presence.servers_lacking(Capability.TRIMMED_REMOVALS):
-            async with self._roll.lock_for_change() as current:
-                await self._roll.publish(stages.prune_removal_records(current))
+            async with self._machines.lock_for_change() as current:
+                await self._machines.publish(stages.prune_removal_records(current))
 
     async def _replace_known_gossip_key(self) -> None:
         trust, now = self._rows.trust(), self._env.clock.monotonic()
@@ -169,12 +169,12 @@ class Retirement(RPCService):
             self._known_key = digest, now
         if trust.stage or now - self._known_key[1] < GOSSIP_KEY_KEPT_S or self._would_cut_off_a_member():
             return
-        async with self._roll.lock_for_change() as current:
+        async with self._machines.lock_for_change() as current:
             # A removal or rotation may have begun while this waited for the lock. The next round evaluates that state.
             if current.generation == trust.generation:
                 self._log.info("replacing the gossip key because retired machines still have it")
                 wall_s = self._agreed_time.estimate_s()
-                await self._roll.publish(stages.begin_rotation(current, wall_s, self._env.token_bytes, gossip=True))
+                await self._machines.publish(stages.begin_rotation(current, wall_s, self._env.token_bytes, gossip=True))
 
     def _would_cut_off_a_member(self) -> bool:
         """Return whether a Consul agent, which cannot receive a new gossip key, has valid credentials.
@@ -182,4 +182,4 @@ class Retirement(RPCService):
         An absent pyconsul machine does not count, because it fetches the key when it returns.
         """
         now = self._agreed_time.certain_s()
-        return any(each.role == CONSUL and each.ends > now for each in self._rows.machines())
+        return any(machine.role == CONSUL and machine.ends > now for machine in self._rows.machines())

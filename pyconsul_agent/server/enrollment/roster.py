@@ -82,7 +82,7 @@ class Roster:
         version = self._rows.version, self._version
         if self._keys[0] != version:
             stated = () if self.is_ahead else self._rows.machines()
-            self._keys = version, frozenset(each.fingerprint for each in (*self._current.machines, *stated))
+            self._keys = version, frozenset(machine.fingerprint for machine in (*self._current.machines, *stated))
         return self._keys[1]
 
     def update(self) -> None:
@@ -92,13 +92,13 @@ class Roster:
         trust = self._rows.trust()
         kept = self._current.machines if self._age_of_state() == self._current.age else ()
         removed = set(trust.removed)
-        by_name = {each.name.lower(): each for each in (*kept, *self._rows.machines())}
-        machines = tuple(each for each in by_name.values() if each.fingerprint not in removed)
+        by_name = {machine.name.lower(): machine for machine in (*kept, *self._rows.machines())}
+        machines = tuple(machine for machine in by_name.values() if machine.fingerprint not in removed)
         self._current = StoredRoster(
             generation=trust.generation,
             machines=machines,
             departures=self._rows.departures(),
-            ephemeral_tokens=tuple(each for each in self._rows.join_tokens() if each.retire_after_s),
+            ephemeral_tokens=tuple(token for token in self._rows.join_tokens() if token.retire_after_s),
         )
         self._version = self._rows.version
 
@@ -107,7 +107,9 @@ class Roster:
         if not self.is_ahead:
             return []
         keys = self.fingerprints()
-        return [each for each in self._rows.machines() if each.role != SERVER and each.fingerprint not in keys]
+        return [
+            machine for machine in self._rows.machines() if machine.role != SERVER and machine.fingerprint not in keys
+        ]
 
     def ephemeral_tokens(self, newest: Trust) -> tuple[StoredJoinToken, ...]:
         """Return the ephemeral tokens that are known not to be revoked. Every revocation creates a new generation."""
@@ -119,7 +121,7 @@ class Roster:
         if self._age_of_state() > self._current.age:
             return []
         removed = set(newest.removed)
-        stated = {each.fingerprint: each for each in self._rows.machines()}
+        stated = {machine.fingerprint: machine for machine in self._rows.machines()}
         lost = []
         for machine in self._current.machines:
             row = stated.get(machine.fingerprint)

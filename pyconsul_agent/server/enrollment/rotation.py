@@ -69,7 +69,7 @@ class Rotation(RPCService):
         self._agreed_time = core.agreed_time
         self._log = core.log.named("enrollment")
         self._rows = rows
-        self._roll = roll
+        self._machines = roll
         self._identity_store = identity_store
         self._presence = presence
         self._is_ready = is_ready
@@ -98,18 +98,18 @@ class Rotation(RPCService):
         if request.subject not in ("gossip", "ca"):
             raise RPCError("only admin, gossip and ca can be rotated")
         is_ca = request.subject == "ca"
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
                 if trust.removal:
                     raise RPCError("a removal is in progress: try again when it has finished")
                 now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
-                await self._roll.publish(stages.begin_rotation(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
+                await self._machines.publish(stages.begin_rotation(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._progress()
 
     async def _rotate_admin(self) -> Progress:
-        async with self._roll.lock_for_change() as trust:
+        async with self._machines.lock_for_change() as trust:
             self._presence.require_on_all_servers(Capability.ADMIN_ROTATION)
-            await self._roll.publish(replace(trust, admin_salt=self._env.token_bytes(grants.SECRET_BYTES).hex()))
+            await self._machines.publish(replace(trust, admin_salt=self._env.token_bytes(grants.SECRET_BYTES).hex()))
         self._log.info("admin.token replaced")
         return self._progress()
 
@@ -122,37 +122,41 @@ class Rotation(RPCService):
         if machine is None:
             if request.subject.lower() in map(str.lower, trust.leaving):
                 return RemovalPlan(name=request.subject)
-            raise self._roll.unknown_machine_error(request.subject, "no machine of that name is enrolled")
+            raise self._machines.unknown_machine_error(request.subject, "no machine of that name is enrolled")
         is_server = machine.role == SERVER
         if is_server:
             self._raft_ids(machine)
-        tokens = [each for each in self._rows.join_tokens() if is_server or each.id == machine.join_token]
-        holders = [each for each in self._rows.machines() if each.ends > now and each != machine]
+        tokens = [token for token in self._rows.join_tokens() if is_server or token.id == machine.join_token]
+        holders = [
+            other_machine
+            for other_machine in self._rows.machines()
+            if other_machine.ends > now and other_machine != machine
+        ]
         if not is_server:
-            holders = [each for each in holders if each.role == CONSUL and machine.role != HTTPS]
+            holders = [holder for holder in holders if holder.role == CONSUL and machine.role != HTTPS]
         return RemovalPlan(
             name=machine.name,
             role=machine.role,
             is_alive=self._is_alive(machine.name),
-            revoked_tokens=tuple(each.id for each in tokens if each.ends > now),
-            ended_credentials=tuple(each.name for each in holders),
+            revoked_tokens=tuple(token.id for token in tokens if token.ends > now),
+            ended_credentials=tuple(holder.name for holder in holders),
         )
 
     @rpc_handler(enrollment.REMOVE)
     async def remove(self, request: OperatorRequest) -> Progress:
         """Start the removal of a machine, unless it is in progress."""
-        async with self._roll.lock_for_change() as trust:
-            good = [each.id for each in self._rows.join_tokens() if each.ends > self._identity_store.now]
+        async with self._machines.lock_for_change() as trust:
+            good = [token.id for token in self._rows.join_tokens() if token.ends > self._identity_store.now]
             if (machine := self._rows.machine(request.subject)) is not None:
                 shut = stages.begin_removal(trust, machine)
                 if machine.role == SERVER:
                     await self.remove_from_raft(machine)
-                await self._roll.publish(shut)
+                await self._machines.publish(shut)
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
-                await self._roll.refuse_unknown(trust, request.subject)
+                await self._machines.refuse_unknown(trust, request.subject)
         is_thorough = self._rows.trust().removal == SERVER
-        revoked = tuple(each for each in good if self._rows.join_token(each) is None)
+        revoked = tuple(token_id for token_id in good if self._rows.join_token(token_id) is None)
         peerings = active_peerings(self._store) if is_thorough else ()
         progress = self._progress(with_tokens=is_thorough)
         return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked, exposed_peerings=peerings)
@@ -169,8 +173,8 @@ class Rotation(RPCService):
             return
         if trust.stage:
             is_late = now - since > (REMOVAL_STAGE_S_MAX if trust.removal else STAGE_S_MAX)
-            following = (each for each in self._progress().machines if each.is_alive and not each.ends)
-            if not is_late and not all(each.is_current for each in following):
+            following = (machine for machine in self._progress().machines if machine.is_alive and not machine.ends)
+            if not is_late and not all(machine.is_current for machine in following):
                 return
         elif self._identity_store.now < due or self._agreed_time.certain_s() < due:
             return
@@ -179,8 +183,8 @@ class Rotation(RPCService):
         if trust.stage == DROP:
             for name in trust.leaving:
                 await self.forget(name)
-            await self._until_forgotten(trust.leaving)
-        async with self._roll.lock_for_change() as current:
+            await self._wait_until_pruned(trust.leaving)
+        async with self._machines.lock_for_change() as current:
             # An operator may have started another removal during the awaits above. Publishing the stage after `trust`
             # would overwrite it, so leave the decision to the next call.
             if current.generation == trust.generation:
@@ -188,7 +192,7 @@ class Rotation(RPCService):
 
     async def prune_unenrolled(self) -> None:
         """Forget members that are gone and not enrolled. A machine that missed a removal can reintroduce a name."""
-        peers = {each.id for each in self._raft.configuration()[0].servers or ()}
+        peers = {server.id for server in self._raft.configuration()[0].servers or ()}
         names = []
         for member in self._lan.members():
             is_gone = member.status in DEPARTED_STATUSES and member.tags.get("id") not in peers
@@ -201,8 +205,8 @@ class Rotation(RPCService):
 
         Their keys are unchanged, so no machine loses access.
         """
-        async with self._roll.lock_for_change() as trust:
-            await self._roll.publish(grants.with_valid_cas(trust, self._identity_store.now))
+        async with self._machines.lock_for_change() as trust:
+            await self._machines.publish(grants.with_valid_cas(trust, self._identity_store.now))
         self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
 
     async def _publish_following(self, trust: Trust) -> None:
@@ -211,7 +215,7 @@ class Rotation(RPCService):
             following = stages.next_stage(trust, now, token_bytes)
         else:
             following = stages.begin_rotation(trust, now, token_bytes, ca=True)
-        await self._roll.publish(following)
+        await self._machines.publish(following)
         self._log.info("rotation", stage=following.stage or "done")
 
     async def forget(self, name: str) -> None:
@@ -222,7 +226,7 @@ class Rotation(RPCService):
         except NetTimeout as error:
             self._log.warn("not all members were notified of a removal", node=name, error=str(error))
 
-    async def _until_forgotten(self, names: tuple[str, ...]) -> None:
+    async def _wait_until_pruned(self, names: tuple[str, ...]) -> None:
         """Wait until gossip has pruned these members, which takes a few seconds if they were alive."""
         deadline = self._env.clock.monotonic() + REMOVAL_STAGE_S_MAX
         while any(map(self._lan.member, names)) and self._env.clock.monotonic() < deadline:
@@ -242,14 +246,14 @@ class Rotation(RPCService):
         """Return a server's IDs in Raft. Raises RPCError if the others would have no quorum."""
         servers = self._raft.configuration()[0].servers or ()
         node = self._store.tables.nodes.get(fold(machine.name))
-        known = {each.id: self._directory.by_id(each.id) for each in servers}
+        known = {server.id: self._directory.by_id(server.id) for server in servers}
         its = [id_ for id_, info in known.items() if (info and info.name == machine.name) or (node and node.id == id_)]
         # After all servers restart, a dead server may be unknown to both gossip and the catalog. In that case, identify
         # it by elimination.
         named = {machine.name, *(info.name for info in known.values() if info)}
-        if all(each.name in named for each in self._rows.machines() if each.role == SERVER):
+        if all(other_machine.name in named for other_machine in self._rows.machines() if other_machine.role == SERVER):
             its += [id_ for id_, info in known.items() if info is None and id_ not in its]
-        others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
+        others = [known[server.id] for server in servers if server.suffrage == Suffrage.VOTER and server.id not in its]
         if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
             raise RPCError(f"without {machine.name} there would be no quorum: add a server, or retire dead ones first")
         return its
@@ -269,22 +273,22 @@ class Rotation(RPCService):
         trust = self._rows.trust()
         machines = tuple(
             MachineProgress(
-                name=each.name,
-                role=each.role,
-                is_alive=self._is_alive(each.name),
-                is_current=self._is_current(each, trust),
-                ends=each.ends,
-                release=self._presence.release(each),
-                last_contact=self._presence.last_contact(each),
-                join_token=each.join_token,
-                retire_after_s=each.retire_after_s,
+                name=machine.name,
+                role=machine.role,
+                is_alive=self._is_alive(machine.name),
+                is_current=self._is_current(machine, trust),
+                ends=machine.ends,
+                release=self._presence.release(machine),
+                last_contact=self._presence.last_contact(machine),
+                join_token=machine.join_token,
+                retire_after_s=machine.retire_after_s,
             )
-            for each in self._rows.machines()
+            for machine in self._rows.machines()
         )
         tokens = self._store.tables.acl_tokens.scan() if with_tokens else ()
         others = {
-            each.accessor_id: each.description
-            for each in tokens
-            if each.accessor_id != ANONYMOUS_ID and not is_of_enrollment(each)
+            token.accessor_id: token.description
+            for token in tokens
+            if token.accessor_id != ANONYMOUS_ID and not is_of_enrollment(token)
         }
         return Progress(generation=trust.generation, stage=trust.stage, machines=machines, exposed_tokens=others)

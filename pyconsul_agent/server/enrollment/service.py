@@ -78,7 +78,7 @@ class EnrollmentService:
         self._admin_token = ""
         self._rows = rows = EnrollmentRows(core.store, core.raft, lambda: identity_store.trust)
         self._roster = Roster(rows, env, core.config.data_dir, self._log)
-        self._roll = MachineList(
+        self._machines = MachineList(
             rows,
             EnrollmentTokens(core.store, core.raft, env.clock.wall_ns),
             core.raft,
@@ -88,26 +88,26 @@ class EnrollmentService:
         )
         self._presence = presence = PresenceTracker(core.lan, core.raft, env.clock, rows)
         self._admission = Admission(
-            rows, self._roll, presence, self._log, now=core.agreed_time.majority_s, is_ready=is_ready
+            rows, self._machines, presence, self._log, now=core.agreed_time.majority_s, is_ready=is_ready
         )
         self._join_tokens = JoinTokenEndpoints(
             rows,
-            self._roll,
+            self._machines,
             presence,
             now=core.agreed_time.majority_s,
             agreed_now=core.agreed_time.certain_s,
             token_bytes=env.token_bytes,
             is_ready=is_ready,
         )
-        self._rotation = Rotation(core, rows, self._roll, identity_store, presence, is_ready)
+        self._rotation = Rotation(core, rows, self._machines, identity_store, presence, is_ready)
         self._retirement = Retirement(
-            env, core.lan, core.agreed_time, core.log, rows, self._roll, presence, self._rotation, is_ready
+            env, core.lan, core.agreed_time, core.log, rows, self._machines, presence, self._rotation, is_ready
         )
-        self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
+        self._issuer = Issuer(rows, self._machines, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
-        self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
+        self._backup_key = BackupKeyEndpoints(backups.keys, self._machines, is_ready)
         self.confirmation = TakeoverConfirmation(
-            self._roll, identity_store, earlier, self._rotation.progress, self._log
+            self._machines, identity_store, earlier, self._rotation.progress, self._log
         )
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
@@ -119,7 +119,7 @@ class EnrollmentService:
     def is_client(self, fingerprint: str) -> bool:
         """Return whether this is the key of an enrolled client."""
         if self._clients[0] != self._rows.version:
-            keys = frozenset(each.fingerprint for each in self._rows.machines() if each.role == CLIENT)
+            keys = frozenset(machine.fingerprint for machine in self._rows.machines() if machine.role == CLIENT)
             self._clients = self._rows.version, keys
         return fingerprint in self._clients[1]
 
@@ -143,7 +143,7 @@ class EnrollmentService:
             self._backup_key,
             self.confirmation,
         )
-        endpoints = [each for family in families for each in family.endpoints()]
+        endpoints = [rpc_endpoint for family in families for rpc_endpoint in family.endpoints()]
         return [*map(trial_endpoint, endpoints)] if self._identity_store.identity.is_trial else endpoints
 
     def hosts(self) -> dict[str, str]:
@@ -155,20 +155,24 @@ class EnrollmentService:
         if not (self._core.raft.leader_address and self._core.raft.settled):
             return {}
         catalog = self._core.store.tables.nodes
-        nodes = {each.name: catalog.get(fold(each.name)) for each in self._rows.machines() if not each.ends}
+        nodes = {machine.name: catalog.get(fold(machine.name)) for machine in self._rows.machines() if not machine.ends}
         return {name.lower(): "" if node is None else node.address for name, node in nodes.items()}
 
     def lifetimes(self) -> Iterator[Lifetime]:
         """Return the lifetimes of the credentials that enrollment has issued."""
         yield from self._rotation.lifetimes()
-        for each in self._rows.machines():
-            if each.ends:
-                yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)
+        for machine in self._rows.machines():
+            if machine.ends:
+                yield Lifetime(
+                    "credentials", f"The certificate of {machine.name}", 0, machine.ends, CREDENTIALS_WARNED_S
+                )
 
     def server_names(self) -> list[str]:
         """Return the names of the enrolled servers, except those that are being removed."""
         leaving = self._rows.trust().leaving
-        return [each.name for each in self._rows.machines() if each.role == SERVER and each.name not in leaving]
+        return [
+            machine.name for machine in self._rows.machines() if machine.role == SERVER and machine.name not in leaving
+        ]
 
     def _gossip_addresses(self) -> tuple[str, ...]:
         found = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
@@ -214,7 +218,7 @@ class EnrollmentService:
 
     async def establish(self) -> None:
         """Commit the enrollment data that a new leader needs before it serves requests."""
-        async with self._roll.lock_for_change():
+        async with self._machines.lock_for_change():
             await self._backups.keys.establish()
 
     async def lead(self) -> None:
@@ -223,7 +227,7 @@ class EnrollmentService:
             departures = self._rows.departures().count
             for _ in range(POLLS_PER_PRUNING):
                 await sleep(POLL_INTERVAL_S)
-                if not self._roll.is_complete:
+                if not self._machines.is_complete:
                     await self.establish()
                 await self._rotation.advance()
                 if self._rows.departures().count != departures:
@@ -274,7 +278,7 @@ class EnrollmentService:
             elif self._rows.trust().generation:
                 row = self._rows.machine(self._identity_store.identity.name)
                 if row is None or not row.signs_nonce:
-                    await self._ask_for_row()
+                    await self._request_own_row()
                 elif self._is_current_follower():
                     await self._rotation.prune_unenrolled()
 
@@ -283,14 +287,14 @@ class EnrollmentService:
         raft = self._core.raft
         return not raft.is_leader and raft.settled and not self._roster.is_ahead
 
-    async def _ask_for_row(self) -> None:
+    async def _request_own_row(self) -> None:
         """Ask the leader to write this server's row with `signs_nonce` set. A restored snapshot may lack the row."""
         own = self._identity_store
-        asked = AdmitRequest(
+        request = AdmitRequest(
             name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.request().agent_token, signs_nonce=True
         )
         try:
-            problem = (await self._remote(ADMIT, asked)).refusal
+            problem = (await self._remote(ADMIT, request)).refusal
         except RPCError as error:
             problem = str(error)
         if problem:

@@ -52,7 +52,7 @@ def with_retired_key(trust: Trust, machine: Machine) -> Trust:
     lasting = trust.lasting if machine.role == CLIENT else (*trust.lasting, machine.fingerprint)
     return replace(
         trust,
-        servers=tuple(each for each in trust.servers if each != machine.fingerprint),
+        servers=tuple(server for server in trust.servers if server != machine.fingerprint),
         removed=(*trust.removed, machine.fingerprint),
         lasting=lasting[-LASTING_MAX:],
     )
@@ -64,7 +64,11 @@ def prune_removal_records(trust: Trust) -> Trust:
     This sets `horizon`, after which servers accept only clients that are currently enrolled.
     """
     kept = {*trust.lasting, *trust.removed[-REMOVED_MAX // 2 :]}
-    return replace(trust, removed=tuple(each for each in trust.removed if each in kept), horizon=trust.generation + 1)
+    return replace(
+        trust,
+        removed=tuple(fingerprint for fingerprint in trust.removed if fingerprint in kept),
+        horizon=trust.generation + 1,
+    )
 
 
 def begin_removal(trust: Trust, machine: Machine) -> Trust:

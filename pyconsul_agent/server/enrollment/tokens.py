@@ -48,16 +48,18 @@ class EnrollmentTokens:
 
     async def make_true(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Delete the tokens that are no longer needed, and create the missing ones. Raises RPCError."""
-        wanted = {token.secret_id: token for token in _wanted(trust, machines)}
+        wanted = {token.secret_id: token for token in _desired_tokens(trust, machines)}
         table = self._store.tables.acl_tokens
-        spare = [each.accessor_id for each in table.scan() if each.secret_id not in wanted and is_of_enrollment(each)]
+        spare = [
+            token.accessor_id for token in table.scan() if token.secret_id not in wanted and is_of_enrollment(token)
+        ]
         for begin in range(0, len(spare), BATCH_ROWS):
             deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(spare[begin : begin + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, deletion)
         if acl_reads.policy(self._store, WatchSet(), DNS_POLICY.id)[1] is None:
             policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
             await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
-        missing = [self._complete(token) for secret, token in wanted.items() if table.get(exact_key(secret)) is None]
+        missing = [self._with_hash(token) for secret, token in wanted.items() if table.get(exact_key(secret)) is None]
         # Create the first token as the bootstrap token. Otherwise any caller could still run `acl bootstrap`.
         if missing and not acl_reads.bootstrap_index(self._store):
             await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing.pop(0)))
@@ -65,12 +67,12 @@ class EnrollmentTokens:
             batch = ACLTokenBatchSetRequest(tokens=tuple(missing[begin : begin + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_SET, batch)
 
-    def _complete(self, token: ACLToken) -> ACLToken:
+    def _with_hash(self, token: ACLToken) -> ACLToken:
         token = replace(token, accessor_id=_accessor(token.secret_id), create_time=to_go_time(self._wall_ns()))
         return replace(token, hash=acl.token_hash(token))
 
 
-def _wanted(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
+def _desired_tokens(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
     """Yield the tokens that should exist, starting with the management token.
 
     The management token comes from the newest seed only. The others exist for every seed, so that no request fails

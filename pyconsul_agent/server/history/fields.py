@@ -22,7 +22,7 @@ ACL_TYPES = {
 }
 """The type of ACL object in each table."""
 
-_NEVER = frozenset({"SecretID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime"})
+_OMITTED_FIELDS = frozenset({"SecretID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime"})
 _TOLD_ELSEWHERE = frozenset({"Status", "Output", "ID", "AccessorID", "CheckID"})
 _ONLY_NAMED = frozenset({"Proxy", "Connect", "Definition", "Config"})
 """Fields that may contain credentials. Their values are never recorded."""
@@ -31,14 +31,14 @@ _LINKS = frozenset({"Policies", "Roles"})
 
 def diff_registration(old: Any, new: Any) -> bytes:
     """Return the diff of a node, a service instance or a check."""
-    changed = _changed(old, new, _NEVER | {"Status", "Output"})
-    return _listed([_field(*each) for each in changed])
+    changed = _changed_fields(old, new, _OMITTED_FIELDS | {"Status", "Output"})
+    return _json_array([_field(*field) for field in changed])
 
 
 def diff_acl(old: Any, new: Any) -> bytes:
     """Return the diff of an ACL object. Either `old` or `new` may be None."""
-    changed = _changed(old, new, _NEVER | _TOLD_ELSEWHERE)
-    return _listed([_field(name, _by_name(name, was), _by_name(name, now)) for name, was, now in changed])
+    changed = _changed_fields(old, new, _OMITTED_FIELDS | _TOLD_ELSEWHERE)
+    return _json_array([_field(name, _by_name(name, was), _by_name(name, now)) for name, was, now in changed])
 
 
 def diff_config_entry(old: Any, new: Any) -> bytes:
@@ -47,15 +47,15 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
     Only the actions of intentions are shown. Other fields are only named, because the whole entry is kept as a value.
     """
     found: list[bytes] = []
-    skipped = _NEVER
+    skipped = _OMITTED_FIELDS
     if entry_kind(new or old) == "service-intentions":
         skipped |= {"Sources"}
         was, now = _sources(old), _sources(new)
-        differing = [name for name in sorted(was | now) if _meaning(was.get(name)) != _meaning(now.get(name))]
+        differing = [name for name in sorted(was | now) if _comparable(was.get(name)) != _comparable(now.get(name))]
         found = [_field(f"Sources.{name}", _action(was.get(name)), _action(now.get(name))) for name in differing]
     if old is not None and new is not None:
-        found += [_named(name) for name, _, _ in _changed(old, new, skipped)]
-    return _listed(found)
+        found += [_name_only_json(name) for name, _, _ in _changed_fields(old, new, skipped)]
+    return _json_array(found)
 
 
 def config_names(entry: Any) -> tuple[str, str, str]:
@@ -80,12 +80,12 @@ def acl_names(table: str, row: Any) -> tuple[str, str, str]:
     return kind, row.name, row.id
 
 
-def _changed(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[str, Any, Any]]:
+def _changed_fields(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[str, Any, Any]]:
     """Return the Go name, old value and new value of each changed field. None equals an empty value."""
     found = []
-    for each in fields(old if new is None else new):
-        name, was, now = each.metadata.get("wire"), getattr(old, each.name, None), getattr(new, each.name, None)
-        if name and name not in skipped and not each.metadata.get("json_hidden") and (was or None) != (now or None):
+    for field in fields(old if new is None else new):
+        name, was, now = field.metadata.get("wire"), getattr(old, field.name, None), getattr(new, field.name, None)
+        if name and name not in skipped and not field.metadata.get("json_hidden") and (was or None) != (now or None):
             found.append((name, was, now))
     return found
 
@@ -96,10 +96,12 @@ def _by_name(field: str, value: Any) -> Any:
 
 def _sources(entry: Any) -> dict[str, Any]:
     sources = () if entry is None else entry.sources or ()
-    return {f"{each.peer}/{each.name}" if getattr(each, "peer", "") else each.name: each for each in sources}
+    return {
+        f"{source.peer}/{source.name}" if getattr(source, "peer", "") else source.name: source for source in sources
+    }
 
 
-def _meaning(source: Any) -> object:
+def _comparable(source: Any) -> object:
     return None if source is None else (source.action, source.permissions or None, source.description)
 
 
@@ -109,14 +111,14 @@ def _action(source: Any) -> str | None:
 
 def _field(name: str, old: Any, new: Any) -> bytes:
     if name in _ONLY_NAMED:
-        return _named(name)
+        return _name_only_json(name)
     shown = gojson.encode(Ordered(Name=name, Old=old, New=new)).rstrip()
-    return shown if len(shown) <= FIELD_BYTES_MAX else _named(name)
+    return shown if len(shown) <= FIELD_BYTES_MAX else _name_only_json(name)
 
 
-def _named(name: str) -> bytes:
+def _name_only_json(name: str) -> bytes:
     return gojson.encode(Ordered(Name=name)).rstrip()
 
 
-def _listed(shown: list[bytes]) -> bytes:
+def _json_array(shown: list[bytes]) -> bytes:
     return b"[%s]" % b",".join(shown) if shown else b""

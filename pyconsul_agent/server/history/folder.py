@@ -185,7 +185,7 @@ class JournalFiles:
         self._indexes: dict[Segment, SegmentIndex] = {}
         """The loaded index of each segment. Only the worker thread may access this."""
 
-    async def _do(self, work: Callable[[], T]) -> T:
+    async def _run_in_worker(self, work: Callable[[], T]) -> T:
         result: T = await self._worker(work)
         return result
 
@@ -206,15 +206,15 @@ class JournalFiles:
 
     async def load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
         """Load the segments, oldest first, along with the saved Raft terms and each prefix's start index."""
-        return await self._do(self._load)
+        return await self._run_in_worker(self._load)
 
     async def load_setting(self) -> Sequence[Any]:
         """Load the setting that `save_setting` stored. The result is empty if there is none."""
-        return await self._do(partial(self._saved, SETTING_FILE))
+        return await self._run_in_worker(partial(self._read_metadata, SETTING_FILE))
 
     def _load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
-        segments = self._listed()
-        gaps = self._saved(GAPS_FILE)
+        segments = self._list_segments()
+        gaps = self._read_metadata(GAPS_FILE)
         for segment, following in pairwise(segments):
             segment.through = following.after
             segment.ends_at_gap = following.after in gaps
@@ -232,29 +232,29 @@ class JournalFiles:
         for segment in segments:
             with contextlib.suppress(OSError, DecodeError):  # a missing or damaged index is rebuilt later
                 self._open_index(segment)
-        noted = _noted(self._read_if_there(PREFIXES_FILE)) or ()
+        noted = _parse_prefixes(self._read_if_there(PREFIXES_FILE)) or ()
         if segments and segments[-1].format == 1:  # an earlier release ran last, and kept neither terms nor floors
             return segments, (), dict.fromkeys(noted, segments[-1].through)
-        floors = {prefix: floor for prefix, floor in self._saved(FLOORS_FILE) if prefix.startswith(noted)}
-        return segments, self._saved(TERMS_FILE), floors
+        floors = {prefix: floor for prefix, floor in self._read_metadata(FLOORS_FILE) if prefix.startswith(noted)}
+        return segments, self._read_metadata(TERMS_FILE), floors
 
-    def _listed(self) -> list[Segment]:
+    def _list_segments(self) -> list[Segment]:
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
         segments = []
         for found in filter(None, map(_NAME.fullmatch, names)):
             after, size = int(found[1]), self._files.size(f"{self._path}/{found[0]}")
             segments.append(Segment(after, int(found[2]), after, size, has_rows=True, format=int(found[3])))
-        first = min((each.after for each in segments if each.format > 1), default=None)
-        if first is not None and any(each.format == 1 and each.after >= first for each in segments):
-            segments = [each for each in segments if each.format == 1]  # an earlier release has run since
-        wanted = {each.name + suffix for each in segments for suffix in ("", INDEX_SUFFIX)}
+        first = min((segment.after for segment in segments if segment.format > 1), default=None)
+        if first is not None and any(segment.format == 1 and segment.after >= first for segment in segments):
+            segments = [segment for segment in segments if segment.format == 1]  # an earlier release has run since
+        wanted = {segment.name + suffix for segment in segments for suffix in ("", INDEX_SUFFIX)}
         for name in names:
             # Remove leftover files, because they may contain values.
             if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT}")):
                 self._files.remove(f"{self._path}/{name}")
         return segments
 
-    def _saved(self, name: str) -> Sequence[Any]:
+    def _read_metadata(self, name: str) -> Sequence[Any]:
         """Return the contents of a metadata file, or an empty result if it is missing or damaged.
 
         Losing such a file is safe: readers' saved positions are rejected, and values are kept only from now on.
@@ -267,7 +267,7 @@ class JournalFiles:
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def _note(self, name: str, data: bytes) -> None:
+    def _write_metadata(self, name: str, data: bytes) -> None:
         if self._read_if_there(name) != data:
             self._files.make_dirs(self._path)
             self._files.sync_dir(self._path.rpartition("/")[0])
@@ -276,18 +276,18 @@ class JournalFiles:
     async def save(self, terms: Sequence[Term], floors: Mapping[bytes, int]) -> None:
         """Durably store the raft terms, and the index from which each prefix's values are recorded (its floor)."""
         for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
-            await self._do(partial(self._note, name, blocks.encode_checksummed(value)))
+            await self._run_in_worker(partial(self._write_metadata, name, blocks.encode_checksummed(value)))
 
     async def save_setting(self, index: int, text: str) -> None:
         """Durably store the cluster's kept-prefix setting, with the index at which it was set."""
-        await self._do(partial(self._note, SETTING_FILE, blocks.encode_checksummed((index, text))))
+        await self._run_in_worker(partial(self._write_metadata, SETTING_FILE, blocks.encode_checksummed((index, text))))
 
     async def save_gaps(self, indexes: Sequence[int]) -> None:
         """Durably store the indexes at which snapshots left gaps.
 
         Call this before the write that closes such a segment.
         """
-        await self._do(partial(self._note, GAPS_FILE, blocks.encode_checksummed(indexes)))
+        await self._run_in_worker(partial(self._write_metadata, GAPS_FILE, blocks.encode_checksummed(indexes)))
 
     async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:
         """Append rows to a segment, creating it if necessary. See `blocks.encode_write`. May raise SegmentLost."""
@@ -312,7 +312,7 @@ class JournalFiles:
                     index.add(block, its_rows)
                 self._indexes[segment], segment.value_bytes = index, index.value_bytes
 
-        await self._do(write)
+        await self._run_in_worker(write)
 
     def _require_size(self, segment: Segment, size: int) -> None:
         """Raise SegmentLost unless the segment's file has the expected size.
@@ -337,25 +337,31 @@ class JournalFiles:
             if self._files.is_dir(self._path):
                 self._files.sync_dir(self._path)
 
-        await self._do(remove)
+        await self._run_in_worker(remove)
 
     async def clear(self) -> None:
         """Remove all files, including those that `load` cannot read."""
-        await self._do(lambda: self._files.remove_tree(self._path) if self._files.is_dir(self._path) else None)
+        await self._run_in_worker(
+            lambda: self._files.remove_tree(self._path) if self._files.is_dir(self._path) else None
+        )
 
     # --- erasing values -----------------------------------------------------------------------------------------------
 
     async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
         """Erase the values that `prefixes` do not cover. Call this before the first `append`."""
-        noted = _noted(await self._do(partial(self._read_if_there, PREFIXES_FILE)))
-        if noted is None or not all(each.startswith(prefixes) for each in noted):
+        noted = _parse_prefixes(await self._run_in_worker(partial(self._read_if_there, PREFIXES_FILE)))
+        if noted is None or not all(prefix.startswith(prefixes) for prefix in noted):
             for segment in segments:
-                await self._do(partial(self._scrub, segment, lambda index, key: key.startswith(prefixes)))
-        await self._do(partial(self._note, PREFIXES_FILE, b"".join(each.hex().encode() + b"\n" for each in prefixes)))
+                await self._run_in_worker(partial(self._scrub, segment, lambda index, key: key.startswith(prefixes)))
+        await self._run_in_worker(
+            partial(self._write_metadata, PREFIXES_FILE, b"".join(prefix.hex().encode() + b"\n" for prefix in prefixes))
+        )
 
     async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
         """Erase values from a segment. `forgotten` maps each key to the last index to erase."""
-        await self._do(partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten]))
+        await self._run_in_worker(
+            partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten])
+        )
 
     async def erase_prefixes(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
         """Erase values from a segment by prefix. `forgotten` maps each prefix to the last index to erase."""
@@ -363,15 +369,15 @@ class JournalFiles:
         def keeps(index: int, key: bytes) -> bool:
             return not is_forgotten(forgotten, index, key)
 
-        await self._do(partial(self._scrub, segment, keeps, [*forgotten]))
+        await self._run_in_worker(partial(self._scrub, segment, keeps, [*forgotten]))
 
     async def erase_keys(self, segment: Segment, through: int) -> None:
         """Erase the values of all keys up to this index."""
-        await self._do(partial(self._scrub, segment, lambda index, key: index > through))
+        await self._run_in_worker(partial(self._scrub, segment, lambda index, key: index > through))
 
     async def erase_all(self, segment: Segment) -> None:
         """Erase every value in a segment."""
-        await self._do(partial(self._scrub, segment, None))
+        await self._run_in_worker(partial(self._scrub, segment, None))
 
     async def value_owners(self, segment: Segment) -> dict[ValueOwner, int]:
         """Return the keys and prefixes with the most value bytes in a closed segment. A damaged one has none."""
@@ -384,12 +390,12 @@ class JournalFiles:
                 return {}
 
         if segment.value_owners is None:
-            segment.value_owners = await self._do(read)
+            segment.value_owners = await self._run_in_worker(read)
         return segment.value_owners
 
     async def erase_owner(self, segment: Segment, owner: ValueOwner) -> None:
         """Erase the values of one key or prefix from a segment."""
-        await self._do(partial(self._scrub, segment, lambda index, key: not owner.covers(key), [owner.name]))
+        await self._run_in_worker(partial(self._scrub, segment, lambda index, key: not owner.covers(key), [owner.name]))
         segment.value_owners = without_owner(segment.value_owners or {}, owner)
 
     async def is_older(self, segment: Segment, time_ns: int) -> bool:
@@ -403,7 +409,7 @@ class JournalFiles:
                 return 0
 
         if segment.newest_ns is None:
-            segment.newest_ns = await self._do(newest_ns)
+            segment.newest_ns = await self._run_in_worker(newest_ns)
         return segment.newest_ns < time_ns
 
     def _scrub(self, segment: Segment, keeps: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)) -> None:
@@ -436,7 +442,7 @@ class JournalFiles:
 
     async def index(self, segment: Segment) -> bool:
         """Write the index file of a closed segment. Returns False if the segment is damaged."""
-        return await self._do(partial(self._index, segment))
+        return await self._run_in_worker(partial(self._index, segment))
 
     def _index(self, segment: Segment) -> bool:
         try:
@@ -482,7 +488,7 @@ class JournalFiles:
                     break
             return found
 
-        return await self._do(find)
+        return await self._run_in_worker(find)
 
     def _find(self, segment: Segment, end: int, wanted: BlockFilter, after: int, through: int) -> list[Block]:
         """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
@@ -504,7 +510,7 @@ class JournalFiles:
         ]
 
 
-def _noted(data: bytes | None) -> tuple[bytes, ...] | None:
+def _parse_prefixes(data: bytes | None) -> tuple[bytes, ...] | None:
     """Parse a `prefixes` file. Returns None if it is missing or damaged, in which case any value may be stored."""
     try:
         return None if data is None else tuple(bytes.fromhex(line.decode()) for line in data.splitlines())

@@ -116,10 +116,10 @@ class Journal:
         """Entries up to this index are already in the journal, and are skipped when raft replays them."""
         self._tail: list[Row] = []
         self._tail_after = 0
-        self._written = 0
+        self._written_index = 0
         """The index up to which the segments are complete."""
-        self._claimed = 0
-        """What `_written` will be when the write in progress completes."""
+        self._claimed_index = 0
+        """What `_written_index` will be when the write in progress completes."""
         self._unwritten_gaps: list[int] = []
         self._saved_gaps: set[int] = set()
         self._gap, self._gap_ns = 0, 0
@@ -129,7 +129,7 @@ class Journal:
         """Index and bytes of each write whose rows are still in the tail."""
         self.segments = Segments(config, folder)
         self._resets = 0
-        self._due = asyncio.Event()
+        self._write_due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._sync = self._unreadable = self._scrubbed = self._running = False
 
@@ -151,7 +151,7 @@ class Journal:
         if self.segments.live:
             first, last = self.segments.live[0], self.segments.live[-1]
             self.since, self._since_ns = first.after, first.began_ns
-            self.known = self._written = self._tail_after = last.through
+            self.known = self._written_index = self._tail_after = last.through
             self._last_run_ns = last.began_ns
             for segment, following in pairwise(self.segments.live):
                 if segment.ends_at_gap:
@@ -170,8 +170,8 @@ class Journal:
             self._unsaved_settings.append((0, setting.Setting()))
             self.values.change(self._config.kv_prefixes, 0)
         self._running = True
-        self._due.set()
-        self._tasks.start(self._keep(), "journal")
+        self._write_due.set()
+        self._tasks.start(self._write_loop(), "journal")
 
     async def stop(self) -> None:
         """Write the remaining rows and stop. Raft must have stopped already."""
@@ -189,7 +189,7 @@ class Journal:
         if before > UNWRITTEN_BYTES_MAX:
             self.begin_anew(index, REASON_WRITE_FAILED)
         elif before + size > WRITE_AFTER_BYTES and not self.trouble:
-            self._due.set()
+            self._write_due.set()
         elif not before:
             self._write_in(WRITE_AFTER_S)
 
@@ -224,9 +224,9 @@ class Journal:
 
         Start over instead if the log went back, which happens when a restore was never committed.
         """
-        # Include `_claimed`. A write in progress may be about to mark the segment complete up to an index that
-        # `_written` does not show yet, and a gap cannot be placed inside that range.
-        reached = max(self.known, self._claimed, self._tail[-1][INDEX] if self._tail else 0)
+        # Include `_claimed_index`. A write in progress may be about to mark the segment complete up to an index that
+        # `_written_index` does not show yet, and a gap cannot be placed inside that range.
+        reached = max(self.known, self._claimed_index, self._tail[-1][INDEX] if self._tail else 0)
         if index <= reached or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
             self.begin_anew(index, REPLACED)
             return
@@ -308,7 +308,7 @@ class Journal:
     @property
     def tail_after(self) -> int:
         """The index after which changes are read from memory instead of from disk."""
-        near = min(self._tail[-NEAR_ROWS][INDEX], self._written) if len(self._tail) > NEAR_ROWS else 0
+        near = min(self._tail[-NEAR_ROWS][INDEX], self._written_index) if len(self._tail) > NEAR_ROWS else 0
         return max(self._tail_after, self.since, near)
 
     def has_erased(self, index: int) -> bool:
@@ -331,9 +331,9 @@ class Journal:
         first, last = (bisect_right(self.segments.live, at, key=attrgetter("through")) for at in (after, through - 1))
         segments = self.segments.live[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
         found = await self._folder.find(segments, wanted, after, through)
-        for each in found:
-            if each.blocks is None:
-                self.damaged(each.segment)
+        for segment in found:
+            if segment.blocks is None:
+                self.damaged(segment.segment)
         # While the worker was reading, the journal may have dropped segments or started over. Blocks from such a
         # segment may belong to another history, so the result ends before the first segment that is gone.
         return [*takewhile(lambda each: each.segment in self.segments.live, found)]
@@ -358,7 +358,7 @@ class Journal:
             say("starting a new journal", index=index, reason=why)
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
-        self.since = self.known = self._written = self._claimed = self._tail_after = index
+        self.since = self.known = self._written_index = self._claimed_index = self._tail_after = index
         self._gap, self._unwritten_gaps = 0, []
         self.why, self._since_ns, self._unwritten_bytes = why, self._wall_ns(), 0
         self._resets += 1
@@ -381,13 +381,13 @@ class Journal:
             total -= size
         del self._tail[: bisect_right(self._tail, self._tail_after, key=_INDEX)]
 
-    def _keep_limits(self) -> None:
+    def _enforce_limits(self) -> None:
         """Drop the oldest segments that exceed `max_bytes` or `max_age`."""
         if count := self.segments.count_over_limit():
             self._drop(count, REASON_FULL)
         oldest_ns = self._expired_ns
         # Check both ends of a segment. If the clock was set back while it was open, its end looks older than it is.
-        while len(self.segments.live) > 1 and max(each.began_ns for each in self.segments.live[:2]) <= oldest_ns:
+        while len(self.segments.live) > 1 and max(segment.began_ns for segment in self.segments.live[:2]) <= oldest_ns:
             self._drop(1, REASON_TOO_OLD)
 
     # --- writing ------------------------------------------------------------------------------------------------------
@@ -395,19 +395,19 @@ class Journal:
     def write_now(self, *, sync: bool = False) -> None:
         """Wake the writer task. With `sync`, its next write is also synced to disk."""
         self._sync |= sync
-        self._due.set()
+        self._write_due.set()
 
     def _write_in(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._due.set) if self._running else None
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._write_due.set) if self._running else None
 
-    async def _keep(self) -> None:
+    async def _write_loop(self) -> None:
         """Run the writer task: write whenever a write is due, and once more after `stop`."""
         goes_on = True
         while goes_on:
-            await self._due.wait()
-            self._due.clear()
+            await self._write_due.wait()
+            self._write_due.clear()
             # Read the flag before writing. If `stop` is called during this write, rows may have arrived after the write
             # took its share, and one more round must flush them.
             goes_on = self._running
@@ -449,9 +449,9 @@ class Journal:
             await self._append()
         if self.segments.open is None and not self.segments.dropped:
             await self._append()  # the new segment's start time records when the previous one ended
-        await self._index_one()
+        await self._index_next_segment()
         await self.segments.keep_value_limit(self._expired_ns)
-        self._keep_limits()
+        self._enforce_limits()
         await self.segments.remove_dropped()
         if self.trouble:
             self.trouble = ""
@@ -482,7 +482,7 @@ class Journal:
                 terms.is_saved, values.is_saved = terms.all is saved[0], values.floors is saved[1]
             await self.segments.erase_forgotten(values)
 
-    async def _index_one(self) -> None:
+    async def _index_next_segment(self) -> None:
         """Write the index file of the newest closed segment that lacks one.
 
         Each call indexes only one segment, so that new rows can be written in between.
@@ -493,7 +493,7 @@ class Journal:
         if waiting and not await self._folder.index(waiting[-1]):
             self.damaged(waiting[-1])
         if len(waiting) > 1:
-            self._due.set()
+            self._write_due.set()
 
     def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
         """Return whether a segment is large or old enough to be closed."""
@@ -510,13 +510,13 @@ class Journal:
         # A gap must be on disk before the segment that ends at it. Another snapshot or a request to forget may arrive
         # during each await, so repeat until both are saved. There is no await from then until the rows are taken.
         while not self._saved_gaps.issuperset(self._unwritten_gaps):
-            gaps = [*(each.through for each in self.segments.live if each.ends_at_gap), *self._unwritten_gaps]
+            gaps = [*(segment.through for segment in self.segments.live if segment.ends_at_gap), *self._unwritten_gaps]
             await self._folder.save_gaps(gaps)
             self._saved_gaps = set(gaps)
             await self._save_marks()
         gap = self._unwritten_gaps[0] if self._unwritten_gaps else 0
         through, resets = gap or self.head, self._resets
-        rows = self.tail(self._written, through)
+        rows = self.tail(self._written_index, through)
         size = sum(map(row_size, rows)) if gap else self._unwritten_bytes
         if (segment := self.segments.open) is None:
             # Wait until dropped files are removed. One from another history may have the same name as the new segment,
@@ -525,20 +525,20 @@ class Journal:
                 return
             # Do not use the entries' timestamps: a leader with a wrong clock would make earlier segments expire.
             began_ns = self._dating_ns() if self.segments.live else self.since_ns
-            segment = self.segments.open = Segment(self._written, max(began_ns, 0), self._written)
+            segment = self.segments.open = Segment(self._written_index, max(began_ns, 0), self._written_index)
             self.segments.live.append(segment)
         ends = bool(gap) or self._is_complete(segment, size)
         # Clear the flag before the write. A snapshot taken during the write sets it again for rows that this write does
         # not include, and clearing it afterwards would leave those rows unsynced.
         sync, self._sync = self._sync or ends, False
-        self._claimed = through
+        self._claimed_index = through
         await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)
         # During the write, the journal may have started over, or a reader may have found this segment damaged and
         # dropped it. The counters below then describe other rows, and must not be advanced.
         if resets != self._resets or segment is not self.segments.open:
             return
         segment.has_rows |= bool(rows)
-        segment.through = self._written = through
+        segment.through = self._written_index = through
         if gap:
             segment.ends_at_gap = True
             del self._unwritten_gaps[0]

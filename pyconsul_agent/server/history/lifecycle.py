@@ -59,7 +59,7 @@ class JournalLifecycle:
         self._log = log
         self._tasks = TaskOwner(log)
         self._led_from: int | None = None
-        self._asks_left = 0
+        self._attempts_left = 0
         self._is_restoring = False
         self._path = f"{config.data_dir}/{FOLDER}" if config.data_dir else ""
         if config.history is not None:
@@ -75,7 +75,12 @@ class JournalLifecycle:
                 agreed=agreed,
             )
             self._recorder = JournalRecorder(
-                self.journal, config.history, machine.store, log, met_at=self._met_at, wall_ns=env.clock.wall_ns
+                self.journal,
+                config.history,
+                machine.store,
+                log,
+                met_at=self._caught_up_index,
+                wall_ns=env.clock.wall_ns,
             )
             machine.observe(self._recorder)
 
@@ -99,7 +104,7 @@ class JournalLifecycle:
         await self._raft.start(has_peers)
         # Do not await between starting raft and starting the journal. Raft's tasks could otherwise load a snapshot or
         # apply entries first, and the journal would miss a gap or the start of a term.
-        self._raft.on_jump(lambda index, at_start: self._jumped(journal, index, at_start))
+        self._raft.on_jump(lambda index, at_start: self._on_index_jump(journal, index, at_start))
         self._raft.on_empty(self._applied_empty)
         journal.start(self._raft.last_index)
 
@@ -137,7 +142,7 @@ class JournalLifecycle:
             return saved.index
         return saved.index + INDEXES_PER_MS * max(self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0)
 
-    def _met_at(self) -> int | None:
+    def _caught_up_index(self) -> int | None:
         """Return where the cluster's log ended when this server caught up, or None if it has not yet."""
         # A new leader may accept writes before its first commit, which then covers both its no-op and those writes.
         # They are not replayed entries, and their values must be kept. So use the index of the no-op if that is lower.
@@ -149,9 +154,9 @@ class JournalLifecycle:
             self._led_from = entry.index
         self._recorder.applied_empty(entry)
 
-    def _jumped(self, journal: Journal, index: int, at_start: bool) -> None:
+    def _on_index_jump(self, journal: Journal, index: int, at_start: bool) -> None:
         self._recorder.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
-        is_asking, self._asks_left = self._asks_left > 0, ASKS_MAX
+        is_asking, self._attempts_left = self._attempts_left > 0, ASKS_MAX
         if not is_asking:
             self._tasks.start(self._learn_history(journal), "journal history lookup")
 
@@ -160,8 +165,8 @@ class JournalLifecycle:
 
         If the leader never responds, the history stays unknown until the next election.
         """
-        while self._asks_left and not journal.terms.history_at(journal.head):
-            await sleep(backoff_s(ASKS_MAX - self._asks_left, ASK_PAUSE_S, ASK_PAUSE_S_MAX))
+        while self._attempts_left and not journal.terms.history_at(journal.head):
+            await sleep(backoff_s(ASKS_MAX - self._attempts_left, ASK_PAUSE_S, ASK_PAUSE_S_MAX))
             try:
                 told = await self.ask(self._raft.leader_id, JournalHeadRequest())
             except ConsulError as error:
@@ -169,8 +174,8 @@ class JournalLifecycle:
             else:
                 if (term := parse_history_id(told.history)) is not None:
                     journal.terms.learn(term, told.index)
-            self._asks_left -= 1
-        self._asks_left = 0
+            self._attempts_left -= 1
+        self._attempts_left = 0
 
     async def _erase(self) -> None:
         """Remove the files of a disabled journal, because they may contain values."""

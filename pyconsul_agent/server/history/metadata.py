@@ -32,8 +32,8 @@ def format_history_id(term: Term) -> str:
 
 def parse_history_id(history: str) -> Term | None:
     """Parse the result of `format_history_id`. Returns None for any other text."""
-    found = _HISTORY.fullmatch(history)
-    return None if found is None else (int(found[1], 16), int(found[2], 16), int(found[3], 16))
+    match = _HISTORY.fullmatch(history)
+    return None if match is None else (int(match[1], 16), int(match[2], 16), int(match[3], 16))
 
 
 class Terms:
@@ -60,7 +60,7 @@ class Terms:
     def learn(self, term: Term, through: int) -> None:
         """Replace an unknown last term with `term`, which another server reports to last until index `through`."""
         if self.all and self.all[-1][1:] == UNKNOWN and term[0] <= self.all[-1][0] <= through:
-            self.all = [*(each for each in self.all if each[0] < term[0]), term]
+            self.all = [*(known_term for known_term in self.all if known_term[0] < term[0]), term]
             self.is_saved = False
 
     def history_at(self, index: int) -> str:
@@ -115,7 +115,7 @@ class KeptValues:
         """Restore the saved start indexes (`floors`) of the prefixes whose values are still kept."""
         self.floors = {prefix: floor for prefix, floor in floors.items() if prefix.startswith(self.prefixes)}
         for prefix in self.prefixes:
-            if wider := [floor for each, floor in floors.items() if prefix.startswith(each)]:
+            if wider := [floor for floor_key, floor in floors.items() if prefix.startswith(floor_key)]:
                 self.floors[prefix] = min(wider)
 
     def start_recording_after(self, index: int) -> None:

@@ -49,7 +49,7 @@ def within_limits(request: ChangesRequest, changes: Sequence[Change]) -> tuple[S
         if count >= limit or size >= PAGE_BYTES:
             if request.newest:
                 return changes[-count:], True
-            return [each for each in changes if each.index <= change.index], True
+            return [other_change for other_change in changes if other_change.index <= change.index], True
     return changes, False
 
 
@@ -116,7 +116,7 @@ class Reader:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._pacer = Pacer()
-        self._places = asyncio.Semaphore(READS_AT_ONCE)
+        self._slots = asyncio.Semaphore(READS_AT_ONCE)
 
     async def forward(self, page: Page, after: int, through: int) -> bool:
         """Fill the page, oldest first. Returns False if changes after `after` are no longer in the journal."""
@@ -129,9 +129,9 @@ class Reader:
             if not page.selection.forms:
                 break
             if after >= journal.tail_after:
-                await self._of_tail(page, after, through, newest=False)
+                await self._add_from_tail(page, after, through, newest=False)
                 break
-            after = await self._of_segments(page, after, through, newest=False)
+            after = await self._add_from_segments(page, after, through, newest=False)
         return True
 
     async def read_backward(self, page: Page, after: int, through: int) -> None:
@@ -139,13 +139,13 @@ class Reader:
         journal = self._journal
         while through > max(after, journal.since) and page.selection.forms and not page.is_closed:
             if through > (start := journal.tail_after):
-                await self._of_tail(page, max(after, start), through, newest=True)
+                await self._add_from_tail(page, max(after, start), through, newest=True)
                 through = start
             else:
-                through = await self._of_segments(page, after, through, newest=True)
+                through = await self._add_from_segments(page, after, through, newest=True)
         page.changes.reverse()
 
-    async def _of_tail(self, page: Page, after: int, through: int, *, newest: bool) -> None:
+    async def _add_from_tail(self, page: Page, after: int, through: int, *, newest: bool) -> None:
         take = page.add_newest if newest else page.add_changes
         # Take the rows before the first await. The writer may trim the tail while this reader yields, and a later read
         # of the same range would silently miss rows.
@@ -165,11 +165,11 @@ class Reader:
                 return
             await self._pacer.wait_turn()
 
-    async def _of_segments(self, page: Page, after: int, through: int, *, newest: bool) -> int:
+    async def _add_from_segments(self, page: Page, after: int, through: int, *, newest: bool) -> int:
         """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
         journal, take = self._journal, page.add_newest if newest else page.add_changes
         reached = through if newest else after
-        async with self._places:
+        async with self._slots:
             # The journal may have dropped segments, or started over, while this reader waited for the semaphore. If the
             # range no longer adjoins the reader's position, report no progress, so that the caller evaluates its
             # position again.

@@ -46,7 +46,7 @@ class PeerJournals:
         if server.status is not MemberStatus.ALIVE:
             raise RPCError("the server is down")
         address = ServerAddress(server.name, server.address, server.port, server.datacenter)
-        asked = replace(
+        rpc_request = replace(
             request,
             allow_stale=True,
             require_consistent=False,
@@ -62,7 +62,7 @@ class PeerJournals:
             if not head.has_erased:
                 raise RPCError("the server is behind")
             async with timeout(READ_S):
-                return await self._pool.call(address, HISTORY_CHANGES, asked)
+                return await self._pool.call(address, HISTORY_CHANGES, rpc_request)
         except TimeoutError:
             raise RPCError("the server did not respond in time") from None
 
@@ -129,7 +129,9 @@ def merge_pages(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> Ind
 
     The first page wins a tie.
     """
-    best = min(pages, key=lambda page: (page.since_index, -sum(not lacks_value(each) for each in page.changes or ())))
+    best = min(
+        pages, key=lambda page: (page.since_index, -sum(not lacks_value(change) for change in page.changes or ()))
+    )
     best = _with_skipped_commits(request, best, pages)
     with_values = {
         (change.index, change.key): change

@@ -68,16 +68,16 @@ class JournalRecorder:
         self._store = store
         self._met_at = met_at
         self._entry, self._actor = LogEntry(), ""
-        self._replays = True
+        self._is_replaying = True
         """Whether the current entry may predate this server's start."""
-        self._recorded: tuple[bytes, ...] = ()
+        self._recorded_prefixes: tuple[bytes, ...] = ()
         """The prefixes whose values are kept for the current entry."""
         self._is_aged = self._lacks_term = False
 
     def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
         """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
         self._entry, self._actor = entry, actor
-        if self._replays:
+        if self._is_replaying:
             self._prepare_replayed(entry.index)
         if forgets:
             self._journal.forget(forgets, entry.index)
@@ -97,9 +97,9 @@ class JournalRecorder:
         if row[INDEX] > self._journal.known:
             self._journal.add((row,), row_size(row), self._entry.index)
 
-    def _follow_setting(self, index: int, text: str) -> None:
+    def _apply_setting(self, index: int, text: str) -> None:
         self._journal.change_setting(index, text)
-        self._replays = True  # the next entry works out which prefixes are recorded
+        self._is_replaying = True  # the next entry works out which prefixes are recorded
 
     def _prepare_replayed(self, index: int) -> None:
         """Decide which values to record for an entry that raft may be replaying.
@@ -109,9 +109,9 @@ class JournalRecorder:
         """
         if (met_at := self._met_at()) is not None:
             self._journal.values.start_recording_after(met_at)
-            self._replays = index <= max([met_at, *self._journal.values.floors.values()])
-        self._is_aged = self._replays and self._time_ns() < self._journal.oldest_ns
-        self._recorded = () if self._is_aged else self._journal.values.recorded_at(index)
+            self._is_replaying = index <= max([met_at, *self._journal.values.floors.values()])
+        self._is_aged = self._is_replaying and self._time_ns() < self._journal.oldest_ns
+        self._recorded_prefixes = () if self._is_aged else self._journal.values.recorded_at(index)
         if self._is_aged and index > self._journal.known and not self._journal.has_rows():
             self._journal.begin_anew(index, REASON_TOO_OLD)
 
@@ -134,7 +134,7 @@ class JournalRecorder:
             key = new.key
             if old is not None and key.startswith(REPORTS):
                 return
-            kept = key.startswith(self._recorded)
+            kept = key.startswith(self._recorded_prefixes)
             row = key_set_row(self._time_ns(), old, new, kept, self._actor)
             if key in self._store.expiries.rows:
                 row = with_temporary(row, (key,))
@@ -144,11 +144,13 @@ class JournalRecorder:
         """Record any commit that `key_committed` does not cover."""
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and row.modify_index == index > self._journal.values.changed_at:
-            self._follow_setting(index, row.value)
+            self._apply_setting(index, row.value)
         if index > self._journal.known:
             room = 0 if self._is_aged else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
-                commit = CommitRowBuilder(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
+                commit = CommitRowBuilder(
+                    index, self._time_ns(), self._recorded_prefixes, room, self._actor, self._store.tables
+                )
                 rows = commit.derive(replaced, cleared, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.
             except Exception as error:
@@ -175,7 +177,7 @@ class JournalRecorder:
             self._journal.begin_anew(index, NOT_SEEN)
         row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and (not at_start or row.modify_index > self._journal.values.changed_at):
-            self._follow_setting(index, row.value)
+            self._apply_setting(index, row.value)
         elif not at_start:
             # The log may have gone back. Its next setting must not be mistaken for a replayed one.
             self._journal.values.changed_at = min(self._journal.values.changed_at, index)

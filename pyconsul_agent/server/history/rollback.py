@@ -84,7 +84,7 @@ class Plan:
         Every operation is a check-and-set. If a client writes a key between planning and applying, the whole
         transaction fails and that write is preserved. `planned_at` is the index of an earlier dry run, or 0.
         """
-        programs = self._programs(keys)
+        programs = self._runtime_keys(keys)
         skipped = {state.root: state.reason for state in programs.values() if not state.is_named_by(_text(prefix))}
         rewound = {state.root: state.reason for state in programs.values() if state.root not in skipped}
         changed = sorted(key for key in self._first if key not in programs or programs[key].root in rewound)
@@ -122,7 +122,7 @@ class Plan:
         )
         return reply, tuple(ops)
 
-    def _programs(self, keys: Table[DirEntry]) -> dict[bytes, ProgramState]:
+    def _runtime_keys(self, keys: Table[DirEntry]) -> dict[bytes, ProgramState]:
         """Return the changed keys that belong to a program's state, now or at the target index."""
 
         def present(key: str) -> bytes | None:

@@ -86,27 +86,27 @@ class CommitRowBuilder:
         """The total size of the rows according to `row_size`, summed while each row is still in the CPU cache."""
         self._index, self._time_ns = index, time_ns
         self._prefixes = prefixes
-        self._room = value_bytes_max
+        self._value_bytes_left = value_bytes_max
 
     def derive(
         self, replaced: Sequence[ReplacedRow], cleared: Sequence[ClearedRows], expiring: Container[bytes] = ()
     ) -> list[Row]:
         """Return one row for each object that the transaction changed. `expiring` has the keys that had an expiry."""
         before: dict[tuple[str, bytes], ReplacedRow] = {}
-        for each in replaced:
-            table, key, _ = each
+        for write in replaced:
+            table, key, _ = write
             if table.name in _TABLES:
-                before.setdefault((table.name, key), each)
+                before.setdefault((table.name, key), write)
         trees = [(keys, rows) for table, keys, rows, _ in cleared if table.name == "kvs"]
-        keys, rows = _joined(trees, copy=bool(before))
+        keys, rows = _merge_deleted_trees(trees, copy=bool(before))
         deleted: list[DirEntry] = []
         for table, key, old in before.values():
             form, new = _TABLES[table.name], table.rows.get(key)
             if form & CATALOG:
-                self._catalog(form, old, new)
+                self._add_catalog(form, old, new)
                 continue
             if form != KEY_SET:
-                self._named(form, table, old, new)
+                self._add_named(form, table, old, new)
                 continue
             # The transaction deleted a tree that contained this key, and also wrote the key. Report only the net
             # change, from the version that existed before the transaction.
@@ -115,57 +115,57 @@ class CommitRowBuilder:
                 was = rows.pop(at)
                 old = old or (was if was.modify_index < self._index else None)
             if new is not None:
-                self._key_set(old, new, expiring)
+                self._add_key_set(old, new, expiring)
             elif old is not None:
                 deleted.append(old)
         if deleted:
             rows = sorted(rows + deleted, key=attrgetter("key"))
             keys = [row.key for row in rows]
         for at in range(0, len(keys), KEYS_PER_ROW):
-            self._keys_deleted(keys[at : at + KEYS_PER_ROW], rows[at : at + KEYS_PER_ROW], expiring)
+            self._add_keys_deleted(keys[at : at + KEYS_PER_ROW], rows[at : at + KEYS_PER_ROW], expiring)
         return self.rows
 
-    def _key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
+    def _add_key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS):
             return
-        kept = self._room > 0 and new.key.startswith(self._prefixes)
+        kept = self._value_bytes_left > 0 and new.key.startswith(self._prefixes)
         row = key_set_row(self._time_ns, old, new, kept, self._actor)
         size = self._add(with_temporary(row, (new.key,)) if new.key in expiring else row)
-        self._room -= size if kept else 0
+        self._value_bytes_left -= size if kept else 0
 
     def _add(self, row: Row) -> int:
         self.rows.append(row)
         self.size += (size := row_size(row))
         return size
 
-    def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
+    def _add_keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
         versions = self._versions(rows) if self._prefixes else ()
         temporary = [row.key for row in rows if row.session or row.key in expiring]
         self._add(with_temporary((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temporary))
 
     def _versions(self, rows: Sequence[DirEntry]) -> Columns:
         """Return the previous versions of deleted keys: all that are kept, or none if they exceed the budget."""
-        if self._room <= 0:
+        if self._value_bytes_left <= 0:
             return ()
         prefixes = self._prefixes
         values: list[bytes | None]
         # The rows are sorted. If the first and the last key have a prefix, so do all keys between them.
-        if any(rows[0].key.startswith(each) and rows[-1].key.startswith(each) for each in prefixes):
+        if any(rows[0].key.startswith(prefix) and rows[-1].key.startswith(prefix) for prefix in prefixes):
             values = [row.value or b"" for row in rows]
         else:
             values = [(row.value or b"") if row.key.startswith(prefixes) else None for row in rows]
             if all(value is None for value in values):
                 return ()
         columns = [row.modify_index for row in rows], [row.flags for row in rows], values
-        self._room -= _bytes_of(columns)
-        return columns if self._room >= 0 else ()
+        self._value_bytes_left -= _bytes_of(columns)
+        return columns if self._value_bytes_left >= 0 else ()
 
-    def _catalog(self, form: int, old: Any, new: Any) -> None:
+    def _add_catalog(self, form: int, old: Any, new: Any) -> None:
         was, now = _names(form, old), _names(form, new)
         if old is not None and (new is None or was[_SERVICE_NAME] != now[_SERVICE_NAME]):
             # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
             # reader who may see only one of the two services learns nothing about the other.
-            self._catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
+            self._add_catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
             old = None
         if new is None or (form == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
             return
@@ -176,9 +176,9 @@ class CommitRowBuilder:
         status = new.status if form == CHECK else ""
         previous = old.status if form == CHECK and old is not None else ""
         output = new.output[:OUTPUT_CHARACTERS] if status != previous else ""
-        self._catalog_row(form, now, action, status, previous, output, changed)
+        self._add_catalog_row(form, now, action, status, previous, output, changed)
 
-    def _catalog_row(
+    def _add_catalog_row(
         self,
         form: int,
         names: tuple[str, ...],
@@ -196,7 +196,7 @@ class CommitRowBuilder:
         folded = fold(node), fold(service_name)
         self._add((*head, *names, status, previous, *folded, action, output, changed, services, self._actor))
 
-    def _named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
+    def _add_named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
         """Add the row of a config entry or an ACL object."""
         if old is None and new is None:
             return
@@ -212,10 +212,10 @@ class CommitRowBuilder:
             names, changed = fields.acl_names(table.name, present), fields.diff_acl(old, new)
         else:
             names, changed = fields.config_names(present), fields.diff_config_entry(old, new)
-            if self._room > 0:
-                entry, was = (None if each is None else fields.config_body(each) for each in (new, old))
+            if self._value_bytes_left > 0:
+                entry, was = (None if row is None else fields.config_body(row) for row in (new, old))
                 previous = None if was is None else (old.modify_index, was)
-        self._room -= self._add(
+        self._value_bytes_left -= self._add(
             (self._index, self._time_ns, form, new is None, *names, action, changed, entry, previous, self._actor)
         )
 
@@ -229,7 +229,9 @@ def _names(form: int, row: Any) -> tuple[str, ...]:
     return (row.node, row.service.id, row.service.service, "") if form == SERVICE else (row.node, "", "", "")
 
 
-def _joined(trees: Sequence[tuple[list[bytes], list[DirEntry]]], *, copy: bool) -> tuple[list[bytes], list[DirEntry]]:
+def _merge_deleted_trees(
+    trees: Sequence[tuple[list[bytes], list[DirEntry]]], *, copy: bool
+) -> tuple[list[bytes], list[DirEntry]]:
     """Merge the keys and entries of all deleted trees, sorted by key."""
     if not trees:
         return [], []

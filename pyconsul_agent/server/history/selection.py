@@ -159,7 +159,7 @@ class Selection:
         if request.key:
             keys.append([exact_range(lookup.KEY + request.key)])
         elif request.prefix or rights.keys.lowest < self._key_level:
-            keys.append(_readable(lookup.KEY, rights.keys, self._key_level, request.prefix))
+            keys.append(_readable_ranges(lookup.KEY, rights.keys, self._key_level, request.prefix))
         if keys and (ranges := keys[0]):
             (low, _), (_, high) = ranges[0], ranges[-1]
             if high.startswith(lookup.KEY):
@@ -170,9 +170,11 @@ class Selection:
             if name
         ]
         if rights.nodes.lowest < READ:
-            catalog.append(_readable(lookup.NODE_NAME, rights.nodes, READ))
+            catalog.append(_readable_ranges(lookup.NODE_NAME, rights.nodes, READ))
         if rights.services.lowest < READ:
-            catalog.append([exact_range(lookup.SERVICE_NAME), *_readable(lookup.SERVICE_NAME, rights.services, READ)])
+            catalog.append(
+                [exact_range(lookup.SERVICE_NAME), *_readable_ranges(lookup.SERVICE_NAME, rights.services, READ)]
+            )
         named: list[Condition] = [[exact_range(lookup.NAME_FOLDED + self._name)]] if self._name else []
         found = []
         for family, conditions in ((KEYS, keys), (CATALOG, catalog), (CONFIG | ACL | RESTORE, named)):
@@ -185,7 +187,7 @@ class Selection:
 
     def candidates(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Discard most rows that cannot match. This is cheaper than calling `changes` for each row."""
-        forms, means = self.forms, self._means
+        forms, means = self.forms, self._selects_key
         # A key outside these bounds needs no ACL evaluation.
         if self._keys is not None:
             low, high = self._keys
@@ -206,30 +208,30 @@ class Selection:
     def _visible(self, row: Row, behind: bytes) -> Iterator[Change]:
         form = row[FORM]
         if form == KEY_SET:
-            if self._means(row[KEY]):
-                yield self._key_set(as_key_set(row))
+            if self._selects_key(row[KEY]):
+                yield self._key_set_change(as_key_set(row))
         elif form == KEYS_DELETED:
-            deletion, head = as_keys_deleted(row), self._head(row, "kv", "delete")
+            deletion, head = as_keys_deleted(row), self._common_fields(row, "kv", "delete")
             keys, temporary = deletion.keys, set(temporary_keys(row))
             for at in range(bisect_right(keys, behind), len(keys)):
-                if self._means(keys[at]):
+                if self._selects_key(keys[at]):
                     previous = self._previous(row, keys[at], deleted_version(deletion, at))
                     yield Change(deleted=True, key=keys[at], was_temporary=keys[at] in temporary, **head, **previous)
         elif form & CATALOG:
             registration = as_catalog(row)
-            if self._request.op in _OPS[registration.deleted] and self._means_catalog(registration):
-                yield self._catalog(registration)
+            if self._request.op in _OPS[registration.deleted] and self._selects_catalog(registration):
+                yield self._catalog_change(registration)
         else:
             named = as_named(row)
             if self._request.op not in _OPS[named.deleted]:
                 return
             if form == RESTORE and named.action == FORGET:
-                if self._means_forget(named):
-                    yield Change(type=named.type, name=named.name, **self._head(row, FORGET, FORGET))
-            elif self._means_named(named):
-                yield self._named(named)
+                if self._selects_forget(named):
+                    yield Change(type=named.type, name=named.name, **self._common_fields(row, FORGET, FORGET))
+            elif self._selects_named(named):
+                yield self._named_change(named)
 
-    def _head(self, row: Row, kind: str, action: str) -> dict[str, Any]:
+    def _common_fields(self, row: Row, kind: str, action: str) -> dict[str, Any]:
         """Return the fields that all changes have. A token's accessor ID is hidden without `acl:read`."""
         actor = row[ACTOR]
         is_shown = not actor or ":" in actor or self._rights.acl_read()
@@ -241,7 +243,7 @@ class Selection:
             "actor": actor if is_shown else HIDDEN,
         }
 
-    def _means(self, key: bytes) -> bool:
+    def _selects_key(self, key: bytes) -> bool:
         """Return whether the request selects this key and the caller may read it."""
         request = self._request
         return key.startswith(request.prefix) and request.key in (b"", key) and self._may_read(key)
@@ -249,7 +251,7 @@ class Selection:
     def _may_read(self, key: bytes) -> bool:
         return self._rights.keys.level(key) >= self._key_level
 
-    def _means_catalog(self, row: CatalogRow) -> bool:
+    def _selects_catalog(self, row: CatalogRow) -> bool:
         """Return whether the request selects this catalog row and the caller may read it."""
         rights, node = self._rights, row.node
         if self._node and row.node_folded != self._node:
@@ -261,25 +263,25 @@ class Selection:
         has_service = bool(row.service_name) or row.form == SERVICE
         return rights.node_read(node) and (not has_service or rights.service_read(row.service_name))
 
-    def _means_forget(self, row: NamedRow) -> bool:
+    def _selects_forget(self, row: NamedRow) -> bool:
         request, key = self._request, exact_key(row.name)
         if request.kinds and FORGET not in request.kinds:
             return False
         covers_request = row.type == "prefix" and (request.key or request.prefix).startswith(key)
-        return self._means(key) or (self._may_read(key) and covers_request)
+        return self._selects_key(key) or (self._may_read(key) and covers_request)
 
-    def _means_named(self, row: NamedRow) -> bool:
-        if row.form == RESTORE and not self._means_restores():
+    def _selects_named(self, row: NamedRow) -> bool:
+        if row.form == RESTORE and not self._selects_restores():
             return False
         if self._request.type not in ("", row.type) or self._name not in (b"", fold(row.name), fold(row.id)):
             return False
         return row.form != CONFIG or can_read_config_entry(self._rights, row.type, row.name)
 
-    def _means_restores(self) -> bool:
+    def _selects_restores(self) -> bool:
         request = self._request
         return "restore" in (request.kinds or ("restore",)) and not (request.key or request.prefix)
 
-    def _catalog(self, row: CatalogRow) -> Change:
+    def _catalog_change(self, row: CatalogRow) -> Change:
         return Change(
             deleted=row.deleted,
             node=row.node,
@@ -290,10 +292,10 @@ class Selection:
             previous_status=row.previous_status,
             output=row.output,
             fields=row.fields,
-            **self._head(row, _KINDS[row.form], row.action),
+            **self._common_fields(row, _KINDS[row.form], row.action),
         )
 
-    def _named(self, row: NamedRow) -> Change:
+    def _named_change(self, row: NamedRow) -> Change:
         entry, previous = (row.entry, row.previous) if row.time_ns >= self.oldest_ns else (None, None)
         previous_index, previous_entry = previous or (0, None)
         values = self._request.values
@@ -307,13 +309,13 @@ class Selection:
             value=entry if values else None,
             previous_index=previous_index,
             previous_value=previous_entry if values else None,
-            **self._head(row, _KINDS[row.form], row.action),
+            **self._common_fields(row, _KINDS[row.form], row.action),
         )
 
     def _shows_values(self, row: Row, key: bytes) -> bool:
         return row[TIME_NS] >= self.oldest_ns and self._kept.allows(row[INDEX], key)
 
-    def _key_set(self, row: KeySetRow) -> Change:
+    def _key_set_change(self, row: KeySetRow) -> Change:
         has_value = row.value is not None and self._shows_values(row, row.key)
         holder = row.previous_session
         return Change(
@@ -325,7 +327,7 @@ class Selection:
             was_temporary=bool(temporary_keys(row)),
             value=row.value if has_value and self._request.values else None,
             previous_session=holder if holder and holder != row.session else "",
-            **self._head(row, "kv", key_action(row)),
+            **self._common_fields(row, "kv", key_action(row)),
             **self._previous(row, row.key, row.previous),
         )
 
@@ -342,7 +344,7 @@ def _sees_restores(rights: Authorizer) -> bool:
     return max(rights.keys.highest, rights.nodes.highest) >= READ or rights.acl_read() or rights.operator_read()
 
 
-def _readable(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
+def _readable_ranges(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
     """Return the index ranges of the names under `prefix` to which `rules` grant at least `level`.
 
     The level can only change at the start or end of a rule, so it is enough to test one name between each pair of

@@ -131,12 +131,12 @@ class ACLDuties:
         """Delete expired tokens and upgrade legacy ones, until cancelled."""
         while True:
             await sleep(INTERVAL_S)
-            await self._tried(self._reap, "failed to reap expired ACL tokens")
-            await self._tried(self._store_server_token, "failed to store the servers' management token")
+            await self._run_logging_errors(self._reap, "failed to reap expired ACL tokens")
+            await self._run_logging_errors(self._store_server_token, "failed to store the servers' management token")
             if self._is_primary:
-                await self._tried(self._upgrade, "failed to upgrade legacy ACL tokens")
+                await self._run_logging_errors(self._upgrade, "failed to upgrade legacy ACL tokens")
 
-    async def _tried(self, work: Callable[[], Awaitable[None]], complaint: str) -> None:
+    async def _run_logging_errors(self, work: Callable[[], Awaitable[None]], complaint: str) -> None:
         try:
             await work()
         except ConsulError as error:

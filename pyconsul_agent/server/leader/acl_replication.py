@@ -151,12 +151,12 @@ class ACLReplication:
             while True:
                 if secret := self._secret():
                     try:
-                        index = await self._round(kind, index, secret)
+                        index = await self._replicate_once(kind, index, secret)
                         failures = 0
-                        self._note(last_success=self._now(), **{kind.status: index})
+                        self._update_status(last_success=self._now(), **{kind.status: index})
                     except ConsulError as error:
                         index, failures = 0, failures + 1
-                        self._note(last_error=self._now(), last_error_message=truncate_message(str(error)))
+                        self._update_status(last_error=self._now(), last_error_message=truncate_message(str(error)))
                         self._log.warn(
                             "ACL replication error (will retry if still leader)", kind=kind.name, error=str(error)
                         )
@@ -166,15 +166,15 @@ class ACLReplication:
 
     def _set_running(self, step: int) -> None:
         self._running += step
-        self._note(running=self._running > 0)
+        self._update_status(running=self._running > 0)
 
-    def _note(self, **changes: Any) -> None:
+    def _update_status(self, **changes: Any) -> None:
         self.status = replace(self.status, **changes)
 
     def _now(self) -> GoTime:
         return GoTime(self._wall_ns() // NANOSECONDS_PER_SECOND)
 
-    async def _round(self, kind: ReplicatedKind, after: int, secret: str) -> int:
+    async def _replicate_once(self, kind: ReplicatedKind, after: int, secret: str) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
         asked = {"datacenter": self._primary, "token": secret}
@@ -191,7 +191,7 @@ class ACLReplication:
             del here[key]
         wanted = sorted(key for key, row in there.items() if key not in here or here[key].hash != row.hash)
         if kind is not TOKENS:
-            for rows in _batches(_stepping_aside(here, there)):
+            for rows in _batches(_rows_with_name_conflicts(here, there)):
                 await propose(self._proposer, *kind.set(rows))
         for at in range(0, len(wanted), FETCH_ROWS):
             few = tuple(wanted[at : at + FETCH_ROWS])
@@ -199,22 +199,22 @@ class ACLReplication:
             if getattr(reply, "redacted", False):
                 raise RPCError(NO_RIGHTS)
             found = getattr(reply, kind.rows) or ()
-            await self._bring_links(found, secret)
+            await self._replicate_links(found, secret)
             for rows in _batches(found):
                 await propose(self._proposer, *kind.set(rows))
         if gone or wanted:
             self._log.info("copied ACLs", kind=kind.name, changed=len(wanted), deleted=len(gone))
         return max(1, int(listed.index))
 
-    async def _bring_links(self, rows: Sequence[Any], secret: str) -> None:
+    async def _replicate_links(self, rows: Sequence[Any], secret: str) -> None:
         """Copy the policies and roles that these rows link to first, so that the rows grant no less than in the
         primary.
         """
         tables = self._store.tables
         for kind, field, table in ((POLICIES, "policies", tables.acl_policies), (ROLES, "roles", tables.acl_roles)):
             links = {link.id for row in rows for link in getattr(row, field, None) or ()}
-            if any(table.get(row_id(each)) is None for each in links):
-                await self._round(kind, 0, secret)
+            if any(table.get(row_id(link)) is None for link in links):
+                await self._replicate_once(kind, 0, secret)
 
 
 def _is_another_token(mine: Any, theirs: Any) -> bool:
@@ -228,7 +228,7 @@ def _is_another_token(mine: Any, theirs: Any) -> bool:
     )
 
 
-def _stepping_aside(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[Any]:
+def _rows_with_name_conflicts(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[Any]:
     """Return the local policies or roles whose names now belong to other rows in the primary.
 
     Names must be unique, so these rows are temporarily renamed to their IDs until they are replicated.

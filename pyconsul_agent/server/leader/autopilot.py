@@ -126,17 +126,17 @@ class Autopilot:
         next_search = self._running_since + REMOVAL_INTERVAL_S
         try:
             while True:
-                await self._act(partial(self._promote, await self._judge()))
+                await self._try_change(partial(self._promote, await self._update_server_states()))
                 now = self._clock.monotonic()
                 if now >= next_search or self._wake.is_set():
                     self._wake.clear()
                     next_search = now + REMOVAL_INTERVAL_S if now >= next_search else next_search
-                    await self._act(self._remove_dead)
+                    await self._try_change(self._remove_dead)
                 await sleep(STATE_INTERVAL_S)
         finally:
             self._server_states = {}
 
-    async def _judge(self) -> dict[str, ServerInfo]:
+    async def _update_server_states(self) -> dict[str, ServerInfo]:
         """Poll all servers and update their states. Returns those that responded, by ID."""
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
@@ -173,7 +173,7 @@ class Autopilot:
             self._log.warn("Error getting server health from server", server=info.name, error=words)
             return None
 
-    async def _act(self, change: Callable[[], Awaitable[None]]) -> None:
+    async def _try_change(self, change: Callable[[], Awaitable[None]]) -> None:
         try:
             await change()
         except ConsulError as error:
@@ -197,7 +197,7 @@ class Autopilot:
             self._server_states[server_id] = replace(server, role=VOTER)
             self._wake.set()  # with a dead voter present, the promotion has only raised the quorum
 
-    async def _quorum_answers(self) -> bool:
+    async def _quorum_responds(self) -> bool:
         """Return whether a majority of the voters responds right now.
 
         If not, a removal could not be committed. It would still take effect immediately, and the removed server could
@@ -213,7 +213,7 @@ class Autopilot:
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
         if self._removable(configuration, known) != Removals():
-            if not await self._quorum_answers():
+            if not await self._quorum_responds():
                 return
             configuration, _ = self._membership.configuration()
             known = servers_by_id(self._members(), self._datacenter)
@@ -264,7 +264,9 @@ def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[
     """
     voters = {server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER}
     ids = {info.name: server_id for server_id, info in known.items()}
-    dead_voters = [each for each in (*dead.stale_ids, *(ids[name] for name in dead.failed_names)) if each in voters]
+    dead_voters = [
+        server_id for server_id in (*dead.stale_ids, *(ids[name] for name in dead.failed_names)) if server_id in voters
+    ]
     remaining = max(len(voters) - len(dead_voters), VOTERS_MIN)
     if remaining % 2 == 0:
         remaining += 1

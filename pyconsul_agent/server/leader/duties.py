@@ -215,9 +215,9 @@ class InitialWrites:
 
     def steps(self) -> tuple[Callable[[], Awaitable[None]], ...]:
         """Return the steps in the order in which they must run."""
-        return self._autopilot, self._intentions, self._entries
+        return self._establish_autopilot, self._establish_intentions, self._establish_entries
 
-    async def _autopilot(self) -> None:
+    async def _establish_autopilot(self) -> None:
         if system.autopilot_config(self._store, WatchSet())[1] is not None:
             return
         request = AutopilotSetConfigRequest(datacenter=self._config.datacenter, config=self._config.autopilot)
@@ -225,11 +225,11 @@ class InitialWrites:
         if isinstance(answer, Exception):
             raise ConsulError(str(answer))
 
-    async def _intentions(self) -> None:
+    async def _establish_intentions(self) -> None:
         if self._connect_enabled():
             await establish_intentions(self._store, self._proposer, self._log, self._servers())
 
-    async def _entries(self) -> None:
+    async def _establish_entries(self) -> None:
         config = self._config
         if config.is_primary:
             await establish_entries(

@@ -80,13 +80,13 @@ class EntryReplication:
         index, failures = 0, 0
         while True:
             try:
-                index, failures = await self._copy(index), 0
+                index, failures = await self._replicate_once(index), 0
             except RPCError as error:
                 self._log.warn("config entry replication error (will retry if still leader)", error=str(error))
                 index, failures = 0, failures + 1
             await sleep(backoff_s(failures, PAUSE_S, PAUSE_MAX_S))
 
-    async def _copy(self, after: int) -> int:
+    async def _replicate_once(self, after: int) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         # Without a token, the reply would be empty and all local entries would be deleted.
         if self._config.acl and not self._token():
@@ -96,7 +96,7 @@ class EntryReplication:
         moved = in_config_entries(self._store.tables)
         kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (moved or kind not in SINCE_1_9))
         reply = await self._fetch(kinds, after)
-        there = config_order.by_key(self._storable(each for each in reply.entries or () if each is not None))
+        there = config_order.by_key(self._storable(entry for entry in reply.entries or () if entry is not None))
 
         def here() -> config_order.Entries:
             return config_order.by_key(
@@ -110,7 +110,7 @@ class EntryReplication:
         return reply.index
 
     async def _fetch(self, kinds: tuple[str, ...], after: int) -> IndexedGenericConfigEntries:
-        asked = ConfigEntryListAllRequest(
+        request = ConfigEntryListAllRequest(
             datacenter=self._config.primary_datacenter,
             kinds=kinds,
             token=self._token(),
@@ -119,11 +119,11 @@ class EntryReplication:
             knows_header_fields=True,
         )
         try:
-            return await self._remote(CONFIG_ENTRY_LIST_ALL, asked)
+            return await self._remote(CONFIG_ENTRY_LIST_ALL, request)
         except UnknownEntryKind:
             # Older pyconsul releases reject kinds that they do not know.
             known = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
-            return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(asked, kinds=known))
+            return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=known))
 
     def _storable(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
         """Return the entries that every local server can store.

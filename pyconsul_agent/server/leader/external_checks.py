@@ -57,23 +57,23 @@ class UnattendedChecks:
         runners = Runners(self._store)
         rows = await run_paced(external_checks(self._store, runners))
         unattended = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}
-        self._unattended_since = self._since(self._unattended_since, unattended)
-        self._gone_since = self._since(self._gone_since, runners.gone if runners.agents else ())
+        self._unattended_since = self._update_start_times(self._unattended_since, unattended)
+        self._gone_since = self._update_start_times(self._gone_since, runners.gone if runners.agents else ())
         due = [unattended[key] for key, since in self._unattended_since.items() if self._now() - since >= GRACE_S]
         try:
             for start in range(0, len(due), OPERATIONS_MAX):
-                await self._write(tuple(self._failing(due[start : start + OPERATIONS_MAX])))
+                await self._write(tuple(self._failure_ops(due[start : start + OPERATIONS_MAX])))
             for agent in [agent for agent, since in self._gone_since.items() if self._now() - since >= REPORT_KEPT_S]:
                 report = DirEntry(key=REPORTS + agent.encode(errors="surrogateescape"))
                 await self._write((TxnOp(kv=TxnKVOp(verb="delete", dir_ent=report)),))
         except RPCError as error:
             self._log.error("failed to update external checks", error=str(error))
 
-    def _since(self, known: dict[T, float], present: Iterable[T]) -> dict[T, float]:
+    def _update_start_times(self, known: dict[T, float], present: Iterable[T]) -> dict[T, float]:
         now = self._now()
         return {key: known.get(key, now) for key in present}
 
-    def _failing(self, checks: Iterable[ExternalCheck]) -> Iterator[TxnOp]:
+    def _failure_ops(self, checks: Iterable[ExternalCheck]) -> Iterator[TxnOp]:
         tables = self._store.tables
         for check in checks:
             node, row = tables.nodes.get(fold(check.node)), tables.checks.get(check_key(check.node, check.check_id))

@@ -47,16 +47,16 @@ class Features:
 
     async def establish(self) -> None:
         """Enable the features that all servers now support. Raises RPCError."""
-        for feature in self._missing():
+        for feature in self._missing_features():
             known = {server.id: presented_for_release(server.build) for server in self._servers()}
             complete = all(server.id in known for server in self._configuration().servers or ())
-            if complete and all(feature in self._of(version) for version in known.values()):
+            if complete and all(feature in self._features_of(version) for version in known.values()):
                 await self._enable(feature)
                 self._log.info("enabled a feature that all servers now support", feature=feature)
 
     async def run(self) -> None:
         """Keep checking until all features are enabled. Raises RPCError."""
-        while self._missing():
+        while self._missing_features():
             await sleep(POLL_INTERVAL_S)
             await self.establish()
 
@@ -80,9 +80,13 @@ class Features:
         else:
             await metadata_tables.GATEWAY_VIRTUAL_IPS.put(self._proposer, "true")
 
-    def _missing(self) -> list[str]:
-        return [each for each in self._of(self._config.presented) if not enabled_at(self._store.tables, each)]
+    def _missing_features(self) -> list[str]:
+        return [
+            feature
+            for feature in self._features_of(self._config.presented)
+            if not enabled_at(self._store.tables, feature)
+        ]
 
-    def _of(self, version: Presented) -> list[str]:
+    def _features_of(self, version: Presented) -> list[str]:
         mesh = [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if version.virtual_ips and self._config.connect_enabled else []
         return mesh + ([NODE_INDEXES] if version.node_indexes else [])

@@ -84,17 +84,17 @@ class Federation:
 
     async def publish_state(self) -> None:
         """Keep this datacenter's federation state in sync with its catalog, until cancelled."""
-        while not self._all_know():
+        while not self._all_servers_support():
             await sleep(PAUSE_S)
         index = 0
 
         async def turn() -> None:
             nonlocal index
-            index = await self._tell_once(index)
+            index = await self._report_once(index)
 
         await self._repeat(turn, "error performing anti-entropy sync of federation state")
 
-    async def _tell_once(self, after: int) -> int:
+    async def _report_once(self, after: int) -> int:
         """Wait for a change after index `after`, report it if the gateways differ, and return the new index."""
         found: list[tuple[FederationState | None, tuple[CheckServiceNode, ...] | None]] = []
 
@@ -128,7 +128,7 @@ class Federation:
             await self._remote(methods.FEDERATION_STATE_APPLY, request)
         self._log.info("federation state anti-entropy synced")
 
-    def _all_know(self) -> bool:
+    def _all_servers_support(self) -> bool:
         """Return whether every server that will apply the command supports it. A stored state proves that they do."""
         if system.federation_states(self._store, WatchSet())[1]:
             return True
@@ -146,17 +146,17 @@ class Federation:
 
         async def turn() -> None:
             nonlocal index
-            index = await self._copy_once(index)
+            index = await self._replicate_once(index)
             await sleep(COPY_PAUSE_S)
 
         await self._repeat(turn, "federation state replication error (will retry if still leader)")
 
-    async def _copy_once(self, after: int) -> int:
+    async def _replicate_once(self, after: int) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
-        asked = DCSpecificRequest(
+        request = DCSpecificRequest(
             datacenter=self._datacenters.primary, allow_stale=True, min_query_index=after, token=self._token()
         )
-        reply = await self._remote(methods.FEDERATION_STATE_LIST, asked)
+        reply = await self._remote(methods.FEDERATION_STATE_LIST, request)
         there = {row.datacenter: row for row in reply.states or ()}
         here = {row.datacenter: row for row in system.federation_states(self._store, WatchSet())[1]}
         for name in sorted(here.keys() - there.keys()):

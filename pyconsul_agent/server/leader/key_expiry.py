@@ -71,12 +71,12 @@ class KeyReaper:
         """Write to the log how much time has passed, so that long timers continue after a restart."""
         store = self._store
         while True:
-            through, generation, began = self._raft.applied_index, store.generation, self._now()
+            through, generation, started_at = self._raft.applied_index, store.generation, self._now()
             await sleep(AGE_INTERVAL_S)
             if store.generation != generation or self._raft.unapplied(UNAPPLIED_BYTES_MAX) is None:
                 continue  # a restore has replaced the keys for which the time was measured, or is about to
             if any(expiry.index <= through for expiry in store.expiries.rows.values()):
-                await KEY_AGES.apply(self._raft, value=str(duration(self._now() - began)), index=through)
+                await KEY_AGES.apply(self._raft, value=str(duration(self._now() - started_at)), index=through)
 
     async def _delete_batch(self) -> bool:
         """Delete some expired keys, and return whether that succeeded.

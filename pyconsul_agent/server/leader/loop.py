@@ -68,14 +68,14 @@ class LeaderLoop:
         self._duties = duties
         self._measure = measure
         self._after_reconciling = after_reconciling
-        self._later_due = False
+        self._deferred_duties_due = False
         self._on_ready = on_ready
         self._on_lost = on_lost
         self._owner = TaskOwner(log)
         self._events: asyncio.Queue[MemberEvent | None] = asyncio.Queue(EVENTS_MAX)
         self._reasserts: list[asyncio.Future[None]] = []
         self._running = TaskOwner(log)
-        self._begun: dict[str, tuple[Duty, asyncio.Task[None]]] = {}
+        self._started_duties: dict[str, tuple[Duty, asyncio.Task[None]]] = {}
         self._overflow = False
         self._task: asyncio.Task[None] | None = None
         self.ready = False
@@ -87,7 +87,7 @@ class LeaderLoop:
         if is_leader:
             self._log.event("leadership_acquired")
             self._events = asyncio.Queue(EVENTS_MAX)
-            self._task = self._owner.start_task(self._lead(), f"leader of term {term}")
+            self._task = self._owner.start_task(self._leader_loop(), f"leader of term {term}")
         else:
             self._on_lost()
             self._log.event("leadership_lost")
@@ -138,7 +138,7 @@ class LeaderLoop:
         self._end()
         await self._owner.close()
 
-    async def _lead(self) -> None:
+    async def _leader_loop(self) -> None:
         try:
             self._announce()
         except ValueError as error:
@@ -148,7 +148,7 @@ class LeaderLoop:
             while True:
                 try:
                     with acting_as(MEMBERS):
-                        await self._round()
+                        await self._run_round()
                 except Exception as error:
                     # Catch everything: otherwise this server would remain the leader but never become ready for reads.
                     self._log.error("leader duties failed, trying again", error=f"{type(error).__name__}: {error}")
@@ -162,25 +162,25 @@ class LeaderLoop:
             for step in self._establish:
                 await step()
         self.ready = True
-        self._later_due = True
+        self._deferred_duties_due = True
         self._on_ready()
-        self._begin(self._duties)
+        self._start_duties(self._duties)
 
-    def _begin(self, duties: Sequence[tuple[str, Duty]]) -> None:
+    def _start_duties(self, duties: Sequence[tuple[str, Duty]]) -> None:
         for name, duty in duties:
-            self._begun[name] = duty, self._running.start_task(self._kept(duty, name), name)
+            self._started_duties[name] = duty, self._running.start_task(self._supervise_duty(duty, name), name)
 
     async def restart(self, name: str) -> None:
         """Cancel a duty and start it again. Only another duty may call this."""
-        duty, task = self._begun[name]
+        duty, task = self._started_duties[name]
         task.cancel()
         await asyncio.wait([task])
-        self._begin([(name, duty)])
+        self._start_duties([(name, duty)])
 
-    def _begin_later(self) -> None:
-        if self._later_due:
-            self._later_due = False
-            self._begin(self._after_reconciling)
+    def _start_deferred_duties(self) -> None:
+        if self._deferred_duties_due:
+            self._deferred_duties_due = False
+            self._start_duties(self._after_reconciling)
 
     async def _reassert(self) -> None:
         """Stop the duties and establish them again if a reassert is pending, because the state has been replaced."""
@@ -195,7 +195,7 @@ class LeaderLoop:
                 done.set_result(None)
         self._reasserts.clear()
 
-    async def _kept(self, duty: Duty, name: str) -> None:
+    async def _supervise_duty(self, duty: Duty, name: str) -> None:
         """Run a duty, and restart it whenever it fails, because nothing else does its work."""
         while True:
             try:
@@ -208,21 +208,21 @@ class LeaderLoop:
                 self._log.error("leader duty failed, trying again", duty=name, error=f"{type(error).__name__}: {error}")
                 await sleep(RETRY_S)
 
-    async def _round(self) -> None:
+    async def _run_round(self) -> None:
         """Issue a barrier, establish leadership if needed, reconcile all members, then handle events for a minute."""
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         async with timeout(BARRIER_TIMEOUT_S):
             await self._proposer.barrier()
-        self._measure("leader.barrier", loop.time() - began)
+        self._measure("leader.barrier", loop.time() - started_at)
         if not self.ready:
             await self._establish_all()
         await self._reassert()
         self._overflow = False
-        began = loop.time()
+        started_at = loop.time()
         await self._reconciler.reconcile_all(self._members())
-        self._measure("leader.reconcile", loop.time() - began)
-        self._begin_later()
+        self._measure("leader.reconcile", loop.time() - started_at)
+        self._start_deferred_duties()
         deadline = loop.time() + RECONCILE_INTERVAL_S
         while not self._overflow and (left := deadline - loop.time()) > 0:
             try:
@@ -231,6 +231,6 @@ class LeaderLoop:
             except TimeoutError:
                 return
             await self._reassert()
-            self._begin_later()
+            self._start_deferred_duties()
             if event is not None:
                 await self._reconciler.reconcile_event(event.kind, event.member)

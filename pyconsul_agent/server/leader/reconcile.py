@@ -99,7 +99,7 @@ class Reconciler:
         unknown = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
         self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown}
         for name, node in unknown.items():
-            await self._unknown(node, self._now() - self._unknown_since[name])
+            await self._handle_unknown_member(node, self._now() - self._unknown_since[name])
 
     async def correct_checks(self, members: Sequence[Member]) -> None:
         """Reconcile the members whose gossip check contradicts their status, as it may in a restored snapshot."""
@@ -108,10 +108,10 @@ class Reconciler:
             if check is not None and (check.status == "passing") != (member.status in ALIVE):
                 await self.reconcile_member(member)
 
-    async def _unknown(self, node: Node, for_s: float) -> None:
+    async def _handle_unknown_member(self, node: Node, for_s: float) -> None:
         """Handle a node unknown to gossip. It may only be down, because a restarted server forgets failed members."""
         if for_s >= reap_delay_s(self._store(), node.node):
-            await self._gone(node.node, MemberEventKind.REAP)
+            await self._deregister_node(node.node, MemberEventKind.REAP)
         elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
             # compat: Consul deregisters the node immediately, which invalidates its sessions before their TTL.
             self._log.event("member_failed", name=node.node)
@@ -121,8 +121,8 @@ class Reconciler:
     async def reconcile_event(self, kind: MemberEventKind, member: Member) -> None:
         """Reconcile the member that an event is about."""
         if kind is MemberEventKind.REAP:
-            if self._is_ours(member):
-                await self._left(member, MemberEventKind.REAP)
+            if self._should_handle_member(member):
+                await self._handle_left_member(member, MemberEventKind.REAP)
         else:
             await self.reconcile_member(member)
         if parse_server(member) is not None:
@@ -138,39 +138,41 @@ class Reconciler:
 
     async def reconcile_member(self, member: Member) -> None:
         """Bring one member's node, check and raft membership in line with its status. Errors are logged."""
-        if not self._is_ours(member):
+        if not self._should_handle_member(member):
             return
-        began = self._now()
+        started_at = self._now()
         try:
             if member.status in (MemberStatus.ALIVE, MemberStatus.LEAVING):
-                await self._alive(member)
+                await self._handle_alive_member(member)
             elif member.status is MemberStatus.FAILED:
-                await self._failed(member)
+                await self._handle_failed_member(member)
             elif member.status is MemberStatus.LEFT:
-                await self._left(member, MemberEventKind.LEAVE)
+                await self._handle_left_member(member, MemberEventKind.LEAVE)
         except ConsulError as error:
             self._log.error("failed to reconcile member", member=member.name, error=str(error))
-        self._measure("leader.reconcileMember", self._now() - began)
+        self._measure("leader.reconcileMember", self._now() - started_at)
 
     async def introduce(self, member: Member) -> None:
         """Register a live member that has not been reconciled yet. Raises ConsulError."""
-        is_wanted = member.status is MemberStatus.ALIVE and self._is_ours(member) and not self._is_refused(member)
+        is_wanted = (
+            member.status is MemberStatus.ALIVE and self._should_handle_member(member) and not self._is_refused(member)
+        )
         if is_wanted and self._serf_check(member.name) is None:
             server = parse_server(member)
             await self._register(member, None if server is None else server_service(member, server))
 
-    def _is_ours(self, member: Member) -> bool:
+    def _should_handle_member(self, member: Member) -> bool:
         return member.tags.get("dc", "") == self._datacenter and member.tags.get("role") in ("node", "consul")
 
     # --- alive ------------------------------------------------------------------------------------------------
 
-    async def _alive(self, member: Member) -> None:
+    async def _handle_alive_member(self, member: Member) -> None:
         if self._is_refused(member):
             return
         server = parse_server(member)
         service = None
         if server is not None:
-            self._hold(member, server)
+            self._claim_id(member, server)
             await self._join(server)
             service = server_service(member, server)
         if not self._is_registered(member, service):
@@ -205,13 +207,13 @@ class Reconciler:
             ),
         )
 
-    def _hold(self, member: Member, server: ServerInfo) -> None:
+    def _claim_id(self, member: Member, server: ServerInfo) -> None:
         """Claim the server's ID. Raises ConsulError if another live server has it (a copied data directory)."""
         holder = self._holders.setdefault(server.id, member.name)
         if holder != member.name:
             raise ConsulError(f"Member '{member.name}' has conflicting node ID '{server.id}' with member '{holder}'")
 
-    def _release(self, member: Member) -> None:
+    def _release_id(self, member: Member) -> None:
         """Release a departed member's ID, because it may return under another name."""
         if self._holders.get(member.tags.get("id", "")) == member.name:
             del self._holders[member.tags["id"]]
@@ -234,7 +236,7 @@ class Reconciler:
 
     async def _join(self, server: ServerInfo) -> None:
         """Add a server to the raft configuration as a non-voter. One that only changed its address keeps its role."""
-        alive = self._living_servers() | {server.id: rpc_address(server)}
+        alive = self._live_servers() | {server.id: rpc_address(server)}
         addresses = changed_addresses(self._membership.configuration()[0], alive)
         if addresses:
             self._log.info("Server addresses have changed", addresses=addresses)
@@ -255,7 +257,7 @@ class Reconciler:
         await self._membership.add_nonvoter(server.id, address)
         self._autopilot.server_added()
 
-    def _living_servers(self) -> dict[str, str]:
+    def _live_servers(self) -> dict[str, str]:
         """Return the live servers' addresses by raft ID. If two share an ID, the one that claimed it wins."""
         return {
             info.id: rpc_address(info)
@@ -266,8 +268,8 @@ class Reconciler:
 
     # --- failed -----------------------------------------------------------------------------------------------
 
-    async def _failed(self, member: Member) -> None:
-        self._release(member)
+    async def _handle_failed_member(self, member: Member) -> None:
+        self._release_id(member)
         node = self._store().tables.nodes.get(fold(member.name))
         if node is None:
             self._log.info(
@@ -293,16 +295,16 @@ class Reconciler:
 
     # --- left -------------------------------------------------------------------------------------------------
 
-    async def _left(self, member: Member, kind: MemberEventKind) -> None:
+    async def _handle_left_member(self, member: Member, kind: MemberEventKind) -> None:
         if member.name == self._own_name:
             self._log.warn("deregistering self should be done by follower", name=member.name)
             return
         server = parse_server(member)
-        self._release(member)
+        self._release_id(member)
         if server is not None and not (self._keeps_voters and member.status is MemberStatus.FAILED):
             await self._remove_server(server)
         if self._store().tables.nodes.get(fold(member.name)) is not None:
-            await self._gone(member.name, kind)
+            await self._deregister_node(member.name, kind)
 
     async def _remove_server(self, server: ServerInfo) -> None:
         if self._holders.get(server.id, server.name) != server.name:
@@ -315,7 +317,7 @@ class Reconciler:
         except CannotBeSpared as error:
             self._log.warn("Cannot remove a departed server from raft yet", server=server.name, error=str(error))
 
-    async def _gone(self, node: str, kind: MemberEventKind) -> None:
+    async def _deregister_node(self, node: str, kind: MemberEventKind) -> None:
         self._log.event("member_reaped" if kind is MemberEventKind.REAP else "member_left", name=node)
         await self._write(CommandType.DEREGISTER, DeregisterRequest(datacenter=self._datacenter, node=node))
 

@@ -143,10 +143,10 @@ def evaluate_servers(
     server_states = {}
     for server in configuration.servers or ():
         info, stats = known.get(server.id), fetched.get(server.id)
-        state = _judge_one(server, info, stats, leader, config, now, before.get(server.id))
+        state = _evaluate_server(server, info, stats, leader, config, now, before.get(server.id))
         if stats is None or state.node_status != ALIVE:
-            why = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
-            state = replace(state, silence=(errors or {}).get(server.id, why))
+            reason = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
+            state = replace(state, silence=(errors or {}).get(server.id, reason))
         server_states[server.id] = state
     return server_states
 
@@ -164,7 +164,9 @@ def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> s
     return ""
 
 
-def _awaited(stats: RaftStats, leader: LeaderPosition, now: float, before: ServerState | None) -> AwaitedEntry | None:
+def _next_expected_entry(
+    stats: RaftStats, leader: LeaderPosition, now: float, before: ServerState | None
+) -> AwaitedEntry | None:
     """Return the entry that the server is expected to store next. It stays the same until the server has stored it."""
     durable_index = stats.last_index if stats.evidence is None else stats.evidence.durable_index
     if before is not None and before.awaited is not None and durable_index < before.awaited.index:
@@ -172,7 +174,7 @@ def _awaited(stats: RaftStats, leader: LeaderPosition, now: float, before: Serve
     return AwaitedEntry(leader.index, now) if durable_index < leader.index else None
 
 
-def _judge_one(
+def _evaluate_server(
     server: Server,
     info: ServerInfo | None,
     stats: RaftStats | None,
@@ -190,7 +192,7 @@ def _judge_one(
     lag, awaited, evidence = "", None, None
     if stats is not None:
         lag = _lag(stats, leader, config)
-        awaited = _awaited(stats, leader, now.monotonic, before)
+        awaited = _next_expected_entry(stats, leader, now.monotonic, before)
         evidence = stats.evidence
     if not lag and awaited is not None and now.monotonic - awaited.since >= STALLED_S:
         lag = f"it has not stored a log entry that is {now.monotonic - awaited.since:.0f} s old"

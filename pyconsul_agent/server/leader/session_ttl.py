@@ -49,7 +49,7 @@ def lifetime_s(session: Session) -> float:
 def surviving_sessions(store: Store, node: str) -> list[Session]:
     """Return the sessions of a node that survive its failure."""
     sessions = store.tables.sessions.lookup("node", fold(node))
-    return [each for each in sessions if fold(SERF_CHECK) not in map(fold, session_checks(each))]
+    return [session for session in sessions if fold(SERF_CHECK) not in map(fold, session_checks(session))]
 
 
 def reap_delay_s(store: Store, node: str) -> float:
@@ -167,11 +167,11 @@ class SessionExpiry:
             self._tries.pop(session_id, None)
             return
         request = SessionRequest(op="destroy", session=Session(id=session_id))
-        began = self._now()
+        started_at = self._now()
         self._timers.ending.add(session_id)
         try:
             await propose(self._proposer, CommandType.SESSION, request)
-            self._measure("session_ttl.invalidate", self._now() - began)
+            self._measure("session_ttl.invalidate", self._now() - started_at)
         except RPCError as error:
             tries = self._tries[session_id] = self._tries.get(session_id, 0) + 1
             self._log.error("Invalidation failed", error=str(error), session=session_id, tries=tries)

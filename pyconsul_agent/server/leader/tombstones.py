@@ -106,11 +106,11 @@ class TombstoneReaper:
                 self._store.watchers.unregister(token)
 
     async def _reap(self, index: int) -> None:
-        began = self._now()
+        started_at = self._now()
         due = sorted(stone.index for stone in self._store.tables.tombstones.rows.values() if stone.index < index)
         try:
             for part in dict.fromkeys([*due[PER_COMMAND::PER_COMMAND], index]):
                 await propose(self._proposer, CommandType.TOMBSTONE, TombstoneRequest(op="reap", reap_index=part))
         except RPCError as error:
             self._log.error("failed to reap tombstones up to index", index=index, error=str(error))
-        self._measure("leader.reapTombstones", self._now() - began)
+        self._measure("leader.reapTombstones", self._now() - started_at)

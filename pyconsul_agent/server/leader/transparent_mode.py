@@ -49,7 +49,7 @@ class TransparentMode:
         self._proposer = proposer
         self._features = features
         self._log = log
-        self._import_again = import_again
+        self._reimport = import_again
 
     async def run(self) -> None:
         """Wait until transparent mode is first used, then assign every service a virtual IP. Raises RPCError."""
@@ -59,9 +59,9 @@ class TransparentMode:
         if not virtual_ip.is_on(self._store.tables):
             await self._enable()
             if self._store.tables.imported_services.rows:
-                await self._import_again()
-        await self._address_instances()
-        await self._address_entries()
+                await self._reimport()
+        await self._assign_instance_ips()
+        await self._assign_entry_ips()
 
     async def _next_change(self) -> None:
         changed = asyncio.Event()
@@ -92,19 +92,19 @@ class TransparentMode:
         await self._features.enable_virtual_ips()
         self._log.info("Enabled virtual IPs, because transparent mode is in use")
 
-    async def _address_instances(self) -> None:
+    async def _assign_instance_ips(self) -> None:
         rows = virtual_ip.instances_without_address(self._store.tables)
         for start in range(0, len(rows), WRITES_PER_BATCH):
             batch = rows[start : start + WRITES_PER_BATCH]
-            for outcome in await asyncio.gather(*map(self._write_again, batch), return_exceptions=True):
+            for outcome in await asyncio.gather(*map(self._rewrite_instance, batch), return_exceptions=True):
                 if isinstance(outcome, BaseException):
                     raise outcome
 
-    async def _write_again(self, row: ServiceRow) -> None:
+    async def _rewrite_instance(self, row: ServiceRow) -> None:
         operation = TxnOp(service=TxnServiceOp(verb="cas", node=row.node, service=row.service))
         await propose(self._proposer, CommandType.TXN, TxnRequest(ops=(operation,)))
 
-    async def _address_entries(self) -> None:
+    async def _assign_entry_ips(self) -> None:
         for entry in virtual_ip.entries_without_address(self._store.tables):
             request = ConfigEntryRequest(op="upsert-cas", entry=config_entry.to_log_form(entry))
             try:

@@ -66,7 +66,7 @@ class Channel:
         self._now = sender.env.clock.monotonic
         self._table = table
         self._episodes = Episodes(receiver.after_s)
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
         self.standstill: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
@@ -85,7 +85,7 @@ class Channel:
     @property
     def error(self) -> str:
         """The last delivery error, as long as this server still has a message to deliver."""
-        return self._error if _waiting([*self._in_memory(), *self._stored()]) else ""
+        return self._error if _waiting_incidents([*self._in_memory_incidents(), *self._stored_incidents()]) else ""
 
     # --- tracking -----------------------------------------------------------------------------------------------------
 
@@ -109,10 +109,10 @@ class Channel:
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
-        async with self._writing:
+        async with self._write_lock:
             for incident in self._incidents():
                 owned = incident.owned_by(self.receiver)
-                if (updated := owned if incident.resolved_at else self._updated(owned)) != incident:
+                if (updated := owned if incident.resolved_at else self._updated_incident(owned)) != incident:
                     await self._table.put(self.receiver, updated)
             open_keys = {incident.problem.key for incident in self._incidents() if not incident.resolved_at}
             for episode in self._episodes.due():
@@ -120,7 +120,7 @@ class Channel:
                 if problem.key not in open_keys and len(self._incidents()) < INCIDENTS_MAX:
                     await self._table.put(self.receiver, self._new_incident(problem, self._now() - episode.bad_since))
 
-    def _updated(self, incident: Incident) -> Incident:
+    def _updated_incident(self, incident: Incident) -> Incident:
         """Return an open incident as it should be stored now."""
         stored = incident.problem
         current = self._episodes.current(stored.key)
@@ -164,21 +164,21 @@ class Channel:
 
         Recording a delivery requires a commit, so messages about stalled commits are sent from a separate loop.
         """
-        await run_all([self._deliver_from(self._stored), self._deliver_from(self._in_memory)])
+        await run_all([self._deliver_from(self._stored_incidents), self._deliver_from(self._in_memory_incidents)])
 
     async def _deliver_from(self, incidents: Callable[[], Sequence[Incident]]) -> None:
         outbox = Outbox()
         while True:
-            waiting = _waiting(incidents())
+            waiting = _waiting_incidents(incidents())
             if waiting and self._now() >= self._paused_until and self._rate.take(self._now()):
                 await self._deliver(outbox, outbox.ordered(waiting))
             else:
                 await sleep(POLL_S)
 
-    def _stored(self) -> Sequence[Incident]:
+    def _stored_incidents(self) -> Sequence[Incident]:
         return self._incidents() if self._sender.is_leading() else ()
 
-    def _in_memory(self) -> Sequence[Incident]:
+    def _in_memory_incidents(self) -> Sequence[Incident]:
         return () if self.standstill is None else (self.standstill,)
 
     async def _deliver(self, outbox: Outbox, waiting: Sequence[Incident]) -> None:
@@ -209,12 +209,12 @@ class Channel:
         if self.standstill is not None and self.standstill.id == sent.id:
             self.standstill = None if sent.waiting_status == RESOLVED else delivered(self.standstill)
             return
-        async with self._writing:
+        async with self._write_lock:
             if sent.waiting_status == RESOLVED:
                 await self._table.delete(sent)
             elif (stored := self._incident(sent.id)) is not None:
                 await self._table.put(self.receiver, delivered(stored))
 
 
-def _waiting(incidents: Sequence[Incident]) -> list[Incident]:
+def _waiting_incidents(incidents: Sequence[Incident]) -> list[Incident]:
     return [incident for incident in incidents if incident.waiting_status]

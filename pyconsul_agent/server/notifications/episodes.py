@@ -76,7 +76,9 @@ class Episodes:
             key = detection.problem.key
             if key not in present or is_worse(detection.problem.severity, present[key].problem.severity):
                 present[key] = detection
-        causes = {cause for detection in (*present.values(), *self._recent(now)) for cause in detection.explains}
+        causes = {
+            cause for detection in (*present.values(), *self._recently_cleared(now)) for cause in detection.explains
+        }
         current = {key: detection for key, detection in present.items() if detection.cause not in causes}
         for key, detection in current.items():
             episode = self._episodes.setdefault(key, Episode(detection, now))
@@ -91,7 +93,7 @@ class Episodes:
         for key, episode in list(self._episodes.items()):
             episode.incidents += key in open_keys and not episode.has_incident
             episode.has_incident = key in open_keys
-            self._time(episode, current.get(key), now, step_s)
+            self._advance_timers(episode, current.get(key), now, step_s)
             if key not in current:
                 if episode.has_incident and (key in present or key in unproven):
                     episode.good_since = now
@@ -127,13 +129,13 @@ class Episodes:
         first_s = min(max(self.after_s, CALM_S_MIN), CALM_S_MAX)
         return now - episode.good_since >= backoff_s(episode.incidents - 1, first_s, CALM_S_MAX)
 
-    def _recent(self, now: float) -> Iterator[Detection]:
+    def _recently_cleared(self, now: float) -> Iterator[Detection]:
         """Yield the problems that have only just cleared. Their effects often last a little longer."""
         for episode in self._episodes.values():
             if any(now - timer.seen_at < GAP_S_MIN for timer in episode.instances.values()):
                 yield episode.detection
 
-    def _time(self, episode: Episode, detection: Detection | None, now: float, step_s: float) -> None:
+    def _advance_timers(self, episode: Episode, detection: Detection | None, now: float, step_s: float) -> None:
         instances = (detection.instances or ("",)) if detection else ()
         down = (detection.problem.down or ()) if detection else ()
         for timers, failing in ((episode.instances, set(instances)), (episode.outages, set(down))):

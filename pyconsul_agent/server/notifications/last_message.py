@@ -47,7 +47,7 @@ class FatalErrorNotifier:
         path = f"{self._data_dir}/fatal-error.{wall_s}.{incident_id}"
         try:
             async with timeout(DISK_TIMEOUT_S):
-                if self._data_dir and not await self._env.blocking(lambda: self._mark(path)):
+                if self._data_dir and not await self._env.blocking(lambda: self._create_marker(path)):
                     return
         except (OSError, TimeoutError):
             was_stable = self._env.clock.monotonic() - self._started_at >= STABLE_S
@@ -55,7 +55,7 @@ class FatalErrorNotifier:
                 return
         incident = self._incident(incident_id, wall_s, f": {reason[:REASON_CHARACTERS_MAX]}")
         if not await self._post(FIRING, incident) and self._data_dir:
-            await self._unmark(path)  # the next crash tries again
+            await self._remove_marker(path)  # the next crash tries again
 
     async def resolve(self, has_leader: Callable[[], bool]) -> None:
         """Wait until this server has run for some time, and then resolve the incident of its last fatal error."""
@@ -74,7 +74,7 @@ class FatalErrorNotifier:
             )
             while not (has_leader() and await self._post(RESOLVED, incident)):
                 await sleep(RETRY_S)
-            await self._unmark(f"{self._data_dir}/{name}")
+            await self._remove_marker(f"{self._data_dir}/{name}")
 
     def _incident(self, incident_id: str, wall_s: int, ending: str) -> Incident:
         name = self._sender.name
@@ -108,14 +108,14 @@ class FatalErrorNotifier:
     def _markers(self) -> list[str]:
         return [name for name in self._env.files.list_dir(self._data_dir) if MARKER.fullmatch(name)]
 
-    def _mark(self, path: str) -> bool:
+    def _create_marker(self, path: str) -> bool:
         """Create the file, and return True, unless there already is one. Raises OSError."""
         if self._markers():
             return False
         self._env.files.append(path, b"")
         return True
 
-    async def _unmark(self, path: str) -> None:
+    async def _remove_marker(self, path: str) -> None:
         with suppress(OSError, TimeoutError):  # the file then only delays the next message
             async with timeout(DISK_TIMEOUT_S):
                 await self._env.blocking(lambda: self._env.files.remove(path))

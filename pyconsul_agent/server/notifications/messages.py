@@ -60,7 +60,7 @@ def render(form: str, status: str, incident: Incident, *, datacenter: str, sende
         return Message((("Idempotency-Key", message_id), JSON_TYPE), json.dumps(document).encode())
     text = _escaped(form, [f"{word.upper()} in {datacenter}: {summary}", *details])
     footer = f"\nSince {incident.since}, incident {incident.id}"
-    return _text_message(form, word, message_id, _cut(text, TEXT_BYTES_MAX[form]) + footer)
+    return _text_message(form, word, message_id, _truncate(text, TEXT_BYTES_MAX[form]) + footer)
 
 
 def render_waiting(form: str, waiting: Sequence[Incident], *, datacenter: str, sender: str) -> tuple[Message, int]:
@@ -113,15 +113,15 @@ def _text_message(form: str, word: str, message_id: str, text: str) -> Message:
 
 
 def _escaped(form: str, lines: Sequence[str]) -> str:
-    text = "\n".join(map(_inert, lines))
+    text = "\n".join(map(_neutralize_markup, lines))
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;") if form == "slack" else text
 
 
-def _inert(line: str) -> str:
+def _neutralize_markup(line: str) -> str:
     printable = "".join(character if character.isprintable() else " " for character in line)
     return _TRIGGERS.sub(rf"\g<0>{ZERO_WIDTH_SPACE}", printable)
 
 
-def _cut(text: str, bytes_max: int) -> str:
+def _truncate(text: str, bytes_max: int) -> str:
     data = text.encode()
     return text if len(data) <= bytes_max else data[:bytes_max].decode("utf-8", "ignore") + "..."

@@ -46,11 +46,13 @@ class Notifier:
         self._tasks = TaskOwner(sender.log)
         self._channels: dict[Channel, asyncio.Task[None]] = {}
         self._recording: asyncio.Task[None] | None = None
-        self._standstill_s = 0.0
+        self._write_outage_s = 0.0
         self._observed_at = self._orphans_since = self._now()
         self._tasks.start(self._track(), "notification tracking")
         if data_dir:
-            self._tasks.start(self._keep_standstills(IncidentFile(sender.env, sender.log, data_dir)), "incident file")
+            self._tasks.start(
+                self._persist_write_outages(IncidentFile(sender.env, sender.log, data_dir)), "incident file"
+            )
 
     def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers. One that was only edited keeps its timers and its incidents."""
@@ -92,7 +94,7 @@ class Notifier:
         while True:
             await sleep(INTERVAL_S)
             findings = self._sources.findings()
-            self._observe_standstill(findings)
+            self._track_write_outage(findings)
             # Without a leader the catalog is not updated, and a server that is catching up has outdated state.
             if not (raft.leader_id and raft.settled and raft.has_caught_up):
                 continue
@@ -107,20 +109,20 @@ class Notifier:
                 # a time, because a second would duplicate the incidents that the first is still committing.
                 self._recording = self._tasks.start_task(self._record(), "notification incidents")
 
-    def _observe_standstill(self, findings: Sequence[Finding]) -> None:
+    def _track_write_outage(self, findings: Sequence[Finding]) -> None:
         """Track the problems that cannot be stored as incidents: a missing leader, and a leader that cannot commit."""
         if self._raft.leader_id:
             problem, is_reporter = stalled_commits(findings), self._raft.is_leader
         else:
             problem, is_reporter = no_leader_problem(self._sender.name), self._is_first_server()
         step_s, self._observed_at = min(self._now() - self._observed_at, STEP_S_MAX), self._now()
-        self._standstill_s = 0.0 if problem is None else self._standstill_s + step_s
+        self._write_outage_s = 0.0 if problem is None else self._write_outage_s + step_s
         if problem is None and not self._raft.has_caught_up:  # a restarted server has seen no commit yet
             return
         for channel in self._channels:
-            channel.track_write_outage(problem, self._standstill_s, is_reporter=is_reporter)
+            channel.track_write_outage(problem, self._write_outage_s, is_reporter=is_reporter)
 
-    async def _keep_standstills(self, file: IncidentFile) -> None:
+    async def _persist_write_outages(self, file: IncidentFile) -> None:
         """Resume the incidents that this server reported before it restarted, and then save each change."""
         for settings_id, incident in (await file.load()).items():
             channels = {channel.receiver: channel for channel in self._channels if channel.standstill is None}

@@ -114,7 +114,7 @@ def unconfirmed_resolutions(
 
 def is_worse(severity: str, other: str) -> bool:
     """Return whether one severity is worse than another. Unknown severities from newer releases rank lowest."""
-    ranks = [SEVERITIES.index(each) if each in SEVERITIES else len(SEVERITIES) for each in (severity, other)]
+    ranks = [SEVERITIES.index(level) if level in SEVERITIES else len(SEVERITIES) for level in (severity, other)]
     return ranks[0] < ranks[1]
 
 
@@ -154,7 +154,9 @@ def describe_resolution(problem: Problem, current: Iterable[Detection], store: S
     total = instance_count(store, problem.name)
     if not total:
         return f"Service {problem.name} is no longer registered, and no longer expected."
-    states = [each.state for each in failing_instances(store) if each.service.lower() == problem.name.lower()]
+    states = [
+        instance.state for instance in failing_instances(store) if instance.service.lower() == problem.name.lower()
+    ]
     out = sum(state != WARNING for state in states)
     if out:
         return f"Service {problem.name} has {total - out} of {total} instances in use; the rest are drained or down."

@@ -50,9 +50,9 @@ class Acceptor:
         peering = self._rows.with_id(opened.peer_id)
         try:
             if peering is None or peering.has_ended:
-                await self._answer_deleted(opened, peering, receive, send)
+                await self._notify_deleted(opened, peering, receive, send)
             else:
-                await streams.accept(await self._authenticated(peering, opened), opened, receive, send)
+                await streams.accept(await self._authenticate(peering, opened), opened, receive, send)
         except GRPCError:
             raise
         except ConsulError as error:
@@ -60,7 +60,7 @@ class Acceptor:
             status = Status.ABORTED if self._streams() is streams else Status.FAILED_PRECONDITION
             raise GRPCError(Status.UNAVAILABLE if isinstance(error, RPCError) else status, str(error)) from error
 
-    async def _authenticated(self, peering: Peering, opened: Open) -> Peering:
+    async def _authenticate(self, peering: Peering, opened: Open) -> Peering:
         secrets = self._rows.secrets(peering.id)
         if peering.dial_addresses:  # on the dialing side, the stored secret is only valid at the peer
             raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret")
@@ -73,7 +73,7 @@ class Acceptor:
         await self._rows.put(replace(peering, remote=remote), secret_step(peering.id, PROMOTE, secrets.pending))
         return peering
 
-    async def _answer_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
+    async def _notify_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
         """Notify a dialing peer that its peering was deleted while it was disconnected."""
         for farewell in self._rows.pending_terminations():
             is_ours = farewell.peering.id == opened.peer_id and not farewell.peering.dial_addresses

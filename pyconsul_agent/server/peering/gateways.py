@@ -107,6 +107,6 @@ def _peer_meta(chain: CompiledDiscoveryChain, peer: str, own: Identity) -> Peeri
         identities += [own._replace(name=service) for service in _target_services(chain)]
     return PeeringServiceMeta(
         sni=(exported_server_name(own.name, peer, own.trust_domain),),
-        spiffe_id=tuple(dict.fromkeys(each.uri for each in identities)),
+        spiffe_id=tuple(dict.fromkeys(identity.uri for identity in identities)),
         protocol=chain.protocol,
     )

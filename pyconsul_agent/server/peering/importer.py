@@ -67,13 +67,13 @@ class Importer:
         first = resources[0]
         try:
             if first.type_url == SERVICE:
-                await self._services(resources)
+                await self._import_services(resources)
             elif first.type_url == SERVICE_LIST:
                 await self._list(NAMES.decode(first.payload).names or ())
             elif first.type_url == BUNDLE:
-                await self._bundle(first.payload)
+                await self._import_bundle(first.payload)
             else:
-                await self._addresses(NAMES.decode(first.payload).names or ())
+                await self._import_addresses(NAMES.decode(first.payload).names or ())
         except DecodeError as error:
             raise StreamError(f"the peer sent a malformed resource: {error}") from None
 
@@ -83,10 +83,10 @@ class Importer:
 
     async def delete_all(self) -> None:
         """Delete every imported row."""
-        await self._delete(self._stored())
+        await self._delete(self._stored_services())
         await self._delete_empty_nodes(self._stored_nodes())
 
-    async def _services(self, resources: Sequence[Resource]) -> None:
+    async def _import_services(self, resources: Sequence[Resource]) -> None:
         sizes = await self._known_sizes()
         services: dict[str, list[Instance]] = {}
         for resource in resources:
@@ -100,7 +100,7 @@ class Importer:
                 sizes[resource.name.lower()] = len(parts), sum(map(len, parts))
             if len(parts) > INSTANCES_MAX:
                 break
-            services[resource.name.lower()] = await run_paced(self._decoded(parts, resource.name))
+            services[resource.name.lower()] = await run_paced(self._decode_instances(parts, resource.name))
         counts, lengths = zip((0, 0), *sizes.values(), strict=True)
         if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > BYTES_MAX:
             limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {BYTES_MAX >> 20} MiB"
@@ -112,7 +112,7 @@ class Importer:
         await self._write(commands_for(tables, self._peer, services))
         await self._delete_empty_nodes(old_nodes)
 
-    def _decoded(self, parts: Sequence[bytes], service: str) -> Steps[list[Instance]]:
+    def _decode_instances(self, parts: Sequence[bytes], service: str) -> Steps[list[Instance]]:
         instances, since_pause = [], 0
         for part in parts:
             instances.append(imported_form(part, self._peer, service))
@@ -140,14 +140,14 @@ class Importer:
             return sizes
 
         if self._sizes is None:
-            self._sizes = await run_paced(measure(self._stored()))
+            self._sizes = await run_paced(measure(self._stored_services()))
         return self._sizes
 
     async def _list(self, names: tuple[str, ...]) -> None:
         if len(names) > SERVICES_MAX or any(len(name) > TEXT_CHARACTERS_MAX for name in names):
             raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or a service name that is too long")
         kept = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
-        await self._delete([row for row in self._stored() if row.service.service.lower() not in kept])
+        await self._delete([row for row in self._stored_services() if row.service.service.lower() not in kept])
         # Check all nodes, because a leader can fail between deleting a node's last service and deleting the node.
         await self._delete_empty_nodes(self._stored_nodes())
         if self._sizes is not None:
@@ -155,7 +155,7 @@ class Importer:
         self._oversized = {name: problem for name, problem in self._oversized.items() if name in kept}
         self.listed = names
 
-    async def _bundle(self, payload: bytes) -> None:
+    async def _import_bundle(self, payload: bytes) -> None:
         bundle = replace(TRUST_BUNDLE.decode(payload), peer_name=self._peer, partition="")
         if problem := roots_problem(bundle.root_pems or ()):
             raise StreamError(f"the peer sent an invalid trust bundle: {problem}")
@@ -178,7 +178,7 @@ class Importer:
         if peering is not None and peering.dial_addresses and not peering.has_ended and roots != peering.peer_ca_pems:
             await self._rows.put(replace(peering, peer_ca_pems=roots))
 
-    async def _addresses(self, addresses: tuple[str, ...]) -> None:
+    async def _import_addresses(self, addresses: tuple[str, ...]) -> None:
         if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):
             raise StreamError(f"the peer sent an invalid server address, or more than {ADDRESSES_MAX} addresses")
         await self._throttle(WRITES_PER_BATCH)
@@ -186,7 +186,7 @@ class Importer:
         if peering is not None and addresses and set(addresses) != set(peering.peer_server_addresses or ()):
             await self._rows.put(replace(peering, peer_server_addresses=addresses))
 
-    def _stored(self) -> list[ServiceRow]:
+    def _stored_services(self) -> list[ServiceRow]:
         return self._store.tables.imported_services.scan(peer_key(self._peer, ""))
 
     def _stored_nodes(self) -> list[str]:

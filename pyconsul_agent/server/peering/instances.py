@@ -122,7 +122,9 @@ def _store(tables: Tables, node: Node, service: NodeService, check: HealthCheck 
     peer = node.peer_name
     key = peer_key(peer, node.node, service.id)
     old_node, old_row = tables.imported_nodes.get(peer_key(peer, node.node)), tables.imported_services.get(key)
-    old_checks = {each.check_id: each for each in tables.imported_checks.lookup("node_service", key)}
+    old_checks = {
+        other_check.check_id: other_check for other_check in tables.imported_checks.lookup("node_service", key)
+    }
     if check is not None:
         check = replace(check, node=node.node)
     old_check = None if check is None else old_checks.pop(check.check_id, None)
@@ -168,5 +170,5 @@ def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthChec
 
 def _without_virtual_ip(service: NodeService) -> NodeService:
     """Return the service without its virtual IP, because each cluster assigns its own."""
-    tagged = {tag: each for tag, each in (service.tagged_addresses or {}).items() if tag != VIRTUAL_TAG}
+    tagged = {tag: address for tag, address in (service.tagged_addresses or {}).items() if tag != VIRTUAL_TAG}
     return replace(service, tagged_addresses=tagged or None)

@@ -151,7 +151,7 @@ class PeeringStreams:
         peerings = {peering.id: peering for peering in self._rows.all()}
         for peering in peerings.values():
             if peering.has_ended:
-                wanted["end", peering.id] = partial(self._end, peering.id)
+                wanted["end", peering.id] = partial(self._terminate_peering, peering.id)
             elif peering.dial_addresses:
                 if secret := self._rows.secrets(peering.id).active:  # there is no secret yet during the token exchange
                     wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
@@ -159,9 +159,9 @@ class PeeringStreams:
                 self.link(peering)
         for farewell in self._rows.pending_terminations():
             if farewell.peering.dial_addresses and farewell.peering.id not in peerings:
-                wanted["farewell", farewell.peering.id] = partial(self._say_farewell, farewell)
+                wanted["farewell", farewell.peering.id] = partial(self._retry_termination, farewell)
         for key, task in list(self._tasks.items()):
-            # The stream of an ended peering is left to `_end`, which first sends the termination on it.
+            # The stream of an ended peering is left to `_terminate_peering`, which first sends the termination on it.
             if task.done() or (key not in wanted and ("end", key[1]) not in wanted):
                 self._tasks.pop(key).cancel()
         for key in sorted(wanted.keys() - self._tasks.keys()):
@@ -180,13 +180,13 @@ class PeeringStreams:
     async def _keep_connected(self, peering_id: str, secret: str) -> None:
         clock, failures, refusals = self._core.env.clock, 0, 0
         while (peering := self._rows.with_id(peering_id)) is not None and not peering.has_ended:
-            began = clock.monotonic()
+            started_at = clock.monotonic()
             try:
                 await self._connect_once(peering, secret, is_standby=refusals >= STANDBY_REFUSALS)
                 refusals = 0
             except DialFailed as error:
                 refusals += error.status == Status.ALREADY_EXISTS
-            failures = 0 if clock.monotonic() - began > STABLE_S else failures + 1
+            failures = 0 if clock.monotonic() - started_at > STABLE_S else failures + 1
             await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
 
     async def _connect_once(self, peering: Peering, secret: str, *, is_standby: bool) -> None:
@@ -211,7 +211,7 @@ class PeeringStreams:
         self.link(peering).record_failure(cause)
         raise failures[0]
 
-    async def _end(self, peering_id: str) -> None:
+    async def _terminate_peering(self, peering_id: str) -> None:
         """Close a terminated peering's stream and delete its imports. If it is marked for deletion, delete it too."""
         failures = 0
         while (peering := self._rows.with_id(peering_id)) is not None:
@@ -249,15 +249,15 @@ class PeeringStreams:
             await self._rows.delete_token_expiry(peering.id)
             await self._rows.delete(peering.name)
 
-    async def _say_farewell(self, farewell: PendingTermination) -> None:
+    async def _retry_termination(self, farewell: PendingTermination) -> None:
         """Dial the peer to report a deletion that happened while no stream was open."""
         peering, failures = farewell.peering, 0
-        while not await self._has_told(farewell):
+        while not await self._send_termination(farewell):
             await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
             failures += 1
         await self._rows.delete_pending_termination(peering.id)
 
-    async def _has_told(self, farewell: PendingTermination) -> bool:
+    async def _send_termination(self, farewell: PendingTermination) -> bool:
         for address in farewell.peering.dial_addresses:
             try:
                 async with self._open_stream(farewell.peering, address, farewell.secret) as (call, _):

@@ -106,7 +106,7 @@ class PeeringPort:
         if bundle is None or root is None:
             raise ValueError("the Connect CA has no root certificate")
         name = server_name(core.config.datacenter, bundle.trust_domain)
-        has_root = leaf is not None and any(each.id == leaf.root_id for each in core.store.tables.ca_roots.scan())
+        has_root = leaf is not None and any(root.id == leaf.root_id for root in core.store.tables.ca_roots.scan())
         # A certificate from the future was signed while a clock was ahead.
         is_current = leaf is not None and leaf.valid_from_s <= core.agreed_time.estimate_s() < leaf.renew_at_s
         if leaf is not None and has_root and leaf.name == name and is_current:

@@ -137,11 +137,11 @@ class PeeringService:
         if ca is None or bundle is None:
             raise RPCError("Connect is not enabled")
         try:
-            asked = read_request(request.csr, core.tls.server_name)
+            rpc_request = read_request(request.csr, core.tls.server_name)
         except ValueError as error:
             raise RPCError(str(error)) from None
         name = server_name(core.config.datacenter, bundle.trust_domain)
-        if asked.identity.role != SERVER or [host.value for host in asked.hosts] != [name]:
+        if rpc_request.identity.role != SERVER or [host.value for host in rpc_request.hosts] != [name]:
             raise RPCError(f"the certificate must be valid only for {name}")
         return await ca.signing.sign_leaf(request.csr, UNRESTRICTED)
 

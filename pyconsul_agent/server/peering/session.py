@@ -65,7 +65,7 @@ class Session:
         """Run the stream until either side deletes the peering. Raises ConsulError if it fails or is stopped."""
         try:
             await run_until_first_done(
-                self._read(), self._apply(), self._write(), self._keep_time(), self._until_stopped()
+                self._read(), self._apply(), self._write(), self._tick_loop(), self._until_stopped()
             )
             if self._stream.is_terminated and not self._is_terminating:
                 await self._rows.terminate(self._peering.id)
@@ -162,7 +162,7 @@ class Session:
             await self._send(b"".join(map(encode_message, messages)))
             self._link.record_sent()
 
-    async def _keep_time(self) -> None:
+    async def _tick_loop(self) -> None:
         while True:
             if self._stream.tick(self._clock.monotonic()):
                 self._stream.mark((ADDRESSES, ""))  # addresses come from gossip, so the store cannot report changes

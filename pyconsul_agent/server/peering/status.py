@@ -115,4 +115,4 @@ class LinkStatus:
 
 def one_line(text: str) -> str:
     """Sanitize untrusted text from a peer into one short, printable line."""
-    return "".join(each if each.isprintable() else " " for each in text[:CAUSE_CHARACTERS_MAX])
+    return "".join(character if character.isprintable() else " " for character in text[:CAUSE_CHARACTERS_MAX])

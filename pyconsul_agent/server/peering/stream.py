@@ -71,9 +71,9 @@ class PeerStream:
         self.refused: dict[Key, str] = {}
         """The resources that the peer failed to apply, with its errors. They are resent with each heartbeat."""
         self._remote_id = remote_id
-        self._wanted_types = [each for each in TYPES if remote_id or each != ADDRESSES]
+        self._wanted_types = [type_url for type_url in TYPES if remote_id or type_url != ADDRESSES]
         self._subscribed: set[str] = set()
-        self._changed: dict[str, dict[str, None]] = {each: {} for each in TYPES}
+        self._changed: dict[str, dict[str, None]] = {type_url: {} for type_url in TYPES}
         self._sent: dict[Key, tuple[bytes, str]] = {}
         """The digest and the nonce of each resource's last response."""
         self._by_nonce: dict[str, Key] = {}
@@ -99,9 +99,9 @@ class PeerStream:
         except DecodeError as error:
             raise StreamError(f"the peer sent a malformed message: {error}") from None
         if message.request is not None:
-            self._request(message.request)
+            self._handle_request(message.request)
         elif message.response is not None:
-            self._response(message.response)
+            self._handle_response(message.response)
         elif message.terminated is not None:
             self.is_terminated = True
         if len(self._outgoing) > UNSENT_MESSAGES_MAX:
@@ -129,7 +129,7 @@ class PeerStream:
         refusal = Refusal(code=Status.INTERNAL, message=error) if error else None
         self._send(StreamMessage(request=Request(type_url=resource.type_url, nonce=resource.nonce, error=refusal)))
 
-    def _request(self, request: Request) -> None:
+    def _handle_request(self, request: Request) -> None:
         if request.type_url not in TYPES:
             return  # newer versions may request additional resource types
         if request.type_url not in self._subscribed:
@@ -142,7 +142,7 @@ class PeerStream:
             else:
                 self.refused[key] = request.error.message[:TEXT_CHARACTERS_MAX]
 
-    def _response(self, response: Response) -> None:
+    def _handle_response(self, response: Response) -> None:
         if response.type_url not in self._wanted_types or response.operation != UPSERT:
             raise StreamError("the peer sent a resource that was not requested")
         if response.resource is None or response.resource.type_url != response.type_url:

@@ -71,7 +71,7 @@ class PeeringSwitch(RPCService):
     def _is_used(self) -> bool:
         return self._core.config.peering_enabled and self._core.store.index(PEERING_INDEX) > 0
 
-    def _enabled(self) -> PeeringService:
+    def _require_enabled(self) -> PeeringService:
         if not self._core.config.peering_enabled:
             raise RPCError(DISABLED)
         return self._service
@@ -122,29 +122,29 @@ class PeeringSwitch(RPCService):
     @rpc_handler(methods.PEERING_GENERATE_TOKEN)
     async def generate_token(self, request: PeeringRequest) -> str:
         """Generate a peering token for another cluster."""
-        return await self._enabled().generate_token(request)
+        return await self._require_enabled().generate_token(request)
 
     @rpc_handler(methods.PEERING_ESTABLISH)
     async def establish(self, request: PeeringRequest) -> Empty:
         """Establish a peering with the cluster that generated the token."""
-        await self._enabled().establish(request)
+        await self._require_enabled().establish(request)
         return Empty()
 
     @rpc_handler(methods.PEERING_DELETE)
     async def delete(self, request: PeeringRequest) -> Empty:
         """Delete a peering. It is not an error if it does not exist."""
-        await self._enabled().tokens.delete(request)
+        await self._require_enabled().tokens.delete(request)
         return Empty()
 
     @rpc_handler(methods.PEERING_EXCHANGE)
     async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
         """Redeem a peering token that a dialing peer presented to one of the servers."""
-        return await self._enabled().tokens.exchange(request)
+        return await self._require_enabled().tokens.exchange(request)
 
     @rpc_handler(methods.PEERING_SIGN)
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """Sign the certificate that a server presents to peers."""
-        return await self._enabled().sign(request)
+        return await self._require_enabled().sign(request)
 
     @rpc_handler(methods.PEERING_STATES)
     async def states(self, request: DCSpecificRequest) -> IndexedPeerings:

@@ -144,7 +144,12 @@ class Tokens:
             remote=token.remote,
         )
         twin = next(
-            (each for each in self._rows.all() if each.peer_id == token.peer_id and each.id != peering.id), None
+            (
+                other_peering
+                for other_peering in self._rows.all()
+                if other_peering.peer_id == token.peer_id and other_peering.id != peering.id
+            ),
+            None,
         )
         if twin is not None and not twin.has_ended:
             raise RPCError(f"this token is for the peering {quote(twin.name)}. Use that name, or delete it first")
@@ -268,12 +273,12 @@ class Tokens:
         elif existing.has_ended:
             raise RPCError(f"the peer has terminated the peering {quote(name)}. Delete it here first")
         elif bool(existing.dial_addresses) != dials:
-            why = (
+            reason = (
                 "there is an existing peering expecting to be dialed"
                 if dials
                 else "there is already an established peering"
             )
-            raise RPCError(f"cannot create peering with name: {quote(name)}; {why}")
+            raise RPCError(f"cannot create peering with name: {quote(name)}; {reason}")
         return existing
 
 

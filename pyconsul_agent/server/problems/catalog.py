@@ -113,7 +113,7 @@ class CatalogProblems:
                 name=node,
                 severity=severity,
                 summary=f"Node {node} has failed." if has_failed else f"Node {node} has failing checks.",
-                details=(*truncate_lines(outputs), *_its_services(services)),
+                details=(*truncate_lines(outputs), *_service_list_detail(services)),
                 services=tuple(services),
                 down=tuple(name for name in services if severity == CRITICAL and name.lower() in self._down),
                 has_checks=True,
@@ -141,7 +141,7 @@ class CatalogProblems:
                 name=name,
                 severity=CRITICAL if has_failed or down else WARNING,
                 summary=f"Node {name} {state}.",
-                details=_its_services(services),
+                details=_service_list_detail(services),
                 services=tuple(services),
                 down=down,
                 missing=down,
@@ -256,5 +256,5 @@ def _has_failed(failing: Sequence[HealthCheck]) -> bool:
     return any(check.check_id == SERF_HEALTH for check in failing)
 
 
-def _its_services(services: Sequence[str]) -> tuple[str, ...]:
+def _service_list_detail(services: Sequence[str]) -> tuple[str, ...]:
     return (f"Its services: {', '.join(truncate_lines(services))}",) if services else ()

@@ -36,13 +36,15 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
                 if reference.kind == InlineCertificateConfigEntry.KIND:
                     used.setdefault(reference.name, set()).add(gateway.name)
         if unmet := _unmet_conditions(gateway):
-            problem = _refused(gateway, f"API gateway {gateway.name}", CRITICAL, unmet, (gateway.name,))
+            problem = _refusal_problem(gateway, f"API gateway {gateway.name}", CRITICAL, unmet, (gateway.name,))
             yield Detection(problem, explains=(f"gateway {gateway.name}",))
     for route in (route for kind in ROUTE_KINDS for route in _entries(tables, kind)):
         if unmet := _unmet_conditions(route):
             is_unused = all(condition.reason == "GatewayNotFound" for condition in unmet)
             services = tuple(sorted({service.name for service in route_services(route)}))
-            problem = _refused(route, f"Route {route.name}", WARNING if is_unused else CRITICAL, unmet, services)
+            problem = _refusal_problem(
+                route, f"Route {route.name}", WARNING if is_unused else CRITICAL, unmet, services
+            )
             is_valid = all(condition.type == "Bound" for condition in unmet)
             gateway_name = unmet[0].resource.name if is_valid and unmet[0].resource else ""
             yield Detection(problem, cause=f"gateway {gateway_name}")
@@ -60,7 +62,9 @@ def _unmet_conditions(entry: Any) -> list[Condition]:
     return [condition for condition in conditions if (condition.status == "True") == (condition.type == "Conflicted")]
 
 
-def _refused(entry: Any, subject: str, severity: str, unmet: list[Condition], services: tuple[str, ...]) -> Problem:
+def _refusal_problem(
+    entry: Any, subject: str, severity: str, unmet: list[Condition], services: tuple[str, ...]
+) -> Problem:
     return Problem(
         kind=entry.KIND,
         name=entry.name,

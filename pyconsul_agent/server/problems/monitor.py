@@ -80,13 +80,13 @@ class ProblemMonitor(RPCService):
         self._servers = servers
         self._can_store = self._is_restoring = False
         self._expected = ExpectationTracker(store, clock.monotonic, self._has_left)
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
         self._counted: set[tuple[str, str]] = set()
         self._down_reads_left: dict[str, int] = {}
         self.notifier: Notifier | None = None
         """Set once notifications are configured."""
-        store.on_commit = self._committed
+        store.on_commit = self._on_commit
 
     async def run(self) -> None:
         """Store the losses while this server is the leader, until cancelled."""
@@ -97,7 +97,7 @@ class ProblemMonitor(RPCService):
             self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
             if self.is_leading():
                 try:
-                    async with self._writing:
+                    async with self._write_lock:
                         await self._expected.store(self.raft)
                 except ConsulError as error:
                     self._log.debug("failed to store the missing services and machines", error=str(error))
@@ -109,7 +109,7 @@ class ProblemMonitor(RPCService):
     @asynccontextmanager
     async def restoring(self, snapshot_index: int) -> AsyncIterator[None]:
         """Wrap a restore on the leader, so that it neither revives a problem that is over nor forgets a current one."""
-        async with self._writing:
+        async with self._write_lock:
             previous, is_older = self.store.tables, snapshot_index <= self.raft.applied_index
             self._is_restoring = True
             try:
@@ -163,11 +163,11 @@ class ProblemMonitor(RPCService):
             raise PermissionDenied(lacks="node:read")
         is_member = rights.node_write(request.node) and self._member(request.node) is not None
         detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
-        visible = [_filtered(detection, rights, is_member=is_member) for detection in detections]
-        problems = (*map(describe_problem, filter(None, visible)), *self._doubts())
+        visible = [_readable_part(detection, rights, is_member=is_member) for detection in detections]
+        problems = (*map(describe_problem, filter(None, visible)), *self._staleness_problems())
         return ProblemList(problems=problems, hidden=visible.count(None))
 
-    def _doubts(self) -> Iterator[Problem]:
+    def _staleness_problems(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
         if servers_lacking(self._servers(), Capability.SYSTEM_METADATA):
             summary = "Problems are neither remembered nor sent to receivers while a server runs Consul before 1.9."
@@ -184,7 +184,7 @@ class ProblemMonitor(RPCService):
     @rpc_handler(methods.PROBLEM_DISMISS)
     async def dismiss(self, request: DismissRequest) -> Empty:
         """Stop expecting a missing service, or without a service, the lost servers. Raises NothingToDismiss."""
-        async with self._writing:
+        async with self._write_lock:
             if not request.service:
                 if not self._expected.lost_server_count():
                     raise NothingToDismiss("the cluster does not report lost servers")
@@ -200,7 +200,7 @@ class ProblemMonitor(RPCService):
         """Send a test message to every receiver, whatever its filters."""
         return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())
 
-    def _committed(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
+    def _on_commit(self, index: int, replaced: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables
         for table, _, _ in replaced:
             if table is tables.services or table is tables.checks:
@@ -220,7 +220,7 @@ def _share_a_member(first: Tables, second: Tables) -> bool:
     return any((node.id, node.create_index) in known for node in second.nodes.scan())
 
 
-def _filtered(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:
+def _readable_part(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:
     """Return the part of a problem that a token may read, or None. A member already knows all others from gossip."""
     problem = detection.problem
     if problem.kind == NODE:

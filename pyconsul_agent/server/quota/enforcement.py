@@ -66,13 +66,13 @@ class Quota:
         self._log = log
         self._server_states = server_states
         self._on_measured = on_measured
-        self._own: Headroom | None = None
+        self._own_headroom: Headroom | None = None
         self._disk_free_bytes = 0
-        self._limiting: tuple[str, Headroom] | None = None
+        self._limiting_server: tuple[str, Headroom] | None = None
         """The name and the headroom of the tightest server in the roomiest quorum, as far as this server knows."""
         self.is_tight = False
         """Whether writes have to pass `admit`."""
-        self._admitted: deque[tuple[float, int, int]] = deque()
+        self._admitted_writes: deque[tuple[float, int, int]] = deque()
         """The time, the preceding log index and the size of each recent write that adds data."""
         self._admitted_bytes = 0
         self._refused_at = -REFUSAL_REMEMBERED_S
@@ -102,9 +102,9 @@ class Quota:
         for place, added in ESTIMATES[method_name](self._store.tables, request):
             self._usage.record_write(place, actor)
             size += added
-        if not size or self._limiting is None:
+        if not size or self._limiting_server is None:
             return
-        if self._own is None or not self._includes_state(self._own):
+        if self._own_headroom is None or not self._includes_state(self._own_headroom):
             raise Retryable("the leader has just started, and has not measured its free disk space and memory yet")
         if size > self._remaining_bytes() and not self._reserve_lock_key(request):
             if not self._is_refusing():
@@ -114,7 +114,7 @@ class Quota:
                 f"storage quota exceeded: {self._cause()}. Reads, deletions and updates of existing data still work. "
                 "Delete data or give the servers more room; `troubleshoot` on the leader names the largest data"
             )
-        self._admitted.append((self._now(), self._raft.last_index, size))
+        self._admitted_writes.append((self._now(), self._raft.last_index, size))
         self._admitted_bytes += size
 
     def _includes_state(self, headroom: Headroom) -> bool:
@@ -130,11 +130,11 @@ class Quota:
 
     def status(self) -> QuotaStatus | None:
         """Return the state of the quota for the leader's findings, or None if there is enough room."""
-        if self._limiting is None or not self._raft.is_leader:
+        if self._limiting_server is None or not self._raft.is_leader:
             return None
-        if not (self._is_low(self._limiting[1]) or self._is_refusing()):
+        if not (self._is_low(self._limiting_server[1]) or self._is_refusing()):
             return None
-        is_exceeded = self._limiting[1].growth_bytes <= 0 or self._is_refusing()
+        is_exceeded = self._limiting_server[1].growth_bytes <= 0 or self._is_refusing()
         return QuotaStatus(is_exceeded=is_exceeded, cause=self._cause(), usage=self._description)
 
     def _is_refusing(self) -> bool:
@@ -144,13 +144,13 @@ class Quota:
         return headroom.growth_bytes < max(WARNING_BYTES_MIN, self._raft.snapshot_bytes // 2)
 
     def _cause(self) -> str:
-        assert self._limiting is not None
-        name, headroom = self._limiting
+        assert self._limiting_server is not None
+        name, headroom = self._limiting_server
         return f"server {name} is running out of {headroom.resource} ({size_text(max(headroom.free_bytes, 0))} free)"
 
     def _remaining_bytes(self) -> int:
-        assert self._limiting is not None
-        headroom, admitted, oldest = self._limiting[1], self._admitted, self._now() - REPORT_DELAY_S
+        assert self._limiting_server is not None
+        headroom, admitted, oldest = self._limiting_server[1], self._admitted_writes, self._now() - REPORT_DELAY_S
         while admitted and (admitted[0][0] < oldest or admitted[0][1] < headroom.index):
             self._admitted_bytes -= admitted.popleft()[2]
         return headroom.growth_bytes - self._admitted_bytes
@@ -171,11 +171,13 @@ class Quota:
                 self._log.debug("cannot measure the free disk space", error=str(error))
             else:
                 headroom = estimate.update(free_bytes, memory, self._raft.snapshot_bytes, self._raft.log_bytes)
-                self._own = replace(headroom, index=index)
+                self._own_headroom = replace(headroom, index=index)
                 self._disk_free_bytes = free_bytes
-                self._on_measured(self._own, free_bytes)
+                self._on_measured(self._own_headroom, free_bytes)
                 self.update_limit()
-            await sleep(TIGHT_POLL_S if self._own and self._own.growth_bytes < TIGHT_BYTES else POLL_S)
+            await sleep(
+                TIGHT_POLL_S if self._own_headroom and self._own_headroom.growth_bytes < TIGHT_BYTES else POLL_S
+            )
 
     async def _describe_usage(self) -> None:
         """Keep the description of the largest data current while a finding needs it."""
@@ -192,28 +194,31 @@ class Quota:
         A follower has no reports, and uses its own headroom. If it is elected, that limit applies from its first write
         until the other servers have reported.
         """
-        if self._own is None:
+        if self._own_headroom is None:
             return
-        reported, unlimited = [(self._config.node_name, self._own)], 0
+        reported, unlimited = [(self._config.node_name, self._own_headroom)], 0
         for state in self._server_states().values() if self._raft.is_leader else ():
             if state.has_vote and not state.silence and state.id != self._config.node_id:
                 if state.headroom is None:
                     unlimited += 1
-                elif self._includes_state(state.headroom) or state.headroom.growth_bytes < self._own.growth_bytes:
+                elif (
+                    self._includes_state(state.headroom)
+                    or state.headroom.growth_bytes < self._own_headroom.growth_bytes
+                ):
                     reported.append((state.name, state.headroom))
         voters = sum(state.has_vote for state in self._server_states().values())
         needed = quorum_size(max(voters, 1)) - unlimited
         if needed <= 0:
-            self._limiting, self.is_tight = None, False
+            self._limiting_server, self.is_tight = None, False
             return
-        self._limiting = sorted(reported, key=lambda server: -server[1].growth_bytes)[:needed][-1]
-        self.is_tight = self._limiting[1].growth_bytes < TIGHT_BYTES
+        self._limiting_server = sorted(reported, key=lambda server: -server[1].growth_bytes)[:needed][-1]
+        self.is_tight = self._limiting_server[1].growth_bytes < TIGHT_BYTES
 
     async def _snapshot_early(self) -> None:
         """While room is low, take snapshots early. They show what deletions have freed, and free it on the disk."""
         while True:
             await sleep(SNAPSHOT_INTERVAL_S)
-            if self._own is None or not self._is_low(self._own):
+            if self._own_headroom is None or not self._is_low(self._own_headroom):
                 continue
             if self._disk_free_bytes < self._raft.snapshot_bytes + self._raft.log_bytes + SNAPSHOT_MARGIN_BYTES:
                 continue  # a snapshot that fills the disk would make the next commit fail

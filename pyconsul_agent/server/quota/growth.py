@@ -61,7 +61,7 @@ def _is_near_held_lock(tables: Tables, key: bytes) -> bool:
     return False
 
 
-def _key(tables: Tables, verb: str, entry: DirEntry) -> Growth:
+def _key_growth(tables: Tables, verb: str, entry: DirEntry) -> Growth:
     if verb not in WRITING_VERBS:
         return
     size, stored = len(entry.value or b""), tables.kvs.get(entry.key)
@@ -116,12 +116,12 @@ def _top_directory(key: bytes) -> bytes:
     return key[: key.find(b"/") + 1]
 
 
-def _node(tables: Tables, name: str, content: object) -> Growth:
+def _node_growth(tables: Tables, name: str, content: object) -> Growth:
     if tables.nodes.get(fold(name)) is None:
         yield from _new_row(tables.nodes, content)
 
 
-def _service(tables: Tables, node: str, service: NodeService) -> Growth:
+def _service_growth(tables: Tables, node: str, service: NodeService) -> Growth:
     if tables.services.get(service_key(node, service.id or service.service)) is None:
         yield from _new_row(tables.services, service)
 
@@ -131,32 +131,32 @@ def _check(tables: Tables, node: str, check: HealthCheck) -> Growth:
         yield from _new_row(tables.checks, check)
 
 
-def _key_write(tables: Tables, request: KVSRequest) -> Growth:
-    return _key(tables, request.op, request.dir_ent)
+def _key_write_growth(tables: Tables, request: KVSRequest) -> Growth:
+    return _key_growth(tables, request.op, request.dir_ent)
 
 
-def _registration(tables: Tables, request: RegisterRequest) -> Growth:
-    yield from _node(tables, request.node, request)
+def _registration_growth(tables: Tables, request: RegisterRequest) -> Growth:
+    yield from _node_growth(tables, request.node, request)
     if request.service is not None:
-        yield from _service(tables, request.node, request.service)
+        yield from _service_growth(tables, request.node, request.service)
     for check in (request.check, *(request.checks or ())):
         if check is not None:
             yield from _check(tables, request.node, check)
 
 
-def _transaction(tables: Tables, request: TxnRequest) -> Growth:
+def _transaction_growth(tables: Tables, request: TxnRequest) -> Growth:
     for op in request.ops or ():
         if op.kv is not None:
-            yield from _key(tables, op.kv.verb, op.kv.dir_ent)
+            yield from _key_growth(tables, op.kv.verb, op.kv.dir_ent)
         if op.node is not None and op.node.verb in WRITING_VERBS:
-            yield from _node(tables, op.node.node.node, op.node.node)
+            yield from _node_growth(tables, op.node.node.node, op.node.node)
         if op.service is not None and op.service.verb in WRITING_VERBS:
-            yield from _service(tables, op.service.node, op.service.service)
+            yield from _service_growth(tables, op.service.node, op.service.service)
         if op.check is not None and op.check.verb in WRITING_VERBS:
             yield from _check(tables, op.check.check.node, op.check.check)
 
 
-def _config_entry(tables: Tables, request: Any) -> Growth:
+def _config_entry_growth(tables: Tables, request: Any) -> Growth:
     entry = request.entry
     if entry is not None and tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry))) is None:
         yield from _new_row(tables.config_entries, entry)
@@ -171,11 +171,11 @@ def _creation(table_name: str, is_new: Callable[[Any], object]) -> Callable[[Tab
 
 
 ESTIMATES: dict[str, Callable[[Tables, Any], Growth]] = {
-    "KVS.Apply": _key_write,
-    "KVS.ApplyExpiring": _key_write,
-    "Txn.Apply": _transaction,
-    "Catalog.Register": _registration,
-    "ConfigEntry.Apply": _config_entry,
+    "KVS.Apply": _key_write_growth,
+    "KVS.ApplyExpiring": _key_write_growth,
+    "Txn.Apply": _transaction_growth,
+    "Catalog.Register": _registration_growth,
+    "ConfigEntry.Apply": _config_entry_growth,
     "Session.Apply": _creation("sessions", lambda request: request.op == "create"),
     "PreparedQuery.Apply": _creation("prepared_queries", lambda request: request.op == "create"),
     "ACL.TokenSet": _creation("acl_tokens", lambda request: request.create or not request.acl_token.accessor_id),

@@ -15,7 +15,7 @@ from pyconsul_agent.acl.rules import READ, parse_rules
 from pyconsul_agent.env.pacing import WAKES_PER_ITERATION, WakeQueue
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.acl.guard import _hidden
+from pyconsul_agent.server.acl.guard import _filter_in_slices
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
@@ -196,7 +196,7 @@ def test_json_in_pieces_is_the_same(shown, pretty):
 
 def test_the_last_check_of_a_large_reply_hides_the_same_in_slices():
     rights = authorizer([parse_rules('key_prefix "k/001" { policy = "read" }')], default_allow=False)
-    reply, filtered = run_steps(_hidden(filter_reply, ENTRIES, rights))
+    reply, filtered = run_steps(_filter_in_slices(filter_reply, ENTRIES, rights))
     assert (reply, filtered) == filter_reply(ENTRIES, rights)
     assert len(reply.entries) == 100
 

@@ -338,7 +338,7 @@ def test_reader_that_has_fallen_behind_must_begin_again_and_costs_no_memory():
             for index in range(EVENTS_MAX + 1):
                 commit(store, [(index + 1000, register("web", port=index + 5000))])
                 await asyncio.sleep(0)
-            assert len(feed._told) == EVENTS_MAX
+            assert len(feed._events) == EVENTS_MAX
             with pytest.raises(Interrupted):
                 reader.take()
             assert not reader.resume(5)
@@ -356,7 +356,7 @@ def test_bytes_kept_are_bounded(monkeypatch):
             for index in range(1, 60):
                 commit(store, [(index, register("web", port=index))])
                 await asyncio.sleep(0)
-                assert feed._bytes == sum(len(told.data) for told in feed._told) <= 3000
+                assert feed._bytes == sum(len(told.data) for told in feed._events) <= 3000
             commit(store, [(100, register("web", meta={"k": "v" * 500, "l": "v" * 500}))])
         feeds.close()
 

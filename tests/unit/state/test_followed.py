@@ -66,7 +66,7 @@ def test_a_watch_of_a_secondary_index_wakes_whenever_its_rows_change(read):
 
 
 class WholeFeed(Feed):
-    def _look_at_changes(self):
+    def _reread_changed_nodes(self):
         return None
 
 

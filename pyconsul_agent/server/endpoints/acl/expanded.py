@@ -43,9 +43,9 @@ def _synthetic(owner: ACLToken | ACLRole) -> Iterator[ACLPolicy]:
         yield _policy(f'service identity "{name}"', service_identity(name), service.datacenters)
     for node in owner.node_identities or ():
         yield _policy(f'node identity "{node.node_name}"', node_identity(node.node_name), (node.datacenter,))
-    for each in owner.templated_policies or ():
-        if template := TEMPLATES.get(each.template_name):
-            yield _policy(f'template "{template.name}"', render(template, each.variable), each.datacenters)
+    for templated in owner.templated_policies or ():
+        if template := TEMPLATES.get(templated.template_name):
+            yield _policy(f'template "{template.name}"', render(template, templated.variable), templated.datacenters)
 
 
 def _policy(source: str, rules: str, datacenters: tuple[str, ...] | None) -> ACLPolicy:

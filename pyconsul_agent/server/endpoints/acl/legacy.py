@@ -50,7 +50,7 @@ class LegacyACLs(ACLService):
         """Set or delete a token, and return its secret."""
         row = request.acl
         if request.op == SET:
-            row = self._checked(row)
+            row = self._validate_token(row)
         elif request.op == DELETE:
             if not row.id:
                 raise RPCError("Missing ACL ID")
@@ -61,7 +61,7 @@ class LegacyACLs(ACLService):
         await propose(self._proposer, CommandType.ACL, replace(request, acl=row))
         return row.id
 
-    def _checked(self, row: ACL) -> ACL:
+    def _validate_token(self, row: ACL) -> ACL:
         """Validate the token, and return it normalized for the log. Raises RPCError."""
         if row.type not in (CLIENT, MANAGEMENT):
             raise RPCError("Invalid ACL Type")
@@ -113,8 +113,8 @@ class LegacyACLs(ACLService):
     @rpc_handler(methods.BOOTSTRAP)
     async def bootstrap(self, request: DCSpecificRequest) -> ACL:
         """Create the first management token, and return it in the legacy format."""
-        asked = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)
-        token = await self._remote(methods.BOOTSTRAP_TOKENS, asked)
+        rpc_request = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)
+        token = await self._remote(methods.BOOTSTRAP_TOKENS, rpc_request)
         return acl.to_legacy_token(token)
 
 

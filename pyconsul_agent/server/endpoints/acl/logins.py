@@ -91,7 +91,7 @@ class AuthMethods(ACLService):
     async def set(self, request: ACLAuthMethodSetRequest) -> ACLAuthMethod:
         """Create an auth method, or replace the one with the same name. Its configuration is tested first."""
         self._place.require_tokens(NO_TOKENS)
-        method = self._checked(request.auth_method)
+        method = self._validate_method(request.auth_method)
         try:
             await self._validators.make(method).check_provider()
         except (ValueError, NetError) as error:
@@ -100,7 +100,7 @@ class AuthMethods(ACLService):
         await propose(self._proposer, CommandType.ACL_AUTH_METHOD_SET, body)
         return acl_reads.auth_method(self._store, WatchSet(), method.name)[1] or method
 
-    def _checked(self, method: ACLAuthMethod) -> ACLAuthMethod:
+    def _validate_method(self, method: ACLAuthMethod) -> ACLAuthMethod:
         """Validate the fields that all auth method types share, and return the method. Raises RPCError."""
         if not method.name:
             raise RPCError("Invalid Auth Method: no Name is set")
@@ -157,7 +157,7 @@ class AuthMethods(ACLService):
         self._place.require_tokens(NO_TOKENS)
         rule = request.binding_rule
         if rule.id:
-            rule = self._owned(rule)
+            rule = self._validate_rule_update(rule)
         if not rule.auth_method:
             raise RPCError("Invalid Binding Rule: no AuthMethod is set")
         method = acl_reads.auth_method(self._store, WatchSet(), rule.auth_method)[1]
@@ -169,7 +169,7 @@ class AuthMethods(ACLService):
         await propose(self._proposer, CommandType.ACL_BINDING_RULE_SET, body)
         return acl_reads.binding_rule(self._store, WatchSet(), rule.id)[1] or rule
 
-    def _owned(self, rule: ACLBindingRule) -> ACLBindingRule:
+    def _validate_rule_update(self, rule: ACLBindingRule) -> ACLBindingRule:
         """Validate an update to an existing rule, and fill in its auth method. Raises RPCError."""
         if node_id_problem(rule.id):
             raise RPCError("Binding Rule ID invalid UUID")
@@ -247,7 +247,7 @@ class Logins(ACLService):
         if not token.auth_method:
             raise PermissionDenied
         if not token.local and not self._place.is_primary:
-            return await self._in_primary(methods.LOGOUT, request)
+            return await self._call_primary(methods.LOGOUT, request)
         await self._tokens.remove(token)
         return True
 

@@ -63,13 +63,13 @@ class Policies(ACLService):
     @rpc_handler(methods.POLICY_SET)
     async def set(self, request: ACLPolicySetRequest) -> ACLPolicy:
         """Create a policy, or replace the one with its ID."""
-        policy = self._checked(request.policy)
+        policy = self._validate_policy(request.policy)
         policy = replace(policy, hash=acl.policy_hash(policy))
         await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
         stored = acl_reads.policy(self._store, WatchSet(), policy.id)[1]
         return policy if stored is None else stored
 
-    def _checked(self, policy: ACLPolicy) -> ACLPolicy:
+    def _validate_policy(self, policy: ACLPolicy) -> ACLPolicy:
         """Validate the policy, and return it normalized for the log. Raises RPCError."""
         if not policy.name:
             raise RPCError("Invalid Policy: no Name is set")

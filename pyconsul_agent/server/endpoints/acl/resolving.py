@@ -45,7 +45,7 @@ class TokenResolution(StoreService):
         links = {link.id for link in (token.policies or () if token is not None else ())}
         for role in self._roles_of(caller):
             links |= {link.id for link in role.policies or ()}
-        _allow_linked(caller, request.policy_ids, links)
+        _require_linked(caller, request.policy_ids, links)
         index, rows = acl_reads.policies(self._store, WatchSet(), request.policy_ids or ())
         rows = _with_fetched(rows, request.policy_ids, caller.fetched.policies if caller.fetched else {})
         return self._blocking.finish(ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None))
@@ -53,7 +53,7 @@ class TokenResolution(StoreService):
     @rpc_handler(methods.ROLE_RESOLVE)
     async def roles(self, request: ACLRoleBatchGetRequest, *, caller: ResolvedToken) -> ACLRoleBatchResponse:
         """Return the requested roles. Those not linked to the caller's token require `acl:read`."""
-        _allow_linked(caller, request.role_ids, {role.id for role in self._roles_of(caller)})
+        _require_linked(caller, request.role_ids, {role.id for role in self._roles_of(caller)})
         index, rows = acl_reads.roles(self._store, WatchSet(), request.role_ids or ())
         rows = _with_fetched(rows, request.role_ids, caller.fetched.roles if caller.fetched else {})
         return self._blocking.finish(ACLRoleBatchResponse(index=index, roles=tuple(rows) or None))
@@ -88,10 +88,10 @@ class TokenResolution(StoreService):
 def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: Mapping[str, RowT]) -> list[RowT]:
     """Add the caller's requested rows that were fetched from the primary but have not been replicated here."""
     lacking = set(asked or ()) - {row.id for row in stored}
-    return [*stored, *(row for each, row in fetched.items() if each in lacking)]
+    return [*stored, *(row for row_id, row in fetched.items() if row_id in lacking)]
 
 
-def _allow_linked(caller: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
+def _require_linked(caller: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
     """Raise PermissionDenied if a caller without `acl:read` requests a row that is not linked to its token."""
     if caller.down_policy:  # report an outage to the calling agent too, not a denial
         raise RPCError("the token cannot be resolved: the primary datacenter is not responding")

@@ -57,13 +57,13 @@ class Roles(ACLService):
     @rpc_handler(methods.ROLE_SET)
     async def set(self, request: ACLRoleSetRequest) -> ACLRole:
         """Create a role, or replace the one with its ID."""
-        role = self._checked(request.role)
+        role = self._validate_role(request.role)
         role = replace(role, hash=acl.role_hash(role))
         await propose(self._proposer, CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=(role,)))
         stored = acl_reads.role(self._store, WatchSet(), role.id)[1]
         return role if stored is None else stored
 
-    def _checked(self, role: ACLRole) -> ACLRole:
+    def _validate_role(self, role: ACLRole) -> ACLRole:
         """Validate the role, and return it normalized for the log. Raises RPCError."""
         if not role.name:
             raise RPCError("Invalid Role: no Name is set")

@@ -80,7 +80,7 @@ class ACLService(StoreService):
         self._uuid = parts.uuid
         self._wall_ns = parts.wall_ns
 
-    async def _in_primary(self, method: Method[Any, ReplyT], request: Any) -> ReplyT:
+    async def _call_primary(self, method: Method[Any, ReplyT], request: Any) -> ReplyT:
         return await self._remote(method, replace(request, datacenter=self._place.primary))
 
     def _nothing_to_delete(self, what: str) -> None:

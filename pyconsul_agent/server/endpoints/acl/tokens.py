@@ -79,14 +79,14 @@ class Tokens(ACLService):
 
         For an unknown token, 1.10 returns an empty reply and later versions return an error.
         """
-        if not self._place.has_tokens or self._awaits_copy(request):
-            return await self._in_primary(methods.TOKEN_READ, request)
+        if not self._place.has_tokens or self._awaits_replication(request):
+            return await self._call_primary(methods.TOKEN_READ, request)
         by_secret = request.token_id_type == BY_SECRET
         find = acl_reads.token_by_secret if by_secret else acl_reads.token_by_accessor
 
         def query(watch: WatchSet) -> ACLTokenResponse:
             index, token = find(self._store, watch, request.token_id)
-            if token is None or self._is_over(token):
+            if token is None or self._is_expired(token):
                 if self._place.presented.unknown_token_is_error:
                     raise TokenNotFound(f"token {'has expired' if token else 'does not exist'}: {TokenNotFound()}")
                 token = None
@@ -94,19 +94,19 @@ class Tokens(ACLService):
             return self._expand(watch, reply) if request.expanded and not by_secret else reply
 
         if not by_secret:
-            await self._reader(request.token)
+            await self._require_acl_read(request.token)
         reply = await self._blocking.run(request, query, found=lambda reply: reply.token is not None)
         # Resolve the caller again, because its permissions may have changed while the read was blocked.
-        return reply if by_secret else filter_reply(reply, await self._reader(request.token))[0]
+        return reply if by_secret else filter_reply(reply, await self._require_acl_read(request.token))[0]
 
-    def _awaits_copy(self, request: ACLTokenGetRequest) -> bool:
+    def _awaits_replication(self, request: ACLTokenGetRequest) -> bool:
         """Return whether a secret is unknown only because this secondary datacenter has not replicated tokens yet."""
         if request.token_id_type != BY_SECRET or self._place.datacenter == self._place.primary:
             return False
         secrets = (request.token_id, ANONYMOUS)
-        return not any(acl_reads.token_by_secret(self._store, WatchSet(), each)[1] for each in secrets)
+        return not any(acl_reads.token_by_secret(self._store, WatchSet(), secret)[1] for secret in secrets)
 
-    async def _reader(self, secret: str) -> Authorizer:
+    async def _require_acl_read(self, secret: str) -> Authorizer:
         """Return the caller's permissions. Raises RPCError unless they include `acl:read`."""
         caller = await self._resolver.resolve(secret)
         if not caller.authorizer.acl_read():
@@ -114,14 +114,14 @@ class Tokens(ACLService):
             raise explain_denial(refusal, caller) if self._place.presented.names_permissions else refusal
         return caller.authorizer
 
-    def _is_over(self, token: ACLToken) -> bool:
+    def _is_expired(self, token: ACLToken) -> bool:
         return expires_ns(token) <= self._wall_ns()
 
     @rpc_handler(methods.TOKEN_LIST)
     async def list(self, request: ACLTokenListRequest) -> ACLTokenListResponse:
         """List the tokens. If neither local nor global tokens are requested, both are included."""
         if not self._place.has_tokens:
-            return await self._in_primary(methods.TOKEN_LIST, request)
+            return await self._call_primary(methods.TOKEN_LIST, request)
         both = request.include_local == request.include_global
 
         def wanted(token: ACLToken) -> bool:
@@ -130,7 +130,7 @@ class Tokens(ACLService):
                 and (not request.policy or any(link.id == request.policy for link in token.policies or ()))
                 and (not request.role or any(link.id == request.role for link in token.roles or ()))
                 and (not request.auth_method or token.auth_method == request.auth_method)
-                and not self._is_over(token)
+                and not self._is_expired(token)
             )
 
         def query(watch: WatchSet) -> ACLTokenListResponse:
@@ -153,9 +153,9 @@ class Tokens(ACLService):
         """Create a token, or update the mutable fields of the token with the same accessor."""
         token = request.acl_token
         if not self._is_here(token):
-            return await self._in_primary(methods.TOKEN_SET, request)
+            return await self._call_primary(methods.TOKEN_SET, request)
         if token.accessor_id and not request.create:
-            return await self.store(self._changed(token))
+            return await self.store(self._apply_changes(token))
         if token.auth_method:
             login = "login" if self._place.presented.reworded_acl_errors else "Login"
             raise RPCError(f"AuthMethod field is disallowed outside of {login}")
@@ -199,7 +199,7 @@ class Tokens(ACLService):
             ),
             expiration_ttl=Duration(0),
         )
-        return self._linked(token)
+        return self._with_links(token)
 
     def _check_id(self, what: str, text: str) -> None:
         reworded = self._place.presented.reworded_acl_errors
@@ -219,9 +219,9 @@ class Tokens(ACLService):
             token = acl_reads.token_by_accessor(self._store, WatchSet(), accessor_id)[1]
         except RPCError as error:
             raise RPCError(f"Failed acl token lookup by accessor: {error}") from None
-        return None if token is None or self._is_over(token) else token
+        return None if token is None or self._is_expired(token) else token
 
-    def _linked(self, token: ACLToken) -> ACLToken:
+    def _with_links(self, token: ACLToken) -> ACLToken:
         tables = self._store.tables
         narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
@@ -235,7 +235,7 @@ class Tokens(ACLService):
             templated_policies=templated_policies(token.templated_policies),
         )
 
-    def _changed(self, token: ACLToken) -> ACLToken:
+    def _apply_changes(self, token: ACLToken) -> ACLToken:
         """Return the stored token with the request's changes to its mutable fields. Raises RPCError."""
         accessor, reworded = token.accessor_id, self._place.presented.reworded_acl_errors
         known = self._by_accessor(accessor)
@@ -248,11 +248,13 @@ class Tokens(ACLService):
             raise RPCError(f"{'Cannot' if reworded else 'cannot'} toggle local mode of {accessor}")
         if token.auth_method and token.auth_method != known.auth_method:
             raise RPCError(f"Cannot change AuthMethod of {accessor}")
-        if token.expiration_ttl or (token.expiration_time and not _same(token.expiration_time, known.expiration_time)):
+        if token.expiration_ttl or (
+            token.expiration_time and not _same_time(token.expiration_time, known.expiration_time)
+        ):
             raise RPCError(f"Cannot change expiration time of {accessor}")
         if token.rules and token.rules != known.rules:
             raise RPCError("Rules cannot be specified for this token")
-        return self._linked(
+        return self._with_links(
             replace(
                 known,
                 description=token.description,
@@ -273,8 +275,8 @@ class Tokens(ACLService):
         if self._place.has_tokens:
             known = acl_reads.token_by_accessor(self._store, WatchSet(), request.acl_token.accessor_id)[1]
         if not self._place.is_primary and (known is None or not known.local):
-            return await self._in_primary(methods.TOKEN_CLONE, request)
-        if known is None or self._is_over(known):
+            return await self._call_primary(methods.TOKEN_CLONE, request)
+        if known is None or self._is_expired(known):
             raise (
                 TokenNotFound(f"token does not exist: {TokenNotFound()}")
                 if self._place.presented.unknown_token_is_error
@@ -307,7 +309,7 @@ class Tokens(ACLService):
         if known is not None and caller.token is not None and caller.token.secret_id == known.secret_id:
             raise RPCError("Deletion of the request's authorization token is not permitted")
         if not self._place.is_primary and (known is None or not known.local):
-            return await self._in_primary(methods.TOKEN_DELETE, request)
+            return await self._call_primary(methods.TOKEN_DELETE, request)
         if known is None:
             self._nothing_to_delete("token")
             return ""
@@ -374,7 +376,7 @@ def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool)
     return ends
 
 
-def _same(one: GoTime, other: GoTime | None) -> bool:
+def _same_time(one: GoTime, other: GoTime | None) -> bool:
     return one.is_zero or (other is not None and unix_ns(one) == unix_ns(other))
 
 
