@@ -33,14 +33,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if given.profile == RAFT:
         if given.shrink or given.faults is not None or given.history or given.tls:
             parser.error(f"--profile {RAFT} does not support --shrink, --faults, --history or --tls")
-        return _raft_alone(given.seed, given.seeds, given.hours)
+        return _run_raft_only(given.seed, given.seeds, given.hours)
     profile = PROFILES[given.profile]
     began = cpu_time_s()
     failed = count = 0
     simulated_s = 0.0
     while count < given.seeds or simulated_s < given.hours * 3600:
         outcome = run_seed(
-            given.seed + count, profile, say=_say if given.verbose else None, only=given.faults, tls=given.tls
+            given.seed + count, profile, say=_print if given.verbose else None, only=given.faults, tls=given.tls
         )
         count += 1
         simulated_s += outcome.virtual_s
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(outcome.drawn.text())
         failed += bool(outcome.failure)
         if outcome.failure and given.shrink:
-            outcome = _shrunk(outcome, profile)
+            outcome = _rerun_shrunk(outcome, profile)
         if outcome.failure or not given.quiet:
             print(outcome.line(), f"real={outcome.real_s:.1f}s", flush=True)
         if given.history:
@@ -67,7 +67,7 @@ def _close(count: int, failed: int, simulated_s: float, began: float) -> int:
     return 1 if failed else 0
 
 
-def _raft_alone(first: int, seeds: int, hours: float) -> int:
+def _run_raft_only(first: int, seeds: int, hours: float) -> int:
     """Simulate Raft cores without agents, printing only failures and the summary."""
     began, simulated_s, failed, count = cpu_time_s(), 0.0, 0, 0
     while count < seeds or simulated_s < hours * 3600:
@@ -84,7 +84,7 @@ def _positions(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in text.split(",") if part)
 
 
-def _shrunk(outcome: Outcome, profile: Profile) -> Outcome:
+def _rerun_shrunk(outcome: Outcome, profile: Profile) -> Outcome:
     """Rerun a failing seed with a minimal set of faults that still makes it fail."""
     positions = range(len(outcome.drawn.plan)) if outcome.drawn.only is None else outcome.drawn.only
     chosen = tuple(positions)
@@ -103,7 +103,7 @@ def _shrunk(outcome: Outcome, profile: Profile) -> Outcome:
     return shrunk
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(text)
 
 

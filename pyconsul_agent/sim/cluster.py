@@ -89,13 +89,13 @@ class Node:
 
     async def _main(self, env: Env) -> None:
         try:
-            await self._life(env)
+            await self._run_agent(env)
             while self.exit_codes[-1] == START_AGAIN:
-                await self._life(env)
+                await self._run_agent(env)
         finally:
             await env.blocking.close()
 
-    async def _life(self, env: Env) -> None:
+    async def _run_agent(self, env: Env) -> None:
         stop, leave = self._stop, self._leave
 
         def read() -> Options:
@@ -244,7 +244,7 @@ class Node:
             self.cluster.world.power_off(self.host)
         else:
             self.process.kill()
-        self._ended()
+        self._on_exit()
 
     async def stop(self) -> None:
         """Shut down the agent cleanly without leaving the cluster, and wait for it to exit."""
@@ -253,17 +253,17 @@ class Node:
             self._stop.set()
             await self.process.wait()
         self.started = False
-        self._ended()
+        self._on_exit()
 
     async def leave(self) -> bool:
         """Leave the cluster and stop, as on SIGINT. Returns False if a fault or timeout interrupted the leave."""
         self._leave.set()
         await self.process.wait()
         self.started = False
-        self._ended()
+        self._on_exit()
         return self.left
 
-    def _ended(self) -> None:
+    def _on_exit(self) -> None:
         if self.cluster.containers is not None and not self.process.running:
             self.cluster.containers.detach(self)
 

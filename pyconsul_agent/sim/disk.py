@@ -217,7 +217,7 @@ class SimDisk:
             raise OSError(number, os.strerror(number), path)
         everything = [*self._names, *self._dirs]
         return sorted(
-            {posixpath.basename(each) for each in everything if posixpath.dirname(each) == path and each != "/"}
+            {posixpath.basename(name) for name in everything if posixpath.dirname(name) == path and name != "/"}
         )
 
 
@@ -228,38 +228,38 @@ class SimFiles:
         self._disk = disk
         self._is_dead = is_dead
 
-    def _normal(self, path: str) -> str:
+    def _normalize_path(self, path: str) -> str:
         if self._is_dead():
             raise OSError(errno.EIO, "the simulated process is no longer running", path)
         return posixpath.normpath(posixpath.join("/", path))
 
     def exists(self, path: str) -> bool:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         return self._disk.has_file(path) or self._disk.has_dir(path)
 
     def is_dir(self, path: str) -> bool:
-        return self._disk.has_dir(self._normal(path)) and bool(path)  # as on a real system, "" names nothing
+        return self._disk.has_dir(self._normalize_path(path)) and bool(path)  # as on a real system, "" names nothing
 
     def list_dir(self, path: str) -> list[str]:
-        return self._disk.children(self._normal(path))
+        return self._disk.children(self._normalize_path(path))
 
     def make_dirs(self, path: str, *, mode: int = 0o700) -> None:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         missing = []
         while not self._disk.has_dir(path):
             if self._disk.has_file(path):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
             missing.append(path)
             path = posixpath.dirname(path)
-        for each in reversed(missing):
-            self._disk.check("mkdir", each)
-            self._disk.make_dir(each)
+        for directory in reversed(missing):
+            self._disk.check("mkdir", directory)
+            self._disk.make_dir(directory)
 
     def is_file(self, path: str) -> bool:
-        return self._disk.has_file(self._normal(path))
+        return self._disk.has_file(self._normalize_path(path))
 
     def read(self, path: str, *, bytes_max: int = -1) -> bytes:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         inode = self._disk.inode(path)
         self._disk.check("read", path)
         return bytes(inode.data if bytes_max < 0 else inode.data[:bytes_max])
@@ -271,7 +271,7 @@ class SimFiles:
     def write_atomic(
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True
     ) -> None:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         temporary = path + TEMPORARY_SUFFIX
         inode = self._disk.create(temporary)
         self._disk.check("write", path)
@@ -283,11 +283,11 @@ class SimFiles:
             self._disk.sync_dir(posixpath.dirname(path))
 
     def lock(self, path: str) -> Callable[[], None]:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         return self._disk.lock(path, self._is_dead)
 
     def append(self, path: str, data: bytes, *, sync: bool = False) -> None:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         inode = self._disk.inode(path) if self._disk.has_file(path) else self._disk.create(path)
         self._disk.check("write", path)
         inode.write(len(inode.data), data)
@@ -295,7 +295,7 @@ class SimFiles:
             self._disk.sync(path)
 
     def rename(self, old: str, new: str) -> None:
-        old, new = self._normal(old), self._normal(new)
+        old, new = self._normalize_path(old), self._normalize_path(new)
         self._disk.check("rename", old)
         if self._disk.has_dir(old):
             self._rename_dir(old, new)
@@ -322,31 +322,31 @@ class SimFiles:
         self._disk.change_names(posixpath.dirname(new), change)
 
     def remove(self, path: str) -> None:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         self._disk.inode(path)
         self._disk.check("remove", path)
         self._disk.change_names(posixpath.dirname(path), lambda names, dirs: names.pop(path, None))
 
     def remove_tree(self, path: str) -> None:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         if not self._disk.has_dir(path):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         self._disk.check("remove", path)
 
         def change(names: dict[str, Inode], dirs: dict[str, None]) -> None:
             for mapping in (names, dirs):
-                for each in [each for each in mapping if each == path or each.startswith(path + "/")]:
-                    del mapping[each]
+                for name in [name for name in mapping if name == path or name.startswith(path + "/")]:
+                    del mapping[name]
 
         self._disk.change_names(posixpath.dirname(path), change)
 
     def sync_dir(self, path: str) -> None:
-        path = self._normal(path)
+        path = self._normalize_path(path)
         self._disk.children(path)
         self._disk.sync_dir(path)
 
     def size(self, path: str) -> int:
-        return len(self._disk.inode(self._normal(path)).data)
+        return len(self._disk.inode(self._normalize_path(path)).data)
 
     def space(self, path: str) -> tuple[int, int]:
         return 0 if self._disk.full else self._disk.free_bytes, DISK_BYTES

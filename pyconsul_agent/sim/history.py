@@ -103,9 +103,15 @@ class AppliedLog(MutableRecord):
     def key_writes(self) -> list[tuple[int, AppliedEntry, KVSRequest]]:
         """Return the KV writes in log order."""
         ordered = (self.entries[index] for index in sorted(self.entries))
-        return [(each.index, each, each.request) for each in ordered if isinstance(each.request, KVSRequest)]
+        return [
+            (applied.index, applied, applied.request) for applied in ordered if isinstance(applied.request, KVSRequest)
+        ]
 
     def session_writes(self) -> list[tuple[int, AppliedEntry, SessionRequest]]:
         """Return the session writes in log order."""
         ordered = (self.entries[index] for index in sorted(self.entries))
-        return [(each.index, each, each.request) for each in ordered if isinstance(each.request, SessionRequest)]
+        return [
+            (applied.index, applied, applied.request)
+            for applied in ordered
+            if isinstance(applied.request, SessionRequest)
+        ]

@@ -169,7 +169,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def _run_once(self) -> None:
         if not self._ready and not self._stopping:
-            self._jump()
+            self._advance_to_next_timer()
         self._take_due_timers()
         if self._shuffle and len(self._ready) > 1:
             self._interleave()
@@ -204,7 +204,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self.call_at(when, self._ready.append, handle, context=contextvars.Context())
         return True
 
-    def _jump(self) -> None:
+    def _advance_to_next_timer(self) -> None:
         """Move time to the next timer that was not cancelled."""
         while self._timers and self._timers[0][3].cancelled():
             heapq.heappop(self._timers)

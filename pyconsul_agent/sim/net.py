@@ -86,12 +86,12 @@ class SimNetwork:
         """Add a machine that is reachable at each of the given addresses."""
         name = name or ip
         ips = (ip, *more_ips)
-        if name in self.hosts or any(each in self._by_ip for each in ips):
+        if name in self.hosts or any(host_ip in self._by_ip for host_ip in ips):
             raise ValueError(f"host {name} exists")
         host = SimHost(name, ips, disk or SimDisk(self._draw(f"disk/{name}")))
         self.hosts[name] = host
-        for each in ips:
-            self._by_ip[each] = host
+        for host_ip in ips:
+            self._by_ip[host_ip] = host
         return host
 
     def find(self, host: str | SimHost) -> SimHost:
@@ -308,7 +308,9 @@ class SimNetwork:
             return
         if (source.name, target.name, port) in self._blocked_ports:
             return
-        bound = [target.listeners[each, port] for each in (ip, *WILDCARDS) if (each, port) in target.listeners]
+        bound = [
+            target.listeners[bound_ip, port] for bound_ip in (ip, *WILDCARDS) if (bound_ip, port) in target.listeners
+        ]
         if bound:
             if bound[0].backlog >= BACKLOG_MAX:
                 return
@@ -349,7 +351,7 @@ class SimNetwork:
 
     def forget_listener(self, listener: SimListener) -> None:
         bound = listener.host.unix if listener.local[1] < 0 else listener.host.listeners
-        for key in [key for key, each in bound.items() if each is listener]:
+        for key in [key for key, bound_listener in bound.items() if bound_listener is listener]:
             del bound[key]  # type: ignore[arg-type]
 
     def forget_datagrams(self, socket: SimDatagrams) -> None:

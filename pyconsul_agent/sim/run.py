@@ -169,7 +169,7 @@ def run_seed(
     """
     drawn = choose_plan(seed, profile)
     drawn.only, drawn.tls = only, tls
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     with World(seed, link=drawn.link, steps_max=STEPS_MAX, time_max_s=TIME_MAX_S) as world:
         run = SeedRun(world, drawn, say)
         failure = ""
@@ -185,7 +185,7 @@ def run_seed(
             failure,
             world.digest(),
             world.loop.time() - START_S,
-            time.perf_counter() - began,
+            time.perf_counter() - started_at,
             run.history,
             drawn,
         )
@@ -215,8 +215,8 @@ class SeedRun:
         self.truth = AppliedLog()
         self.leaders = SingleLeaderChecker()
         self.sequence = ApplyOrderChecker()
-        self.cluster.probes.elected.append(self._elected)
-        self.cluster.probes.applied.append(self._applied)
+        self.cluster.probes.elected.append(self._on_elected)
+        self.cluster.probes.applied.append(self._on_applied)
         self.violations: list[Violation] = []
         self.load = Workload(self.cluster, self.truth, drawn.load, world.draw("workload"))
         self.history = self.load.history
@@ -238,14 +238,14 @@ class SeedRun:
 
     # --- watching ---------------------------------------------------------------------------------------------------
 
-    def _elected(self, node: Node, term: int) -> None:
-        self._note(lambda: self.leaders.elected(node.name, term))
+    def _on_elected(self, node: Node, term: int) -> None:
+        self._run_checker(lambda: self.leaders.elected(node.name, term))
 
-    def _applied(self, node: Node, entry: LogEntry, result: object) -> None:
-        self._note(lambda: self.sequence.applied(node.name, node.process.lives, entry, result))
+    def _on_applied(self, node: Node, entry: LogEntry, result: object) -> None:
+        self._run_checker(lambda: self.sequence.applied(node.name, node.process.lives, entry, result))
         self.truth.add(entry, result, self.world.loop.time())
 
-    def _note(self, look: Callable[[], None]) -> None:
+    def _run_checker(self, look: Callable[[], None]) -> None:
         """Run a checker and save any violation for the scenario to raise. It must not propagate into the agent."""
         try:
             look()
@@ -255,11 +255,11 @@ class SeedRun:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(0.5)
-            self._raise_found()
+            self._raise_violations()
             if self._leader_soon is not None:
                 self._leader_soon.check(self.world.loop.time())
 
-    def _raise_found(self) -> None:
+    def _raise_violations(self) -> None:
         if self.violations:
             raise self.violations[0]
         for node in self.cluster.nodes.values():
@@ -272,20 +272,20 @@ class SeedRun:
 
     async def scenario(self) -> None:
         """Run the whole scenario. Raises Violation, Unmet or SimError."""
-        await run_until_first_done(self._watch(), self._all())
+        await run_until_first_done(self._watch(), self._run_scenario())
 
-    async def _all(self) -> None:
+    async def _run_scenario(self) -> None:
         self.cluster.start()
         await self.cluster.ready()
         await self.cluster.until("the client", lambda: self.cluster.nodes["client1"].running, 10.0)
-        await self._faults()
-        await self._alive()
+        await self._inject_faults()
+        await self._check_liveness()
         await self.load.close()
         await self.cluster.stop()
         await asyncio.sleep(5.0)  # let in-flight packets drain
-        self._raise_found()
+        self._raise_violations()
 
-    async def _faults(self) -> None:
+    async def _inject_faults(self) -> None:
         work = asyncio.get_running_loop().create_task(self.load.run())
         await self.driver.run()
         self._mark("faults are over")
@@ -297,7 +297,7 @@ class SeedRun:
         if self._say is not None:
             self._say(f"{self.world.loop.time():10.4f} ===== {text}\n")
 
-    async def _alive(self) -> None:
+    async def _check_liveness(self) -> None:
         within = LEADER_WITHIN_ELECTIONS * ELECTION_S * self.drawn.raft_multiplier + 10.0
         if self._leader_soon is not None:
             within = LEADER_WITHIN_S
@@ -312,7 +312,7 @@ class SeedRun:
         )
         self._mark("alive")
         await self.cluster.until("all servers are voters", self._all_vote, VOTE_WITHIN_S)
-        await self.cluster.until("equal applied indexes", self._equal, EQUAL_WITHIN_S)
+        await self.cluster.until("equal applied indexes", self._states_equal, EQUAL_WITHIN_S)
         same_state.check(self._states())
         if self.drawn.seed % PATIENT_EVERY == 0:
             await self._catalog_agrees()
@@ -353,7 +353,7 @@ class SeedRun:
         ]
         return len(voters) == len(self.cluster.servers)
 
-    def _equal(self) -> bool:
+    def _states_equal(self) -> bool:
         servers = self.cluster.servers
         return (
             all(node.running for node in servers)

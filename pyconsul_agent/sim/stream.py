@@ -46,7 +46,7 @@ class Pipe:
         self.receiver = receiver
         self.unacknowledged = 0
         self._owed = 0
-        self._flight: deque[bytes | object] = deque()
+        self._in_flight: deque[bytes | object] = deque()
         self._last_arrival = 0.0
         self._stalled = 0
         self.abandoned = False
@@ -54,31 +54,31 @@ class Pipe:
 
     def abandon(self) -> None:
         self.abandoned = True
-        self._flight.clear()
+        self._in_flight.clear()
         self._stalled = 0
 
-    def _passable(self) -> bool:
+    def _is_reachable(self) -> bool:
         return self._network.reaches(self.sender.host, self.receiver.host)
 
     def transit(self, item: bytes | object) -> None:
         network = self._network
         if isinstance(item, bytes):
             self.unacknowledged += len(item)
-        self._flight.append(item)
+        self._in_flight.append(item)
         delay = network.latency(self.sender.host, self.receiver.host)
         self._last_arrival = max(self._last_arrival, network.loop.time() + delay)
         network.later(self._last_arrival - network.loop.time(), self._arrive)
 
     def _arrive(self) -> None:
-        if not self._flight:  # abandoned
+        if not self._in_flight:  # abandoned
             return
-        if self._stalled or not self._passable():
+        if self._stalled or not self._is_reachable():
             self._stalled += 1
             return
         self._deliver()
 
     def _deliver(self) -> None:
-        item = self._flight.popleft()
+        item = self._in_flight.popleft()
         self._network.record("tcp", self.sender.local, self.receiver.local, item if isinstance(item, bytes) else b"")
         self.receiver.receive(item)
 
@@ -86,14 +86,14 @@ class Pipe:
         """Retransmit stalled data and acknowledgements if the path is open again."""
         if self._owed and self._network.reaches(self.receiver.host, self.sender.host):
             self._network.later(self._network.latency(self.receiver.host, self.sender.host), self.acknowledge, 0)
-        if self._stalled and self._passable():
+        if self._stalled and self._is_reachable():
             self._network.later(self._network.random.uniform(0, RETRANSMIT_S_MAX), self._resume)
 
     def _resume(self) -> None:
-        if not self._passable():
+        if not self._is_reachable():
             return
         count, self._stalled = self._stalled, 0
-        for _ in range(min(count, len(self._flight))):
+        for _ in range(min(count, len(self._in_flight))):
             self._deliver()
 
     def acknowledge(self, count: int) -> None:

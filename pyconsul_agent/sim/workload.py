@@ -247,7 +247,7 @@ class _Worker:
 
     async def _put(self, node: Node) -> None:
         if self._count % 2:  # only a server that considers itself leader uses the write fast path
-            node = self._random.choice([each for each in self._load.nodes if each.is_leader] or [node])
+            node = self._random.choice([candidate for candidate in self._load.nodes if candidate.is_leader] or [node])
         await self._load.put(self._number, node, self._key(), self._value())
 
     async def _get(self, node: Node) -> None:

@@ -33,7 +33,7 @@ STAGES = (
 class Migration(SeedRun):
     """A seed whose faults are restarts with other settings, one agent at a time."""
 
-    async def _faults(self):
+    async def _inject_faults(self):
         work = asyncio.get_running_loop().create_task(self.load.run())
         self.spoken = {}
         for title, kind, settings in STAGES:

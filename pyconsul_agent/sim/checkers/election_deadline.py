@@ -22,16 +22,16 @@ class ElectionDeadlineChecker:
         """The known servers, keyed by Raft ID."""
         self._states: list[State] = []
         """The Raft states seen at the last check. A server may have committed a change and stopped since then."""
-        self._there: list[str] = []
+        self._quorum_members: list[str] = []
         self._since = 0.0
 
     def check(self, now: float) -> None:
         """Raise Violation if the same quorum has been without a leader for too long."""
-        self._learn()
+        self._record_configuration()
         there = self._quorum()
         leader = self._cluster.leader
-        if there != self._there or not there or (leader is not None and leader.server._leader.ready):
-            self._there, self._since = there, now
+        if there != self._quorum_members or not there or (leader is not None and leader.server._leader.ready):
+            self._quorum_members, self._since = there, now
         elif now - self._since > self._within_s:
             raise Violation(
                 f"no leader for {now - self._since:.1f} s while {', '.join(there)} are running, a quorum of "
@@ -41,7 +41,7 @@ class ElectionDeadlineChecker:
     def _name(self, server_id: str) -> str:
         return self._servers[server_id].name if server_id in self._servers else server_id
 
-    def _learn(self) -> None:
+    def _record_configuration(self) -> None:
         """Record the newest committed configuration seen on any server."""
         before, self._states = self._states, []
         for node in self._cluster.servers:

@@ -59,7 +59,7 @@ def check(history: History, truth: AppliedLog) -> None:
     }
     ended: list[tuple[float, int]] = []
     for operation in history.operations:
-        shown = _shown(operation, made)
+        shown = _min_visible_index(operation, made)
         if shown:
             ended.append((operation.end, shown))
     ended.sort()
@@ -76,7 +76,7 @@ def check(history: History, truth: AppliedLog) -> None:
         _check_read(operation, versions.get(operation.key, [Version(0, None)]), floor)
 
 
-def _shown(operation: Operation, made: dict[str, int]) -> int:
+def _min_visible_index(operation: Operation, made: dict[str, int]) -> int:
     """Return the minimum index that later reads must observe once this operation has completed."""
     if operation.outcome != "ok":
         return 0

@@ -75,18 +75,18 @@ def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None
     for operation in history.operations:
         if operation.f in ("session", "renew") and operation.outcome == "ok":
             touched[operation.session] = max(touched.get(operation.session, 0.0), operation.begin)
-    asked = {each.session for each in history.operations if each.f == "destroy"}
+    asked = {operation.session for operation in history.operations if operation.f == "destroy"}
     for index, applied, request in truth.session_writes():
         identity = request.session.id
         if request.op != "destroy" or identity in asked or identity not in touched:
             continue
         renewals = [
-            each.begin
-            for each in history.operations
-            if each.session == identity
-            and each.f in ("session", "renew")
-            and each.outcome == "ok"
-            and each.end <= applied.at
+            operation.begin
+            for operation in history.operations
+            if operation.session == identity
+            and operation.f in ("session", "renew")
+            and operation.outcome == "ok"
+            and operation.end <= applied.at
         ]
         if renewals and applied.at < max(renewals) + ttl_s - TTL_SLACK_S:
             raise Violation(

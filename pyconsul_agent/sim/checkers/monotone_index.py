@@ -11,14 +11,14 @@ def check(history: History) -> None:
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.mode == "stale":
             continue
-        before = [each for each in reads.get(operation.key, []) if each[0] < operation.begin]
+        before = [read for read in reads.get(operation.key, []) if read[0] < operation.begin]
         if operation.read is not None:
-            newest = max((each[1] for each in before), default=0)
+            newest = max((read[1] for read in before), default=0)
             if operation.index < newest:
                 raise Violation(f"P2 ModifyIndex goes backwards: {operation} after {newest}")
             if operation.header < max(operation.index, 1):
                 raise Violation(f"P2 X-Consul-Index below ModifyIndex: {operation}")
-        header = max((each[2] for each in before), default=0)
+        header = max((read[2] for read in before), default=0)
         if operation.header < header:
             raise Violation(f"P2 X-Consul-Index goes backwards: {operation} after {header}")
         reads.setdefault(operation.key, []).append((operation.end, operation.index, operation.header))

@@ -21,8 +21,8 @@ def check(history: History, truth: AppliedLog) -> None:
 
 def _check_write(operation: Operation, found: list[AppliedEntry]) -> None:
     if len(found) > 1:
-        raise Violation(f"I10 applied twice: {operation} at {[each.index for each in found]}")
-    done = [each for each in found if each.result not in (False, None) or operation.f == "put"]
+        raise Violation(f"I10 applied twice: {operation} at {[applied.index for applied in found]}")
+    done = [applied for applied in found if applied.result not in (False, None) or operation.f == "put"]
     if operation.outcome == "ok":
         if not done:
             raise Violation(f"I10 acknowledged write lost: {operation}")
@@ -38,7 +38,7 @@ def _check_deletes(history: History, truth: AppliedLog) -> None:
     for index, _, request in truth.key_writes():
         if request.op == "delete":
             entries.setdefault(request.dir_ent.key.decode("utf-8", "replace"), []).append(index)
-    wanted = [each for each in history.operations if each.f == "delete" and each.outcome == "ok"]
+    wanted = [operation for operation in history.operations if operation.f == "delete" and operation.outcome == "ok"]
     for operation in sorted(wanted, key=lambda each: each.applied_after):
         candidates = entries.get(operation.key, [])
         for index in candidates:

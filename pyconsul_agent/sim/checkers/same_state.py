@@ -15,4 +15,6 @@ def check(states: Mapping[str, tuple[int, bytes]]) -> None:
         if digest != expected:
             raise Violation(f"I4 same state: {server} and {other} differ at applied index {index}")
     if len(by_index) > 1:
-        raise Violation(f"I4 same state: applied indexes differ: { {name: each[0] for name, each in states.items()} }")
+        raise Violation(
+            f"I4 same state: applied indexes differ: { {name: state[0] for name, state in states.items()} }"
+        )

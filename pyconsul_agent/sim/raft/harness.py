@@ -239,15 +239,17 @@ class Simulation:
             node.streams.pop(effect.token, None)
             answer: RaftResponse | str | None = effect.error or effect.message
             heartbeat = isinstance(request, AppendEntriesRequest) and not request.prev_log_entry
-            self._travel(node, asker, heartbeat, self._replier(asker, life, sequence, answer))
+            self._schedule_delivery(node, asker, heartbeat, self._replier(asker, life, sequence, answer))
             return
         target = self.by_id[effect.to.id]
         stream = node.disk.state.copy() if effect.snapshot_id else None
         life, sequence = node.life, effect.sequence
-        if not self._travel(node, target, effect.heartbeat, self._deliverer(node, life, target, effect, stream)):
+        if not self._schedule_delivery(
+            node, target, effect.heartbeat, self._deliverer(node, life, target, effect, stream)
+        ):
             self.at(self.CALL_TIMEOUT_S, self._replier(node, life, sequence, None))
 
-    def _travel(self, source: Node, target: Node, heartbeat: bool, action: Callable[[], None]) -> bool:
+    def _schedule_delivery(self, source: Node, target: Node, heartbeat: bool, action: Callable[[], None]) -> bool:
         broken = frozenset((source.id, target.id)) in self.cut
         if broken or (not self.calm and self.rng.random() < self.weather.loss):
             return False
@@ -329,19 +331,19 @@ class Simulation:
         while self.now < end:
             self.run(step)
             for fate, rate in (
-                (self._fate_crash, self.weather.crashes),
-                (self._fate_partition, self.weather.partitions),
-                (self._fate_change, self.weather.changes),
-                (self._fate_transfer, self.weather.transfers),
-                (self._fate_snapshot, self.weather.snapshots),
-                (self._fate_suspicion, self.weather.suspicions),
-                (self._fate_read, self.weather.reads),
-                (self._fate_write, self.weather.writes),
+                (self._inject_crash, self.weather.crashes),
+                (self._inject_partition, self.weather.partitions),
+                (self._inject_membership_change, self.weather.changes),
+                (self._inject_transfer, self.weather.transfers),
+                (self._inject_snapshot, self.weather.snapshots),
+                (self._inject_suspicion, self.weather.suspicions),
+                (self._inject_read, self.weather.reads),
+                (self._inject_write, self.weather.writes),
             ):
                 if self.rng.random() < rate * step:
                     fate()
             if self.weather.restores and self.rng.random() < self.weather.restores * step:
-                self._fate_restore()
+                self._inject_restore()
 
     def running(self) -> list[Node]:
         """Return the servers that are running."""
@@ -352,23 +354,23 @@ class Simulation:
         leading = [node for node in self.nodes if node.raft is not None and node.raft.role is Role.LEADER]
         return max(leading, key=lambda node: node.raft.term if node.raft else 0, default=None)
 
-    def _fate_crash(self) -> None:
+    def _inject_crash(self) -> None:
         down = [node for node in self.nodes if node.raft is None]
         if down and self.rng.random() < 0.6:
             self.restart(self.rng.choice(down))
         else:
             self.crash(self.rng.choice(self.nodes))
 
-    def _fate_partition(self) -> None:
+    def _inject_partition(self) -> None:
         self.cut.clear()
         if self.rng.random() < 0.6:
             side = {node.id for node in self.nodes if self.rng.random() < 0.5}
-            for one in self.nodes:
+            for node in self.nodes:
                 for other in self.nodes:
-                    if one.id in side and other.id not in side:
-                        self.cut.add(frozenset((one.id, other.id)))
+                    if node.id in side and other.id not in side:
+                        self.cut.add(frozenset((node.id, other.id)))
 
-    def _fate_change(self) -> None:
+    def _inject_membership_change(self) -> None:
         leading = self.leader()
         if leading is None or leading.raft is None:
             return
@@ -376,13 +378,13 @@ class Simulation:
         leading.raft.change(Change(kind, self.rng.choice(self.nodes).server), self.now)
         self.pump(leading)
 
-    def _fate_transfer(self) -> None:
+    def _inject_transfer(self) -> None:
         leading = self.leader()
         if leading is not None and leading.raft is not None:
             leading.raft.transfer(self.now)
             self.pump(leading)
 
-    def _fate_snapshot(self) -> None:
+    def _inject_snapshot(self) -> None:
         node = self.rng.choice(self.nodes)
         raft = node.raft
         if raft is None or raft.unproven or node.storing is not None or node.machine.index == 0:
@@ -403,7 +405,7 @@ class Simulation:
         raft.snapshot_taken(meta, self.now)
         self.pump(node)
 
-    def _fate_restore(self) -> None:
+    def _inject_restore(self) -> None:
         """Simulate a user's snapshot restore, during which the leader may crash at any step."""
         node = self.leader()
         if node is None or node.raft is None or node.storing is not None:
@@ -432,17 +434,17 @@ class Simulation:
             life = node.life
             self.at(self.rng.random() * 0.3, lambda: self.crash(node) if node.life == life and not self.calm else None)
 
-    def _fate_suspicion(self) -> None:
+    def _inject_suspicion(self) -> None:
         node, suspect = self.rng.choice(self.nodes), self.rng.choice(self.nodes)
         self._suspecter(node, suspect.id)()
 
-    def _fate_read(self) -> None:
+    def _inject_read(self) -> None:
         for node in self.running():
             if node.raft is not None and node.raft.role is Role.LEADER:
                 node.asked[node.raft.verify(self.now)] = ("read", self.judge.acknowledged)
                 self.pump(node)
 
-    def _fate_write(self) -> None:
+    def _inject_write(self) -> None:
         for node in self.running():
             if node.raft is not None and node.raft.role is Role.LEADER:
                 for _ in range(self.rng.randrange(1, 4)):

@@ -239,7 +239,7 @@ class InvariantChecker:
         first = self.leaders.get(raft.term)
         if first is None:
             self.leaders[raft.term] = node.id
-            self._complete(node, raft)
+            self._check_leader_completeness(node, raft)
         require(self.leaders[raft.term] == node.id, "I1 two leaders", raft.term, first, node.id)
         settled = raft.term_at(commit) == raft.term  # before that its commit index may just be behind
         require(raft.uncommitted_configurations <= 1 or not settled, "I8 two concurrent membership changes", node.id)
@@ -251,7 +251,7 @@ class InvariantChecker:
             commit = node.raft.commit_index
             require(commit >= self.acknowledged, "P3 stale default read", node.id, commit, self.acknowledged)
 
-    def _complete(self, node: Node, raft: Raft) -> None:
+    def _check_leader_completeness(self, node: Node, raft: Raft) -> None:
         for index in range(max(1, self.committed - 16), self.committed + 1):
             term = raft.term_at(index)
             compacted = raft.snapshot is not None and index <= raft.snapshot.index

@@ -40,7 +40,7 @@ def test_the_search_is_bounded():
 class Broken(run.SeedRun):
     """A cluster that cannot bear one kind of fault."""
 
-    async def _all(self):
+    async def _run_scenario(self):
         if any(fault.kind == "kill" for fault in self.drawn.plan):
             raise run.Violation("killed")
 
