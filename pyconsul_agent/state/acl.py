@@ -210,8 +210,8 @@ def _identity_parts(owner: ACLToken | ACLRole) -> list[str]:
         parts += [service.service_name, *(service.datacenters or ())]
     for node in owner.node_identities or ():
         parts += [node.node_name, node.datacenter]
-    for each in owner.templated_policies or ():
-        parts += [each.template_name, each.variable, *(each.datacenters or ())]
+    for templated in owner.templated_policies or ():
+        parts += [templated.template_name, templated.variable, *(templated.datacenters or ())]
     return parts
 
 
@@ -234,12 +234,12 @@ def put_policy(txn: Txn, policy: ACLPolicy) -> None:
             raise RPCError(f"Changing the Rules for the builtin {MANAGEMENT_POLICY.name} policy is not permitted")
         if policy.datacenters:
             raise RPCError(f"Changing the Datacenters of the builtin {MANAGEMENT_POLICY.name} policy is not permitted")
-    _refuse_taken(txn.tables.acl_policies, policy, "policy")
+    _reject_duplicate_name(txn.tables.acl_policies, policy, "policy")
     put_indexed(txn, txn.tables.acl_policies, row_id(policy.id), policy)
     txn.raise_index(POLICIES)
 
 
-def _refuse_taken(table: Table[ACLPolicy] | Table[ACLRole], row: ACLPolicy | ACLRole, what: str) -> None:
+def _reject_duplicate_name(table: Table[ACLPolicy] | Table[ACLRole], row: ACLPolicy | ACLRole, what: str) -> None:
     other = table.first("name", fold(row.name))
     if other is not None and other.id != row.id:
         raise RPCError(f"A {what} with name {quote(row.name)} already exists")
@@ -261,7 +261,7 @@ def put_role(txn: Txn, role: ACLRole, *, allow_missing_links: bool = False) -> N
         raise RPCError("Missing ACL Role ID")
     if not role.name:
         raise RPCError("Missing ACL Role Name")
-    _refuse_taken(txn.tables.acl_roles, role, "role")
+    _reject_duplicate_name(txn.tables.acl_roles, role, "role")
     links = tuple(_role_link(txn, link, allow_missing_links) for link in role.policies or ())
     _check_identities("Role", role.service_identities, role.node_identities)
     put_indexed(txn, txn.tables.acl_roles, row_id(role.id), role, policies=None if role.policies is None else links)

@@ -114,7 +114,7 @@ def bootstrap_index(store: Store) -> int:
 def _rows(table: Table[RowT], ids: Iterable[str] | None) -> list[RowT]:
     if ids is None:
         return sorted(table.rows.values(), key=lambda row: fold(row.name))
-    return [row for each in dict.fromkeys(ids) if (row := table.get(row_id(each))) is not None]
+    return [row for link_id in dict.fromkeys(ids) if (row := table.get(row_id(link_id))) is not None]
 
 
 def _uuid(text: str, what: str) -> bytes:

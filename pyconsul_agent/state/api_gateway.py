@@ -65,7 +65,7 @@ def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> 
     chains: Chains = {}
     acceptances = []
     for count, route in enumerate(routes, 1):
-        acceptance = _acceptance(route, tables, chains)
+        acceptance = _accepted_condition(route, tables, chains)
         if acceptance.status == "True" and isinstance(route, HTTPRouteConfigEntry):
             acceptance = _with_closed_rules(acceptance, route, tables, chains, rule_problems)
         acceptances.append(acceptance)
@@ -104,13 +104,15 @@ def _reference(route: Route) -> ResourceReference:
 
 def is_newly_refused(route: Route, tables: Tables) -> bool:
     """Return whether the stored status accepts a route that pyconsul would not serve, or only in part."""
-    stored = any(each.type == "Accepted" and each.status == "True" for each in route.status.conditions or ())
+    stored = any(
+        condition.type == "Accepted" and condition.status == "True" for condition in route.status.conditions or ()
+    )
     rules = route.rules if isinstance(route, HTTPRouteConfigEntry) else None
     has_closed_rule = any(_rule_refusal(rule, tables, {}) for rule in rules or ())
-    return stored and (has_closed_rule or _acceptance(route, tables, {}).status != "True")
+    return stored and (has_closed_rule or _accepted_condition(route, tables, {}).status != "True")
 
 
-def _acceptance(route: Route, tables: Tables, chains: Chains) -> Condition:
+def _accepted_condition(route: Route, tables: Tables, chains: Chains) -> Condition:
     """Return a route's `Accepted` condition, regardless of its gateways. `chains` caches the discovery chains.
 
     An HTTP route is accepted if at least one of its rules is valid.
@@ -141,13 +143,13 @@ def _with_closed_rules(
     Refusing it would also pass the requests of such a rule to another route with a shorter prefix.
     """
     closed = []
-    for place, rule in enumerate(route.rules or ()):
+    for position, rule in enumerate(route.rules or ()):
         problems = []
         if refusal := _rule_refusal(rule, tables, chains):
             problems = [refusal]
         elif rule.filters.url_rewrite or any(service.filters.url_rewrite for service in rule.services or ()):
             problems = rule_problems(rule, chains)
-        closed += [f"Rule[{place}] responds with 503: {problem}" for problem in problems]
+        closed += [f"Rule[{position}] responds with 503: {problem}" for problem in problems]
     if not closed:
         return acceptance
     return replace(acceptance, message=f"{acceptance.message}, but {'; '.join(closed)}")
@@ -167,9 +169,9 @@ def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chain
     """
     for name in names:
         if name not in chains:
-            asked = CompileRequest(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
+            request = CompileRequest(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
             try:
-                chains[name] = compile_chain(asked, config_entry.chain_entries(tables, name)[0])
+                chains[name] = compile_chain(request, config_entry.chain_entries(tables, name)[0])
             except RPCError as error:
                 yield str(error)
                 continue
@@ -201,7 +203,7 @@ class _Gateway:
         self.entry = entry
         self.refusals: dict[tuple[ResourceReference, ResourceReference], str] = {}
         self._listeners = entry.listeners or ()
-        self._routes: dict[str, dict[ResourceReference, None]] = {each.name: {} for each in self._listeners}
+        self._routes: dict[str, dict[ResourceReference, None]] = {listener.name: {} for listener in self._listeners}
         self._services: dict[str, dict[ResourceReference, None]] = {}
         self._missing = {
             certificate
@@ -211,7 +213,7 @@ class _Gateway:
         }
 
     def listeners_named_by(self, parent: ResourceReference) -> list[APIGatewayListener]:
-        return [each for each in self._listeners if selects_listener(parent, self.entry.name, each)]
+        return [listener for listener in self._listeners if selects_listener(parent, self.entry.name, listener)]
 
     def bind(self, route: Route, parent: ResourceReference, *, is_accepted: bool) -> None:
         """Attach a route to each compatible listener that the parent reference selects."""
@@ -245,8 +247,8 @@ class _Gateway:
         """Return whether the port of a TCP listener has several routes. Listeners may share a port."""
         if listener.protocol != "tcp":
             return False
-        sharing = [each for each in self._listeners if each.port == listener.port]
-        return len({route for each in sharing for route in self._routes[each.name]}) > 1
+        sharing = [other_listener for other_listener in self._listeners if other_listener.port == listener.port]
+        return len({route for other_listener in sharing for route in self._routes[other_listener.name]}) > 1
 
     def conditions(self) -> list[Condition]:
         if self._missing:
@@ -255,8 +257,8 @@ class _Gateway:
             found = [_condition("Accepted", True, "Accepted", "gateway is valid")]
         for listener in self._listeners:
             about = ResourceReference(kind=API_GATEWAY, name=self.entry.name, section_name=listener.name)
-            if missing := [each for each in listener.tls.certificates or () if each in self._missing]:
-                message = "; ".join(f"certificate {quote(each.name)} not found" for each in missing)
+            if missing := [reference for reference in listener.tls.certificates or () if reference in self._missing]:
+                message = "; ".join(f"certificate {quote(reference.name)} not found" for reference in missing)
                 found.append(_condition("ResolvedRefs", False, "InvalidCertificateRef", message, about))
             else:
                 found.append(_condition("ResolvedRefs", True, "ResolvedRefs", "resolved refs", about))
@@ -270,7 +272,9 @@ class _Gateway:
     def binding(self) -> BoundAPIGatewayConfigEntry:
         listeners = []
         for listener in self._listeners:
-            present = tuple(each for each in listener.tls.certificates or () if each not in self._missing)
+            present = tuple(
+                reference for reference in listener.tls.certificates or () if reference not in self._missing
+            )
             routes = tuple(self._routes[listener.name])
             listeners.append(
                 BoundAPIGatewayListener(name=listener.name, routes=routes or None, certificates=present or None)
@@ -295,7 +299,7 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
     A condition keeps `LastTransitionTime` while its status and reason are unchanged.
     """
     stored = sorted(entry.status.conditions or (), key=_subject)
-    previous = {_subject(each): each for each in stored}
+    previous = {_subject(condition): condition for condition in stored}
     wanted = []
     for condition in sorted(conditions, key=_subject):
         before = previous.get(_subject(condition))
@@ -311,13 +315,16 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
 def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayConfigEntry | None) -> list[Write]:
     if stored is None:
         return [Write(UPSERT, wanted)]
-    if _meaning(stored) == _meaning(wanted):
+    if _comparable_binding(stored) == _comparable_binding(wanted):
         return []
     return [Write(UPSERT, replace(wanted, modify_index=stored.modify_index))]
 
 
-def _meaning(entry: BoundAPIGatewayConfigEntry) -> object:
+def _comparable_binding(entry: BoundAPIGatewayConfigEntry) -> object:
     """Return a binding in a form that ignores the order of references, which differs under a Consul leader."""
-    listeners = [(each.name, set(each.routes or ()), set(each.certificates or ())) for each in entry.listeners or ()]
+    listeners = [
+        (listener.name, set(listener.routes or ()), set(listener.certificates or ()))
+        for listener in entry.listeners or ()
+    ]
     services = {name: set(routes) for name, routes in (entry.services or {}).items() if routes}
     return entry.name, listeners, services

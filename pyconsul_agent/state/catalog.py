@@ -118,7 +118,7 @@ def node_services(store: Store, watch: WatchSet, node: str) -> tuple[int, Node |
             return store.index(NODES) if found else 0, None, []
         row = found[0]
         watch.prefix(SERVICES, node_prefix(row.node))
-    services = [each.service for each in store.tables.services.scan(node_prefix(row.node))]
+    services = [row.service for row in store.tables.services.scan(node_prefix(row.node))]
     return store.index(NODES, SERVICES), row, services
 
 
@@ -149,8 +149,8 @@ def instances(
     if connect:
         floor, gateways = gateway_instances(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
-    hidden = [each for each in store.hidden_services if connect or fold(each) == fold(name)]
-    indexes = _service_indexes(rows) + [f"service.{each}" for each in hidden]
+    hidden = [service_name for service_name in store.hidden_services if connect or fold(service_name) == fold(name)]
+    indexes = _service_indexes(rows) + [f"service.{service_name}" for service_name in hidden]
     if not indexes:
         own = _service_indexes(store.tables.services.lookup("name", fold(name)))
         return store.index(EXTINCTION) or store.index(*own) or store.index(*missing), []

@@ -106,7 +106,7 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     existing = txn.tables.config_entries.get(entry_key(entry_kind(entry), entry_name(entry)))
     created = existing.create_index if existing is not None else txn.index
     if isinstance(entry, ServiceIntentionsConfigEntry) and isinstance(existing, ServiceIntentionsConfigEntry):
-        entry = _updated_over(entry, existing)
+        entry = _with_legacy_fields(entry, existing)
     entry = replace(entry, create_index=created, modify_index=txn.index)
     if not with_status:
         entry = with_status_of(entry, existing)
@@ -218,20 +218,20 @@ def delete(txn: Txn, kind: str, name: str) -> None:
         virtual_ip.release(txn, name)
 
 
-def _updated_over(
+def _with_legacy_fields(
     entry: ServiceIntentionsConfigEntry, previous: ServiceIntentionsConfigEntry
 ) -> ServiceIntentionsConfigEntry:
     """Return the entry with the legacy IDs and creation times of its previous version preserved."""
     by_name = {(source.peer, source.name): source for source in previous.sources or ()}
     by_id = {source.legacy_id: source for source in previous.sources or () if source.legacy_id}
     sources = []
-    for place, source in enumerate(entry.sources or ()):
+    for position, source in enumerate(entry.sources or ()):
         if source.legacy_id:
             same = by_name.get((source.peer, source.name))
             if same is not None and not same.legacy_id:
-                raise RPCError(f"Sources[{place}].LegacyID: cannot set this field")
+                raise RPCError(f"Sources[{position}].LegacyID: cannot set this field")
             if same is not None and same.legacy_id != source.legacy_id:
-                raise RPCError(f"Sources[{place}].LegacyID: cannot set this field to a different value")
+                raise RPCError(f"Sources[{position}].LegacyID: cannot set this field to a different value")
             known = by_id.get(source.legacy_id)
             if known is not None and known.legacy_create_time is not None:
                 time = known.legacy_create_time
@@ -283,17 +283,17 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
     """Raise RPCError if a referenced JWT provider would be missing, or the mesh forbids permissive mutual TLS."""
     table = tables.config_entries
     if isinstance(entry, ServiceIntentionsConfigEntry) and (named := jwt_providers(entry)):
-        if missing := sorted(named - {entry_name(each) for each in _of_kind(tables, JWT_PROVIDER)}):
+        if missing := sorted(named - {entry_name(provider) for provider in _of_kind(tables, JWT_PROVIDER)}):
             raise combine_problems(
-                [f"Referenced JWT Provider does not exist. Provider Name: {each}" for each in missing]
+                [f"Referenced JWT Provider does not exist. Provider Name: {provider_name}" for provider_name in missing]
             )
     elif kind == JWT_PROVIDER and entry is None:
         provider = entry_name(table.rows[entry_key(kind, name)])
-        for each in _of_kind(tables, SERVICE_INTENTIONS):
-            if isinstance(each, ServiceIntentionsConfigEntry) and provider in jwt_providers(each):
+        for intentions in _of_kind(tables, SERVICE_INTENTIONS):
+            if isinstance(intentions, ServiceIntentionsConfigEntry) and provider in jwt_providers(intentions):
                 raise RPCError(
                     "cannot delete jwt provider config entry referenced by an intention. "
-                    f"Provider name: {provider}, intention name: {each.name}"
+                    f"Provider name: {provider}, intention name: {intentions.name}"
                 )
     elif is_permissive(entry) and not is_permissive(table.get(entry_key(kind, name))):
         mesh = table.get(entry_key(MESH, MESH))
@@ -326,8 +326,10 @@ def _check_exportable(service: str, entries: ChainEntries) -> None:
 def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> None:
     from pyconsul_agent.state import config_exports
 
-    asked = CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
-    config_exports.check_targets(compile_chain(asked, chain_entries(tables, service)[0]), compile_chain(asked, entries))
+    request = CompileRequest(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
+    config_exports.check_targets(
+        compile_chain(request, chain_entries(tables, service)[0]), compile_chain(request, entries)
+    )
 
 
 def _refuse_clash(tables: Tables, kind: str, name: str, other: str) -> None:
@@ -437,10 +439,14 @@ def chain_entries(tables: Tables, service: str, overrides: Overrides | None = No
         found.routers[key(service)] = router
         todo = {key(name): name for name in related_services(router)}
     resolvers: dict[str, str] = {}
-    _follow(todo, resolvers, lambda name: read(SERVICE_SPLITTER, name, ServiceSplitterConfigEntry), found.splitters)
+    _read_transitively(
+        todo, resolvers, lambda name: read(SERVICE_SPLITTER, name, ServiceSplitterConfigEntry), found.splitters
+    )
     names |= resolvers
     seen: dict[str, str] = {}
-    _follow(resolvers, seen, lambda name: read(SERVICE_RESOLVER, name, ServiceResolverConfigEntry), found.resolvers)
+    _read_transitively(
+        resolvers, seen, lambda name: read(SERVICE_RESOLVER, name, ServiceResolverConfigEntry), found.resolvers
+    )
     names |= seen
     for folded, name in sorted(names.items()):
         defaults = read(SERVICE_DEFAULTS, name, ServiceConfigEntry)
@@ -450,7 +456,7 @@ def chain_entries(tables: Tables, service: str, overrides: Overrides | None = No
     return found, asked
 
 
-def _follow(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[str, Any]) -> None:
+def _read_transitively(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[str, Any]) -> None:
     """Read the entries of the services in `todo`, and transitively of all services that they refer to."""
     waiting = sorted(todo.items())
     while waiting:

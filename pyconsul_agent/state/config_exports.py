@@ -28,7 +28,7 @@ def exported_services(
     A wildcard covers all services that have a discovery chain. `overrides` is a proposed change.
     """
     services = exports.services if isinstance(exports, ExportedServicesConfigEntry) else None
-    names = {each.name for each in services or () if any(consumer.peer for consumer in each.consumers or ())}
+    names = {export.name for export in services or () if any(consumer.peer for consumer in export.consumers or ())}
     if kinds.WILDCARD in names:
         table = tables.config_entries
         rows = {key: table.get(key) for kind in CHAIN_KINDS for key in table.keys(join(fold(kind), b""))}
@@ -39,8 +39,8 @@ def exported_services(
 def consumers(exports: kinds.ConfigEntry | None, service: str) -> set[str]:
     """Return the peers to which a service is exported, by name or by the wildcard."""
     services = exports.services if isinstance(exports, ExportedServicesConfigEntry) else None
-    named = [each for each in services or () if each.name in (service, kinds.WILDCARD)]
-    return {consumer.peer for each in named for consumer in each.consumers or ()}
+    named = [export for export in services or () if export.name in (service, kinds.WILDCARD)]
+    return {consumer.peer for export in named for consumer in export.consumers or ()}
 
 
 def check_local(service: str, entries: ChainEntries) -> None:
@@ -76,6 +76,8 @@ def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> N
 
 def _identities(chain: CompiledDiscoveryChain) -> dict[tuple[str, str, str], str]:
     resolvers = [node.resolver for node in (chain.nodes or {}).values() if node.resolver is not None]
-    spare = {name for each in resolvers if each.failover is not None for name in each.failover.targets or ()}
+    spare = {
+        name for resolver in resolvers if resolver.failover is not None for name in resolver.failover.targets or ()
+    }
     targets = (chain.targets or {}).items()
-    return {(each.service, each.datacenter, each.peer): name for name, each in targets if name not in spare}
+    return {(target.service, target.datacenter, target.peer): name for name, target in targets if name not in spare}

@@ -30,8 +30,8 @@ DEPENDENT_KINDS = (kinds.INGRESS_GATEWAY, kinds.SERVICE_ROUTER, kinds.SERVICE_SP
 def by_key(entries: Iterable[ConfigEntry]) -> Entries:
     """Return the entries by key, in a form that can be compared across datacenters."""
     return {
-        config_entry.entry_key(entry_kind(each), entry_name(each)): config_entry.without_local_fields(each)
-        for each in entries
+        config_entry.entry_key(entry_kind(entry), entry_name(entry)): config_entry.without_local_fields(entry)
+        for entry in entries
     }
 
 
@@ -43,11 +43,11 @@ def differences(here: Entries, there: Entries) -> list[Write]:
 
 def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
-    names = _connected(differences(here, there), [*here.values(), *there.values()])
-    concerned = [each for each in here.values() if entry_name(each) in names]
+    names = _affected_names(differences(here, there), [*here.values(), *there.values()])
+    concerned = [entry for entry in here.values() if entry_name(entry) in names]
     scratch = _Scratch()
     yield from map_in_slices(list(here.values()), scratch.insert)
-    yield from scratch.write_all([write for each in concerned for write in _taken_out(each)])
+    yield from scratch.write_all([write for entry in concerned for write in _removal_writes(entry)])
     if any(map(config_entry.is_permissive, (entry for _, entry in differences(here, there)))):
         mesh = here.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
         mesh = mesh if isinstance(mesh, MeshConfigEntry) else MeshConfigEntry()
@@ -55,14 +55,14 @@ def plan_indirect_writes(here: Entries, there: Entries) -> Steps[list[Write]]:
     # Write the defaults first, since they constrain the other entries. Then write the subsets, to which resolvers may
     # refer in a cycle.
     defaults = (kinds.SERVICE_DEFAULTS, kinds.PROXY_DEFAULTS)
-    yield from scratch.write_all([each for each in scratch.missing(there) if entry_kind(each[1]) in defaults])
-    resolvers = [each for op, each in scratch.missing(there) if op == UPSERT]
-    yield from scratch.write_all([write for each in resolvers for write in _bare(each)])
+    yield from scratch.write_all([write for write in scratch.missing(there) if entry_kind(write[1]) in defaults])
+    resolvers = [write for op, write in scratch.missing(there) if op == UPSERT]
+    yield from scratch.write_all([write for resolver in resolvers for write in _bare(resolver)])
     yield from scratch.write_all(scratch.missing(there))
     return scratch.written
 
 
-def _connected(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:
+def _affected_names(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:
     """Return the names of the entries that the writes can affect."""
     if any(entry_kind(entry) == kinds.PROXY_DEFAULTS for _, entry in writes):
         return set(map(entry_name, entries))
@@ -73,7 +73,7 @@ def _connected(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:
     return names
 
 
-def _taken_out(entry: ConfigEntry) -> list[Write]:
+def _removal_writes(entry: ConfigEntry) -> list[Write]:
     """Return the writes that temporarily remove an entry. Intentions stay, with their L7 sources set to deny."""
     if isinstance(entry, ServiceIntentionsConfigEntry):
         return [(UPSERT, replace(entry, sources=tuple(map(_without_permissions, entry.sources or ()))))]

@@ -144,14 +144,14 @@ def _normalized_router(entry: ServiceRouterConfigEntry) -> ServiceRouterConfigEn
 
 def _validate_router(entry: ServiceRouterConfigEntry) -> None:
     _require_name(entry)
-    for place, route in enumerate(entry.routes or ()):
+    for position, route in enumerate(entry.routes or ()):
         match = route.match.http if route.match else None
         if match is not None:
-            _validate_match(f"Route[{place}]", match)
+            _validate_match(f"Route[{position}]", match)
         by_path = match is not None and (match.path_exact or match.path_prefix)
         if route.destination is not None and route.destination.prefix_rewrite and not by_path:
             raise RPCError(
-                f"Route[{place}] cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"
+                f"Route[{position}] cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"
             )
 
 
@@ -161,18 +161,18 @@ def _validate_match(where: str, match: ServiceRouteHTTPMatch) -> None:
             raise RPCError(f"{where} {name} doesn't start with '/': {quote(path)}")
     if sum(map(bool, (match.path_exact, match.path_prefix, match.path_regex))) > 1:
         raise RPCError(f"{where} should only contain at most one of PathExact, PathPrefix, or PathRegex")
-    for place, header in enumerate(match.header or ()):
+    for position, header in enumerate(match.header or ()):
         if not header.name:
-            raise RPCError(f"{where} Header[{place}] missing required Name field")
+            raise RPCError(f"{where} Header[{position}] missing required Name field")
         if sum(map(bool, (header.present, header.exact, header.regex, header.prefix, header.suffix))) != 1:
             raise RPCError(
-                f"{where} Header[{place}] should only contain one of Present, Exact, Prefix, Suffix, or Regex"
+                f"{where} Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, or Regex"
             )
-    for place, parameter in enumerate(match.query_param or ()):
+    for position, parameter in enumerate(match.query_param or ()):
         if not parameter.name:
-            raise RPCError(f"{where} QueryParam[{place}] missing required Name field")
+            raise RPCError(f"{where} QueryParam[{position}] missing required Name field")
         if sum(map(bool, (parameter.present, parameter.exact, parameter.regex))) != 1:
-            raise RPCError(f"{where} QueryParam[{place}] should only contain one of Present, Exact, or Regex")
+            raise RPCError(f"{where} QueryParam[{position}] should only contain one of Present, Exact, or Regex")
     if (problem := methods_problem(f"{where} Methods", match.methods)) is not None:
         raise RPCError(problem)
 
@@ -309,9 +309,9 @@ def _validate_balancer(balancer: LoadBalancer) -> None:
         raise RPCError(
             f"Bad LoadBalancer configuration: HashPolicies specified for non-hash-based Policy: {quote(policy)}"
         )
-    for place, hash_policy in enumerate(balancer.hash_policies or ()):
+    for position, hash_policy in enumerate(balancer.hash_policies or ()):
         if (problem := _hash_policy_problem(hash_policy)) is not None:
-            raise RPCError(f"Bad LoadBalancer HashPolicy[{place}]: {problem}")
+            raise RPCError(f"Bad LoadBalancer HashPolicy[{position}]: {problem}")
 
 
 def _hash_policy_problem(policy: HashPolicy) -> str | None:
@@ -340,7 +340,7 @@ def _hash_policy_problem(policy: HashPolicy) -> str | None:
 def _normalized_ingress(entry: IngressGatewayConfigEntry) -> IngressGatewayConfigEntry:
     listeners = entry.listeners
     if listeners is not None:
-        listeners = tuple(replace(each, protocol=(each.protocol or "tcp").lower()) for each in listeners)
+        listeners = tuple(replace(listener, protocol=(listener.protocol or "tcp").lower()) for listener in listeners)
     return replace(entry, listeners=listeners)
 
 

@@ -52,10 +52,10 @@ def validate_strictly(entry: ConfigEntry) -> None:
     if isinstance(entry, entries.ProxyConfigEntry) and entry.name not in ("", PROXY_GLOBAL):
         raise RPCError(f'invalid name ({quote(entry.name)}), only "global" is supported')
     if isinstance(entry, routing.ServiceResolverConfigEntry) and entry.name:
-        raise_first(_strict_resolver(entry))
+        raise_first(_strict_resolver_problems(entry))
 
 
-def _strict_resolver(entry: routing.ServiceResolverConfigEntry) -> Problems:
+def _strict_resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
     if entry.redirect is not None and entry.redirect.namespace:
         yield f"Redirect: Setting Namespace {ENTERPRISE}"
     for subset, rule in sorted((entry.failover or {}).items()):
@@ -71,34 +71,39 @@ def _strict_resolver(entry: routing.ServiceResolverConfigEntry) -> Problems:
 # --- defaults ---------------------------------------------------------------------------------------------------
 
 
-def _service(entry: entries.ServiceConfigEntry) -> Problems:
-    yield from _mutual_tls(entry.mutual_tls_mode)
-    yield from join_problems(_service_fields(entry))
+def _service_problems(entry: entries.ServiceConfigEntry) -> Problems:
+    yield from _mutual_tls_problems(entry.mutual_tls_mode)
+    yield from join_problems(_service_field_problems(entry))
 
 
-def _service_fields(entry: entries.ServiceConfigEntry) -> Problems:
+def _service_field_problems(entry: entries.ServiceConfigEntry) -> Problems:
     if entry.balance_inbound_connections not in CONNECTION_BALANCE_MODES:
         yield f"invalid value for balance_inbound_connections: {entry.balance_inbound_connections}"
     upstreams = entry.upstream_config
     if upstreams is not None and entry.destination is not None:
         yield "UpstreamConfig and Destination are mutually exclusive for service defaults"
         return
-    for each in (upstreams.overrides if upstreams else None) or ():
-        yield from (f"error in upstream override for {each.name}: {text}" for text in join_problems(_upstream(each)))
+    for override in (upstreams.overrides if upstreams else None) or ():
+        yield from (
+            f"error in upstream override for {override.name}: {text}"
+            for text in join_problems(_upstream_problems(override))
+        )
     if upstreams is not None and upstreams.defaults is not None:
-        yield from (f"error in upstream defaults: {text}" for text in join_problems(_upstream(upstreams.defaults)))
+        yield from (
+            f"error in upstream defaults: {text}" for text in join_problems(_upstream_problems(upstreams.defaults))
+        )
     if entry.destination is not None:
-        yield from _destination(entry.destination)
-    yield from _extensions(entry.envoy_extensions or ())
+        yield from _destination_problems(entry.destination)
+    yield from _extension_problems(entry.envoy_extensions or ())
 
 
-def _upstream(config: entries.UpstreamConfig) -> Problems:
-    yield from _health_check(config.passive_health_check)
+def _upstream_problems(config: entries.UpstreamConfig) -> Problems:
+    yield from _health_check_problems(config.passive_health_check)
     if config.balance_outbound_connections not in CONNECTION_BALANCE_MODES:
         yield f"invalid value for balance_outbound_connections: {config.balance_outbound_connections}"
 
 
-def _health_check(check: entries.PassiveHealthCheck | None) -> Problems:
+def _health_check_problems(check: entries.PassiveHealthCheck | None) -> Problems:
     if check is None:
         return
     for name in ("enforcing_consecutive_5xx", "max_ejection_percent"):
@@ -108,7 +113,7 @@ def _health_check(check: entries.PassiveHealthCheck | None) -> Problems:
         yield "passive health check base_ejection_time cannot be negative"
 
 
-def _destination(destination: DestinationConfig) -> Problems:
+def _destination_problems(destination: DestinationConfig) -> Problems:
     if not destination.addresses:
         yield "Destination must contain at least one valid address"
     seen = set()
@@ -123,42 +128,42 @@ def _destination(destination: DestinationConfig) -> Problems:
         yield f"Invalid Port number {destination.port}"
 
 
-def _extensions(extensions: tuple[EnvoyExtension, ...]) -> Problems:
+def _extension_problems(extensions: tuple[EnvoyExtension, ...]) -> Problems:
     """Yield the problems in a list of Envoy extensions.
 
     compat: the arguments are left to the Consul agent that applies the extension.
     """
-    for place, each in enumerate(extensions):
-        where = f"invalid EnvoyExtensions[{place}]"
-        if not each.name:
+    for position, extension in enumerate(extensions):
+        where = f"invalid EnvoyExtensions[{position}]"
+        if not extension.name:
             yield f"{where}: Name is required"
-        elif each.name not in EXTENSIONS:
-            yield f"{where}[{each.name}]: name {quote(each.name)} is not a built-in extension"
-        for name, text in (("EnvoyVersion", each.envoy_version), ("ConsulVersion", each.consul_version)):
+        elif extension.name not in EXTENSIONS:
+            yield f"{where}[{extension.name}]: name {quote(extension.name)} is not a built-in extension"
+        for name, text in (("EnvoyVersion", extension.envoy_version), ("ConsulVersion", extension.consul_version)):
             if text and not all(map(_CONSTRAINT.fullmatch, text.split(","))):
                 yield f"{where}.{name}: Malformed constraint: {text}"
 
 
-def _mutual_tls(mode: str) -> Problems:
+def _mutual_tls_problems(mode: str) -> Problems:
     if mode not in ("", "strict", "permissive"):
         yield f'Invalid MutualTLSMode {quote(mode)}. Must be one of "", "strict", or "permissive".'
 
 
-def _proxy(entry: entries.ProxyConfigEntry) -> Problems:
-    yield from _access_logs(entry.access_logs)
-    yield from join_problems(_extensions(entry.envoy_extensions or ()))
+def _proxy_problems(entry: entries.ProxyConfigEntry) -> Problems:
+    yield from _access_log_problems(entry.access_logs)
+    yield from join_problems(_extension_problems(entry.envoy_extensions or ()))
     if entry.failover_policy is not None and entry.failover_policy.mode not in ("", "sequential", "order-by-locality"):
         yield "Failover-policy mode must be one of '', 'sequential', or 'order-by-locality'"
-    yield from _locality(entry)
-    yield from _mutual_tls(entry.mutual_tls_mode)
+    yield from _locality_problems(entry)
+    yield from _mutual_tls_problems(entry.mutual_tls_mode)
 
 
-def _locality(entry: entries.ProxyConfigEntry | routing.ServiceResolverConfigEntry) -> Problems:
+def _locality_problems(entry: entries.ProxyConfigEntry | routing.ServiceResolverConfigEntry) -> Problems:
     if entry.prioritize_by_locality is not None and entry.prioritize_by_locality.mode:
         yield f"Prioritize-by-locality {ENTERPRISE} "
 
 
-def _access_logs(logs: AccessLogsConfig) -> Problems:
+def _access_log_problems(logs: AccessLogsConfig) -> Problems:
     if logs.type not in ("", "stdout", "stderr", "file"):
         yield f"invalid access log type: {logs.type}"
     if logs.type == "file" and not logs.path:
@@ -193,14 +198,14 @@ def tls_problems(lowest: str, highest: str, suites: tuple[str, ...] | None) -> P
         yield f"no matching Envoy TLS cipher suite found for {','.join(unknown)}"
 
 
-def _tls(config: Any) -> Problems:
+def _tls_problems(config: Any) -> Problems:
     if config is not None:
         yield from tls_problems(config.tls_min_version, config.tls_max_version, config.cipher_suites)
 
 
-def _mesh(entry: entries.MeshConfigEntry) -> Problems:
+def _mesh_problems(entry: entries.MeshConfigEntry) -> Problems:
     for side in ("incoming", "outgoing") if entry.tls is not None else ():
-        yield from (f"error in {side} TLS configuration: {text}" for text in _tls(getattr(entry.tls, side)))
+        yield from (f"error in {side} TLS configuration: {text}" for text in _tls_problems(getattr(entry.tls, side)))
     if entry.http is not None and (problem := entry.http.normalization.problem()):
         yield f"error in incoming HTTP configuration: {problem}"
 
@@ -208,32 +213,32 @@ def _mesh(entry: entries.MeshConfigEntry) -> Problems:
 # --- ingress gateways -------------------------------------------------------------------------------------------
 
 
-def _ingress(entry: entries.IngressGatewayConfigEntry) -> Problems:
-    yield from _tls(entry.tls)
-    yield from _limits(entry.defaults or entries.IngressServiceConfig())
+def _ingress_problems(entry: entries.IngressGatewayConfigEntry) -> Problems:
+    yield from _tls_problems(entry.tls)
+    yield from _limit_problems(entry.defaults or entries.IngressServiceConfig())
     for listener in entry.listeners or ():
-        yield from _tls(listener.tls)
+        yield from _tls_problems(listener.tls)
         for service in listener.services or ():
             where = f"(service {quote(service.name)} on listener on port {listener.port})"
             for name, headers in (("request", service.request_headers), ("response", service.response_headers)):
                 if listener.protocol == "tcp" and _changes_any(headers):
                     yield f"{name} headers only valid for http, http2 and grpc protocols {where}"
-            yield from _limits(service)
-            yield from _secrets(entry, listener, service, where)
+            yield from _limit_problems(service)
+            yield from _sds_problems(entry, listener, service, where)
 
 
 def _changes_any(headers: HTTPHeaderModifiers | None) -> bool:
     return headers is not None and bool(headers.add or headers.set or headers.remove)
 
 
-def _limits(config: entries.IngressService | entries.IngressServiceConfig) -> Problems:
+def _limit_problems(config: entries.IngressService | entries.IngressServiceConfig) -> Problems:
     for name in ("max_connections", "max_pending_requests", "max_concurrent_requests"):
         if not 0 <= getattr(config, name) <= UINT32_MAX:
             yield f"{name} must be between 0 and {UINT32_MAX}"
-    yield from _health_check(config.passive_health_check)
+    yield from _health_check_problems(config.passive_health_check)
 
 
-def _secrets(
+def _sds_problems(
     entry: entries.IngressGatewayConfigEntry,
     listener: entries.IngressListener,
     service: entries.IngressService,
@@ -263,36 +268,36 @@ def _secrets(
 # --- the discovery chain ----------------------------------------------------------------------------------------
 
 
-def _router(entry: routing.ServiceRouterConfigEntry) -> Problems:
-    for place, route in enumerate(entry.routes or ()):
+def _router_problems(entry: routing.ServiceRouterConfigEntry) -> Problems:
+    for position, route in enumerate(entry.routes or ()):
         destination = route.destination or routing.ServiceRouteDestination()
         for condition in destination.retry_on or ():
             if condition not in RETRY_CONDITIONS:
-                yield f"Route[{place}] contains an invalid retry condition: {quote(condition)}"
+                yield f"Route[{position}] contains an invalid retry condition: {quote(condition)}"
         if destination.partition not in ("", "default"):
-            yield f"Route[{place}]: Setting Partition {ENTERPRISE}"
+            yield f"Route[{position}]: Setting Partition {ENTERPRISE}"
 
 
-def _splitter(entry: routing.ServiceSplitterConfigEntry) -> Problems:
-    for place, split in enumerate(entry.splits or ()):
+def _splitter_problems(entry: routing.ServiceSplitterConfigEntry) -> Problems:
+    for position, split in enumerate(entry.splits or ()):
         if split.partition not in ("", "default"):
-            yield f"Splits[{place}]: Setting Partition {ENTERPRISE}"
+            yield f"Splits[{position}]: Setting Partition {ENTERPRISE}"
 
 
-def _resolver(entry: routing.ServiceResolverConfigEntry) -> Problems:
-    yield from _locality(entry)
+def _resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
+    yield from _locality_problems(entry)
     if entry.redirect is not None:
-        yield from _redirect(entry.redirect)
+        yield from _redirect_problems(entry.redirect)
     for subset, rule in sorted((entry.failover or {}).items()):
         where = f"Bad Failover[{quote(subset)}]"
-        yield from (f"{where}: {text}" for text in _failover(rule))
-        for place, target in enumerate(rule.targets or ()):
-            yield from (f"{where}.Targets[{place}]: {text}" for text in _target(entry, target))
+        yield from (f"{where}: {text}" for text in _failover_problems(rule))
+        for position, target in enumerate(rule.targets or ()):
+            yield from (f"{where}.Targets[{position}]: {text}" for text in _target_problems(entry, target))
     if entry.request_timeout < 0:
         yield f"Bad RequestTimeout '{format_duration(entry.request_timeout)}', must be >= 0"
 
 
-def _redirect(redirect: routing.ServiceResolverRedirect) -> Problems:
+def _redirect_problems(redirect: routing.ServiceResolverRedirect) -> Problems:
     for name, given in (("Partition", redirect.partition), ("SamenessGroup", redirect.sameness_group)):
         if given:
             yield f"Redirect: Setting {name} {ENTERPRISE}"
@@ -303,7 +308,7 @@ def _redirect(redirect: routing.ServiceResolverRedirect) -> Problems:
         yield "Redirect.Peer defined without Redirect.Service"
 
 
-def _failover(rule: routing.ServiceResolverFailover) -> Problems:
+def _failover_problems(rule: routing.ServiceResolverFailover) -> Problems:
     if rule.sameness_group:
         yield f"Setting SamenessGroup {ENTERPRISE}"
     if rule.policy is not None and rule.policy.mode:
@@ -312,7 +317,7 @@ def _failover(rule: routing.ServiceResolverFailover) -> Problems:
     yield from (f"Targets cannot be set with {name}" for name, given in others.items() if given and rule.targets)
 
 
-def _target(entry: routing.ServiceResolverConfigEntry, target: ServiceResolverFailoverTarget) -> Problems:
+def _target_problems(entry: routing.ServiceResolverConfigEntry, target: ServiceResolverFailoverTarget) -> Problems:
     for name, given in (("Partition", target.partition), ("Namespace", target.namespace)):
         if given:
             yield f"Setting {name} {ENTERPRISE}"
@@ -324,10 +329,10 @@ def _target(entry: routing.ServiceResolverConfigEntry, target: ServiceResolverFa
         yield f"ServiceSubset {quote(subset)} is not a valid subset of {quote(entry.name)}"
 
 
-SERVICE = EntryRules(problems=_service)
-PROXY = EntryRules(problems=_proxy)
-MESH = EntryRules(problems=_mesh)
-INGRESS = EntryRules(problems=_ingress)
-ROUTER = EntryRules(problems=_router)
-SPLITTER = EntryRules(problems=_splitter)
-RESOLVER = EntryRules(problems=_resolver)
+SERVICE = EntryRules(problems=_service_problems)
+PROXY = EntryRules(problems=_proxy_problems)
+MESH = EntryRules(problems=_mesh_problems)
+INGRESS = EntryRules(problems=_ingress_problems)
+ROUTER = EntryRules(problems=_router_problems)
+SPLITTER = EntryRules(problems=_splitter_problems)
+RESOLVER = EntryRules(problems=_resolver_problems)

@@ -24,15 +24,19 @@ _URI = patterns.pattern(r"(?:[A-Za-z][A-Za-z0-9+.-]*:|/)[^\x00-\x1f\x7f]*")
 
 
 def _normalized_gateway(entry: api.APIGatewayConfigEntry) -> api.APIGatewayConfigEntry:
-    return replace(entry, listeners=_each(entry.listeners, _normalized_listener))
+    return replace(entry, listeners=_map_optional(entry.listeners, _normalized_listener))
 
 
 def _normalized_http_route(entry: api.HTTPRouteConfigEntry) -> api.HTTPRouteConfigEntry:
-    return replace(entry, rules=_each(entry.rules, _normalized_rule), parents=_of_kind(entry.parents, API_GATEWAY))
+    return replace(
+        entry,
+        rules=_map_optional(entry.rules, _normalized_rule),
+        parents=_with_default_kind(entry.parents, API_GATEWAY),
+    )
 
 
 def _normalized_tcp_route(entry: api.TCPRouteConfigEntry) -> api.TCPRouteConfigEntry:
-    return replace(entry, parents=_of_kind(entry.parents, API_GATEWAY))
+    return replace(entry, parents=_with_default_kind(entry.parents, API_GATEWAY))
 
 
 def _normalized_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderConfigEntry:
@@ -40,19 +44,19 @@ def _normalized_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderCo
 
 
 def _normalized_exports(entry: ExportedServicesConfigEntry) -> ExportedServicesConfigEntry:
-    return replace(entry, services=_each(entry.services, lambda each: replace(each, namespace="")))
+    return replace(entry, services=_map_optional(entry.services, lambda each: replace(each, namespace="")))
 
 
-def _each(items: tuple[Any, ...] | None, change: Callable[[Any], Any]) -> Any:
+def _map_optional(items: tuple[Any, ...] | None, change: Callable[[Any], Any]) -> Any:
     return None if items is None else tuple(map(change, items))
 
 
-def _of_kind(references: tuple[api.ResourceReference, ...] | None, kind: str) -> Any:
-    return _each(references, lambda each: replace(each, kind=each.kind or kind))
+def _with_default_kind(references: tuple[api.ResourceReference, ...] | None, kind: str) -> Any:
+    return _map_optional(references, lambda each: replace(each, kind=each.kind or kind))
 
 
 def _normalized_listener(listener: api.APIGatewayListener) -> api.APIGatewayListener:
-    tls = replace(listener.tls, certificates=_of_kind(listener.tls.certificates, INLINE_CERTIFICATE))
+    tls = replace(listener.tls, certificates=_with_default_kind(listener.tls.certificates, INLINE_CERTIFICATE))
     return replace(listener, protocol=listener.protocol.lower(), tls=tls)
 
 
@@ -62,13 +66,13 @@ def _normalized_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
         return replace(each, method=each.method.upper(), path=path)
 
     # compat: Consul turns every 0 into 1. Go clients send 0 for an omitted weight, so weights that are all 0 are equal.
-    is_unweighted = not any(each.weight for each in rule.services or ())
+    is_unweighted = not any(backend.weight for backend in rule.services or ())
 
     def service(each: api.HTTPService) -> api.HTTPService:
         return replace(each, weight=1) if is_unweighted or each.weight < 0 else each
 
-    services = _each(rule.services, service)
-    return replace(rule, matches=_each(rule.matches, match), services=services)
+    services = _map_optional(rule.services, service)
+    return replace(rule, matches=_map_optional(rule.matches, match), services=services)
 
 
 def with_meta_and_name(problems: Callable[[Any], Problems]) -> Callable[[Any], Problems]:
@@ -83,20 +87,20 @@ def with_meta_and_name(problems: Callable[[Any], Problems]) -> Callable[[Any], P
     return all_problems
 
 
-def _sameness_group(entry: SamenessGroupConfigEntry) -> Problems:
+def _sameness_group_problems(entry: SamenessGroupConfigEntry) -> Problems:
     yield "sameness-groups are an enterprise-only feature"
 
 
-def _exports(entry: ExportedServicesConfigEntry) -> Problems:
+def _exports_problems(entry: ExportedServicesConfigEntry) -> Problems:
     if entry.name != "default":
         yield 'exported-services Name must be "default"'
-    for place, service in enumerate(entry.services or ()):
+    for position, service in enumerate(entry.services or ()):
         if not service.name:
-            yield f"Services[{place}]: service name cannot be empty"
+            yield f"Services[{position}]: service name cannot be empty"
         if not service.consumers:
-            yield f"Services[{place}]: must have at least one consumer"
+            yield f"Services[{position}]: must have at least one consumer"
         for inner, consumer in enumerate(service.consumers or ()):
-            where = f"Services[{place}].Consumers[{inner}]"
+            where = f"Services[{position}].Consumers[{inner}]"
             if consumer.partition not in ("", "default"):
                 yield f"{where}: partitions are an enterprise-only feature"
             if consumer.sameness_group:
@@ -110,7 +114,7 @@ def _exports(entry: ExportedServicesConfigEntry) -> Problems:
 # --- API gateways -----------------------------------------------------------------------------------------------
 
 
-def _gateway(entry: api.APIGatewayConfigEntry) -> Problems:
+def _gateway_problems(entry: api.APIGatewayConfigEntry) -> Problems:
     if not entry.listeners:
         yield "api gateway must have at least one listener"
     names: set[str] = set()
@@ -126,10 +130,10 @@ def _gateway(entry: api.APIGatewayConfigEntry) -> Problems:
         if (other.hostname, other.protocol) != (listener.hostname, listener.protocol):
             yield f"listeners {quote(other.name)} and {name} cannot be merged"
         names.add(listener.name)
-        yield from _listener(listener)
+        yield from _listener_problems(listener)
 
 
-def _listener(listener: api.APIGatewayListener) -> Problems:
+def _listener_problems(listener: api.APIGatewayListener) -> Problems:
     if listener.protocol not in ("http", "tcp"):
         yield f"unsupported listener protocol {quote(listener.protocol)}, must be one of 'tcp', or 'http'"
     if listener.protocol == "tcp" and listener.hostname:
@@ -150,53 +154,53 @@ def _listener(listener: api.APIGatewayListener) -> Problems:
     yield from tls_problems(listener.tls.min_version, listener.tls.max_version, listener.tls.cipher_suites)
 
 
-def _parents(parents: tuple[api.ResourceReference, ...]) -> Problems:
+def _parent_problems(parents: tuple[api.ResourceReference, ...]) -> Problems:
     for parent in parents:
         if parent.kind != API_GATEWAY:
             yield f"unsupported parent kind: {quote(parent.kind)}, must be 'api-gateway'"
-    if len({(each.name, each.section_name) for each in parents}) < len(parents):
+    if len({(parent.name, parent.section_name) for parent in parents}) < len(parents):
         yield "route parents must be unique"
 
 
-def _tcp_route(entry: api.TCPRouteConfigEntry) -> Problems:
+def _tcp_route_problems(entry: api.TCPRouteConfigEntry) -> Problems:
     if len(entry.services or ()) > 1:
         yield "tcp-route currently only supports one service"
-    yield from _parents(entry.parents or ())
+    yield from _parent_problems(entry.parents or ())
 
 
-def _http_route(entry: api.HTTPRouteConfigEntry) -> Problems:
+def _http_route_problems(entry: api.HTTPRouteConfigEntry) -> Problems:
     for host in entry.hostnames or ():
         if not is_domain_name(host):
             yield f"host {quote(host)} must be a valid DNS hostname"
         if WILDCARD in host:
             yield f"host {quote(host)} must not be a wildcard"
-    yield from _parents(entry.parents or ())
-    for place, rule in enumerate(entry.rules or ()):
+    yield from _parent_problems(entry.parents or ())
+    for position, rule in enumerate(entry.rules or ()):
         for inner, match in enumerate(rule.matches or ()):
-            yield from (f"Rule[{place}], Match[{inner}], {text}" for text in _match(match))
+            yield from (f"Rule[{position}], Match[{inner}], {text}" for text in _match_problems(match))
     yield from route_problems(entry)  # compat: Consul stores these, and Envoy then rejects all routes of the port
 
 
-def _match(match: api.HTTPMatch) -> Problems:
+def _match_problems(match: api.HTTPMatch) -> Problems:
     if match.method and match.method not in HTTP_METHODS:
         yield f"Method contains an invalid method {quote(match.method)}"
-    yield from _conditions("Query", match.query or (), ("present", "exact", "regex"))
-    yield from _conditions("Headers", match.headers or (), ("present", "exact", "prefix", "suffix", "regex"))
+    yield from _condition_problems("Query", match.query or (), ("present", "exact", "regex"))
+    yield from _condition_problems("Headers", match.headers or (), ("present", "exact", "prefix", "suffix", "regex"))
     if match.path.match not in ("exact", "prefix", "regex"):
         yield "Path, match type should be one of exact, prefix, or regex"
     if match.path.match != "regex" and not match.path.value.startswith("/"):
         yield f"Path, {match.path.match} type match doesn't start with '/': {quote(match.path.value)}"
 
 
-def _conditions(field: str, conditions: tuple[Any, ...], types: tuple[str, ...]) -> Problems:
-    for place, each in enumerate(conditions):
-        if not each.name:
-            yield f"{field}[{place}], missing required Name field"
-        if each.match not in types:
-            yield f"{field}[{place}], match type should be one of {', '.join(types[:-1])}, or {types[-1]}"
+def _condition_problems(field: str, conditions: tuple[Any, ...], types: tuple[str, ...]) -> Problems:
+    for position, condition in enumerate(conditions):
+        if not condition.name:
+            yield f"{field}[{position}], missing required Name field"
+        if condition.match not in types:
+            yield f"{field}[{position}], match type should be one of {', '.join(types[:-1])}, or {types[-1]}"
 
 
-def _certificate(entry: api.InlineCertificateConfigEntry) -> Problems:
+def _certificate_problems(entry: api.InlineCertificateConfigEntry) -> Problems:
     """Yield an inline certificate's basic problems. The endpoint parses it, using a library not loaded here."""
     if entry.private_key == api.HIDDEN_KEY:
         yield "PrivateKey is hidden: the entry was read with a token that may not read its key"
@@ -205,7 +209,7 @@ def _certificate(entry: api.InlineCertificateConfigEntry) -> Problems:
             yield f"failed to parse {name} PEM"
 
 
-def _certificate_files(entry: api.FileSystemCertificateConfigEntry) -> Problems:
+def _certificate_file_problems(entry: api.FileSystemCertificateConfigEntry) -> Problems:
     """Yield the problems in the file paths. The files are on the gateway's machine, so their content is not checked."""
     for name, path in (("Certificate", entry.certificate), ("PrivateKey", entry.private_key)):
         if not path:
@@ -221,7 +225,7 @@ def _is_one(*given: object) -> bool:
     return sum(map(bool, given)) == 1
 
 
-def _provider(entry: jwt.JWTProviderConfigEntry) -> Problems:
+def _provider_problems(entry: jwt.JWTProviderConfigEntry) -> Problems:
     keys = entry.json_web_key_set
     if not entry.name:
         yield "Name is required"
@@ -230,17 +234,17 @@ def _provider(entry: jwt.JWTProviderConfigEntry) -> Problems:
     elif not _is_one(keys.local, keys.remote):
         yield "must specify exactly one of Local or Remote JSON Web key set"
     elif keys.remote is not None:
-        yield from _remote_keys(keys.remote)
+        yield from _remote_key_problems(keys.remote)
     elif keys.local is not None and not _is_one(keys.local.filename, keys.local.jwks):
         yield "must specify exactly one of String or filename for local keyset"
     elif keys.local is not None and base64_problem(keys.local.jwks):
         yield "JWKS must be valid base64 encoded string"
-    yield from join_problems(_locations(entry.locations or ()))
+    yield from join_problems(_location_problems(entry.locations or ()))
     if entry.forwarding is not None and not entry.forwarding.header_name:
         yield "Header name required for forwarding config"
 
 
-def _remote_keys(remote: jwt.RemoteJWKS) -> Problems:
+def _remote_key_problems(remote: jwt.RemoteJWKS) -> Problems:
     if not remote.uri:
         yield "Remote JWKS URI is required"
     if not _URI.fullmatch(remote.uri):
@@ -261,20 +265,24 @@ def _remote_keys(remote: jwt.RemoteJWKS) -> Problems:
         yield f"must specify exactly one of: {sources} for JWKS' TrustedCA"
 
 
-def _locations(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
-    for each in locations:
-        places: dict[str, Any] = {"header": each.header, "query param": each.query_param, "cookie": each.cookie}
+def _location_problems(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
+    for location in locations:
+        places: dict[str, Any] = {
+            "header": location.header,
+            "query param": location.query_param,
+            "cookie": location.cookie,
+        }
         if not _is_one(*places.values()):
             yield "must set exactly one of: JWT location header, query param or cookie"
         elif unnamed := [name for name, place in places.items() if place is not None and not place.name]:
             yield f"JWT location {unnamed[0]} name must be specified"
 
 
-EXPORTS = EntryRules(normalize=_normalized_exports, problems=with_meta_and_name(_exports))
-SAMENESS = EntryRules(problems=_sameness_group)
-GATEWAY = EntryRules(normalize=_normalized_gateway, problems=with_meta_and_name(_gateway))
-HTTP_ROUTE = EntryRules(normalize=_normalized_http_route, problems=with_meta_and_name(_http_route))
-TCP_ROUTE = EntryRules(normalize=_normalized_tcp_route, problems=with_meta_and_name(_tcp_route))
-CERTIFICATE = EntryRules(problems=with_meta_and_name(_certificate))
-CERTIFICATE_FILES = EntryRules(problems=with_meta_and_name(_certificate_files))
-PROVIDER = EntryRules(normalize=_normalized_provider, problems=with_meta_and_name(_provider))
+EXPORTS = EntryRules(normalize=_normalized_exports, problems=with_meta_and_name(_exports_problems))
+SAMENESS = EntryRules(problems=_sameness_group_problems)
+GATEWAY = EntryRules(normalize=_normalized_gateway, problems=with_meta_and_name(_gateway_problems))
+HTTP_ROUTE = EntryRules(normalize=_normalized_http_route, problems=with_meta_and_name(_http_route_problems))
+TCP_ROUTE = EntryRules(normalize=_normalized_tcp_route, problems=with_meta_and_name(_tcp_route_problems))
+CERTIFICATE = EntryRules(problems=with_meta_and_name(_certificate_problems))
+CERTIFICATE_FILES = EntryRules(problems=with_meta_and_name(_certificate_file_problems))
+PROVIDER = EntryRules(normalize=_normalized_provider, problems=with_meta_and_name(_provider_problems))

@@ -116,7 +116,7 @@ class _Compiler:
     """The state of one compilation."""
 
     def __init__(self, asked: CompileRequest, entries: ChainEntries) -> None:
-        self._asked = asked
+        self._request = asked
         self._entries = entries
         self._plain = asked.protocol != "" and not is_http_like(asked.protocol)
         self._protocol = ""
@@ -133,10 +133,10 @@ class _Compiler:
 
     def compile(self) -> CompiledDiscoveryChain:
         start = self._assemble()
-        self._refuse_circles(start)
+        self._reject_cycles(start)
         self._flatten_splitters()
         self._drop_unused(start)
-        asked = self._asked
+        asked = self._request
         if self._routed and not is_http_like(self._protocol):
             raise RPCError(
                 f"discovery chain {quote(asked.service)} uses a protocol {quote(self._protocol)} "
@@ -152,16 +152,19 @@ class _Compiler:
             customization_hash=_customization_hash(asked, self._customized),
             protocol=self._protocol,
             start_node=start,
-            nodes={place: _finished(node, asked.with_partitions) for place, node in sorted(self._nodes.items())},
+            nodes={place: _to_graph_node(node, asked.with_partitions) for place, node in sorted(self._nodes.items())},
             targets={name: self._targets[name] for name in sorted(self._retained)},
         )
-        return self._in_later_form(chain) if asked.with_partitions else chain
+        return self._to_newer_format(chain) if asked.with_partitions else chain
 
-    def _in_later_form(self, chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
+    def _to_newer_format(self, chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
         first = self._nodes[chain.start_node].resolver
         defaults = self._entries.services.get(key(chain.service_name))
         extensions = [
-            each for entry in (self._entries.proxy, defaults) if entry for each in entry.envoy_extensions or ()
+            extension
+            for entry in (self._entries.proxy, defaults)
+            if entry
+            for extension in entry.envoy_extensions or ()
         ]
         return replace(
             chain,
@@ -174,7 +177,7 @@ class _Compiler:
     # --- nodes ----------------------------------------------------------------------------------------------------
 
     def _assemble(self) -> str:
-        service = self._asked.service
+        service = self._request.service
         router = self._entries.routers.get(key(service))
         if router is not None and self._plain:
             router = None
@@ -183,7 +186,7 @@ class _Compiler:
             return self._splitter_or_resolver(service).place
         node = _Node("router", f"{router.name}.{self._tenancy}")
         self._routed = True
-        self._note_protocol(router.name)
+        self._record_protocol(router.name)
         for route in router.routes or ():
             destination = route.destination or ServiceRouteDestination(service=service)
             to = destination.service or service
@@ -218,7 +221,7 @@ class _Compiler:
         self._splitters[name] = self._nodes[node.place] = node
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise RPCError(f"discovery chain {quote(self._asked.service)} has too many splitters in a row")
+            raise RPCError(f"discovery chain {quote(self._request.service)} has too many splitters in a row")
         for split in entry.splits or ():
             to = split.service or service
             next_node = None
@@ -241,7 +244,7 @@ class _Compiler:
             if target.id in self._resolved:
                 return self._resolved[target.id]
             if not target.peer:
-                self._note_protocol(target.service)
+                self._record_protocol(target.service)
             found = self._entries.resolvers.get(key(target.service))
             entry = found or ServiceResolverConfigEntry(name=target.service)
             if target.id in history:
@@ -250,12 +253,12 @@ class _Compiler:
             history.append(target.id)
             if entry.redirect is not None:
                 to = entry.redirect
-                other = self._rewritten(target, to.service, to.service_subset, to.datacenter, to.peer)
+                other = self._rewrite_target(target, to.service, to.service_subset, to.datacenter, to.peer)
                 if other.id != target.id:
                     target = other
                     continue
             if not target.service_subset and entry.default_subset:
-                target = self._rewritten(target, "", entry.default_subset, "")
+                target = self._rewrite_target(target, "", entry.default_subset, "")
                 continue
             break
         if target.service_subset and target.service_subset not in (entry.subsets or {}):
@@ -266,10 +269,10 @@ class _Compiler:
 
     def _resolver_node(self, target: DiscoveryTarget, entry: ServiceResolverConfigEntry, for_failover: bool) -> _Node:
         timeout = entry.connect_timeout if entry.connect_timeout >= 1 else CONNECT_TIMEOUT
-        if self._asked.connect_timeout > 0 and timeout != self._asked.connect_timeout:
-            timeout = self._asked.connect_timeout
+        if self._request.connect_timeout > 0 and timeout != self._request.connect_timeout:
+            timeout = self._request.connect_timeout
             self._customized.add("timeout")
-        target = self._configured(target, entry, timeout)
+        target = self._configure_target(target, entry, timeout)
         self._targets[target.id] = target
         self._retained.add(target.id)
         resolver = DiscoveryResolver(
@@ -289,10 +292,16 @@ class _Compiler:
 
     def _failover_targets(self, target: DiscoveryTarget, rule: ServiceResolverFailover) -> list[DiscoveryTarget]:
         others = [
-            self._rewritten(target, each.service, each.service_subset, each.datacenter, each.peer)
-            for each in rule.targets or ()
+            self._rewrite_target(
+                target,
+                failover_target.service,
+                failover_target.service_subset,
+                failover_target.datacenter,
+                failover_target.peer,
+            )
+            for failover_target in rule.targets or ()
         ] or [
-            self._rewritten(target, rule.service, rule.service_subset, datacenter)
+            self._rewrite_target(target, rule.service, rule.service_subset, datacenter)
             for datacenter in rule.datacenters or ("",)
         ]
         return [other for other in others if other.id != target.id]
@@ -301,11 +310,11 @@ class _Compiler:
 
     def _target(self, service: str, subset: str = "", datacenter: str = "", peer: str = "") -> DiscoveryTarget:
         """Return a target, creating it if needed. A target at a peer has no datacenter or SNI."""
-        datacenter = "" if peer else datacenter or self._asked.datacenter
+        datacenter = "" if peer else datacenter or self._request.datacenter
         start = f"{subset}.{service}" if subset else service
         name = f"{service}.{self._tenancy}.external.{peer}" if peer else f"{start}.{self._tenancy}.{datacenter}"
         if name not in self._targets:
-            address = "" if peer else f"{start}.{NAMESPACE}.{datacenter}.internal.{self._asked.trust_domain}"
+            address = "" if peer else f"{start}.{NAMESPACE}.{datacenter}.internal.{self._request.trust_domain}"
             self._targets[name] = DiscoveryTarget(
                 id=name,
                 service=service,
@@ -319,13 +328,13 @@ class _Compiler:
             )
         return self._targets[name]
 
-    def _rewritten(
+    def _rewrite_target(
         self, target: DiscoveryTarget, service: str, subset: str, datacenter: str, peer: str = ""
     ) -> DiscoveryTarget:
         kept = target.service_subset if service in ("", target.service) else ""
         return self._target(service or target.service, subset or kept, datacenter or target.datacenter, peer)
 
-    def _configured(
+    def _configure_target(
         self, target: DiscoveryTarget, entry: ServiceResolverConfigEntry, timeout: Duration
     ) -> DiscoveryTarget:
         """Return the target with the settings of its resolver and service-defaults applied."""
@@ -344,22 +353,25 @@ class _Compiler:
                         f"service {quote(target.service)} has an external SNI set; "
                         f"cannot define {words} for external services"
                     )
-        if self._asked.with_partitions:
-            is_direct = any(each and each.transparent_proxy.dialed_directly for each in (defaults, self._entries.proxy))
+        if self._request.with_partitions:
+            is_direct = any(
+                defaults_entry and defaults_entry.transparent_proxy.dialed_directly
+                for defaults_entry in (defaults, self._entries.proxy)
+            )
             transparent = TransparentProxyConfig(dialed_directly=is_direct and not target.external)
             target = replace(target, transparent_proxy=transparent)
-        here = self._asked.used_in or self._asked.datacenter
-        if target.external or (target.datacenter == here and not self._asked.with_partitions):
+        here = self._request.used_in or self._request.datacenter
+        if target.external or (target.datacenter == here and not self._request.with_partitions):
             return replace(target, mesh_gateway=MeshGatewayConfig())
         mode = defaults.mesh_gateway.mode if defaults is not None else ""
         if not mode and self._entries.proxy is not None:
             mode = self._entries.proxy.mesh_gateway.mode
-        if self._asked.mesh_gateway and mode != self._asked.mesh_gateway:
-            mode = self._asked.mesh_gateway
+        if self._request.mesh_gateway and mode != self._request.mesh_gateway:
+            mode = self._request.mesh_gateway
             self._customized.add("gateway")
         return replace(target, mesh_gateway=MeshGatewayConfig(mode=mode))
 
-    def _note_protocol(self, service: str) -> None:
+    def _record_protocol(self, service: str) -> None:
         """Record a service's protocol. Raises RPCError if it differs from the rest of the chain."""
         defaults = self._entries.services.get(key(service))
         protocol = defaults.protocol if defaults is not None else proxy_protocol(self._entries.proxy)
@@ -368,16 +380,16 @@ class _Compiler:
             self._protocol = protocol
         elif self._protocol != protocol:
             raise RPCError(
-                f"discovery chain {quote(self._asked.service)} uses inconsistent protocols; "
+                f"discovery chain {quote(self._request.service)} uses inconsistent protocols; "
                 f"service {quote(service)} has {quote(protocol)} which is not {quote(self._protocol)}"
             )
 
     # --- the whole graph ------------------------------------------------------------------------------------------
 
-    def _next_places(self, node: _Node) -> list[str]:
+    def _next_node_keys(self, node: _Node) -> list[str]:
         return [place for _, place in node.routes] + [split.next_node for split in node.splits]
 
-    def _refuse_circles(self, start: str) -> None:
+    def _reject_cycles(self, start: str) -> None:
         way: list[str] = []
         todo: list[tuple[str, bool]] = [(start, False)]
         clean: set[str] = set()
@@ -392,7 +404,7 @@ class _Compiler:
                 continue
             way.append(place)
             todo.append((place, True))
-            todo += [(following, False) for following in self._next_places(self._nodes[place])]
+            todo += [(following, False) for following in self._next_node_keys(self._nodes[place])]
 
     def _flatten_splitters(self) -> None:
         changed = True
@@ -403,9 +415,13 @@ class _Compiler:
                 for split in node.splits:
                     inner = self._nodes[split.next_node]
                     changed |= inner.type == "splitter"
-                    fixed += [_folded(split, each) for each in inner.splits] if inner.type == "splitter" else [split]
+                    fixed += (
+                        [_merge_split(split, inner_split) for inner_split in inner.splits]
+                        if inner.type == "splitter"
+                        else [split]
+                    )
                 if len(fixed) > FLATTENING_MAX:
-                    raise RPCError(f"discovery chain {quote(self._asked.service)} has too many splits")
+                    raise RPCError(f"discovery chain {quote(self._request.service)} has too many splits")
                 node.splits = fixed
 
     def _drop_unused(self, start: str) -> None:
@@ -415,23 +431,25 @@ class _Compiler:
             place = todo.pop()
             if place not in seen:
                 seen.add(place)
-                todo += self._next_places(self._nodes[place])
+                todo += self._next_node_keys(self._nodes[place])
         self._nodes = {place: node for place, node in self._nodes.items() if place in seen}
 
 
-def _folded(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
+def _merge_split(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
     """Merge a nested split into its parent. Header changes apply in the order that requests and responses pass them."""
     first, second = outer.definition or ServiceSplit(), inner.definition or ServiceSplit()
     definition = replace(
         second,
-        request_headers=_both(first.request_headers, second.request_headers),
-        response_headers=_both(second.response_headers, first.response_headers),
+        request_headers=_merge_modifiers(first.request_headers, second.request_headers),
+        response_headers=_merge_modifiers(second.response_headers, first.response_headers),
     )
     weight = normalized_weight(to_float32(to_float32(outer.weight * inner.weight) / 100))
     return replace(inner, definition=definition, weight=weight)
 
 
-def _both(first: HTTPHeaderModifiers | None, second: HTTPHeaderModifiers | None) -> HTTPHeaderModifiers | None:
+def _merge_modifiers(
+    first: HTTPHeaderModifiers | None, second: HTTPHeaderModifiers | None
+) -> HTTPHeaderModifiers | None:
     if first is None or second is None:
         return first or second
     return replace(
@@ -471,7 +489,7 @@ def _changes_headers(split: DiscoverySplit) -> bool:
     return split.definition is not None and bool(split.definition.request_headers or split.definition.response_headers)
 
 
-def _finished(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
+def _to_graph_node(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
     routes = tuple(DiscoveryRoute(definition=rule, next_node=place) for rule, place in node.routes)
     splits = tuple(
         split if with_partitions or _changes_headers(split) else replace(split, definition=None)

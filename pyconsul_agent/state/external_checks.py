@@ -35,7 +35,7 @@ class Runners:
             if entry.session:
                 self._sessions[_name(entry.key, PREFIX)] = entry.session
             elif entry.key.startswith(REPORTS):
-                self._reports[_name(entry.key, REPORTS)] = _readable(entry.value)
+                self._reports[_name(entry.key, REPORTS)] = _decode_report(entry.value)
         self.agents = tuple(self._sessions)
         """The agents that currently run external checks."""
         self.gone = tuple(agent for agent in self._reports if agent not in self._sessions)
@@ -44,7 +44,7 @@ class Runners:
     def with_runner(self, node: Node, check: HealthCheck) -> ExternalCheck:
         """Return the check together with the agent that runs it and the time of its last run."""
         name = external.digest(check.node, check.check_id)
-        runs = ((each.last_runs.get(name, 0), agent) for agent, each in self._reports.items() if each)
+        runs = ((report.last_runs.get(name, 0), agent) for agent, report in self._reports.items() if report)
         last_s, last_agent = max(runs, default=(0, ""))
         agent = external.owner(node.node, self.agents) if self.agents and external.is_external(node) else ""
         state, reason = self._state(node, agent, name)
@@ -84,7 +84,7 @@ def _name(key: bytes, prefix: bytes) -> str:
     return key.removeprefix(prefix).decode(errors="surrogateescape")
 
 
-def _readable(value: bytes | None) -> Report | None:
+def _decode_report(value: bytes | None) -> Report | None:
     """Decode a report, or return None if it is invalid. The state of that agent's checks is then unknown."""
     try:
         return external.decode_report(value or b"")
@@ -101,7 +101,7 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
     found: list[ExternalCheck] = []
     work = 0
     for node in nodes:
-        rows = [runners.with_runner(node, check) for check in _to_run(store, node)]
+        rows = [runners.with_runner(node, check) for check in _runnable_checks(store, node)]
         found += rows
         if (work := work + 1 + len(rows)) >= SLICE_ROWS:
             work = 0
@@ -109,7 +109,7 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
     return found
 
 
-def _to_run(store: Store, node: Node) -> Iterator[HealthCheck]:
+def _runnable_checks(store: Store, node: Node) -> Iterator[HealthCheck]:
     if not external.is_external(node) and store.tables.checks.get(check_key(node.node, SERF_HEALTH)):
         return
     for check in store.tables.checks.scan(node_prefix(node.node)):

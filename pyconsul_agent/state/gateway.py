@@ -87,7 +87,7 @@ def terminating_links(entry: TerminatingGatewayConfigEntry) -> list[GatewayServi
 
 def link_gateway(txn: Txn, gateway: str, kind: str, rows: Iterable[GatewayService]) -> None:
     """Replace all services of a gateway."""
-    _forget(txn, gateway, kind)
+    _delete_links(txn, gateway, kind)
     for row in rows:
         if row.service.name == WILDCARD:
             _link_all(txn, row)
@@ -99,11 +99,11 @@ def link_gateway(txn: Txn, gateway: str, kind: str, rows: Iterable[GatewayServic
 
 def unlink_gateway(txn: Txn, gateway: str, kind: str) -> None:
     """Remove all links of a gateway whose config entry is deleted."""
-    _forget(txn, gateway, kind)
+    _delete_links(txn, gateway, kind)
     txn.raise_index(GATEWAY_SERVICES)
 
 
-def _forget(txn: Txn, gateway: str, kind: str) -> None:
+def _delete_links(txn: Txn, gateway: str, kind: str) -> None:
     for row_key in txn.tables.gateway_services.keys(gateway_prefix(gateway)):
         txn.delete(txn.tables.gateway_services, row_key)
     if kind == INGRESS_GATEWAY:
@@ -120,15 +120,15 @@ def _link_all(txn: Txn, wildcard: GatewayService) -> None:
     tables = txn.tables
     names = {fold(row.service.service) for row in tables.services.lookup("kind", b"")}
     defaults = tables.config_entries.scan(join(fold(SERVICE_DEFAULTS), b""))
-    names.update(fold(each.name) for each in defaults if isinstance(each, ServiceConfigEntry) and each.destination)
+    names.update(fold(entry.name) for entry in defaults if isinstance(entry, ServiceConfigEntry) and entry.destination)
     for name in sorted(names):
-        row = _covered(tables, wildcard, name)
+        row = _wildcard_link(tables, wildcard, name)
         if row is not None and tables.gateway_services.get(_key(row)) is None:
             _put(txn, row)
     _put(txn, wildcard)
 
 
-def _covered(tables: Tables, wildcard: GatewayService, name: bytes) -> GatewayService | None:
+def _wildcard_link(tables: Tables, wildcard: GatewayService, name: bytes) -> GatewayService | None:
     """Return the link that a wildcard creates for the service with this folded name, or None.
 
     An ingress gateway covers only mesh services. A terminating gateway covers destinations and non-native services.
@@ -162,13 +162,13 @@ def update_wildcard_links(txn: Txn, name: str, kind: str = "") -> None:
         existing = links.get(_key(replace(wildcard, service=ServiceName(name=name))))
         if existing is not None and not existing.from_wildcard:
             continue
-        if (row := _covered(txn.tables, wildcard, fold(name))) is not None:
+        if (row := _wildcard_link(txn.tables, wildcard, fold(name))) is not None:
             _put(txn, replace(row, service_kind=row.service_kind or kind or (existing or row).service_kind))
         elif existing is not None:
             _drop_mapping(txn, existing)
 
 
-def _mark(txn: Txn, name: str, kind: str) -> None:
+def _set_service_kind(txn: Txn, name: str, kind: str) -> None:
     """Set the `ServiceKind` on a service's link.
 
     compat: only the first link of a service is updated.
@@ -182,7 +182,7 @@ def destination_changed(txn: Txn, name: str) -> None:
     """Update the links after a service-defaults entry with a `Destination` was written or deleted."""
     kind = _kind_of(txn.tables, name)
     update_wildcard_links(txn, name, kind)
-    _mark(txn, name, kind)
+    _set_service_kind(txn, name, kind)
 
 
 def _put(txn: Txn, row: GatewayService) -> None:
@@ -224,7 +224,7 @@ def service_registered(txn: Txn, node: str, service: NodeService, existing: Node
         for name in _names(service):
             update_wildcard_links(txn, name, SERVICE)
         if not service.kind and service.service != CONSUL:
-            _mark(txn, service.service, SERVICE)
+            _set_service_kind(txn, service.service, SERVICE)
         for name in _names(existing) if existing is not None else ():
             update_wildcard_links(txn, name)
     if service.kind == CONNECT_PROXY:
@@ -267,7 +267,7 @@ def service_removed(txn: Txn, row: ServiceRow) -> None:
 
 def _mark_if_named(txn: Txn, name: str) -> None:
     if not all(link.from_wildcard for link in txn.tables.gateway_services.lookup("service", fold(name))):
-        _mark(txn, name, _kind_of(txn.tables, name))
+        _set_service_kind(txn, name, _kind_of(txn.tables, name))
 
 
 def _drop_instance(txn: Txn, link: MeshLink, instance: bytes) -> None:
@@ -284,6 +284,6 @@ def _drop_mapping(txn: Txn, mapping: GatewayService) -> None:
     txn.delete(txn.tables.gateway_services, _key(mapping))
     txn.raise_index(GATEWAY_SERVICES)
     left = txn.tables.gateway_services.lookup("service", fold(mapping.service.name))
-    if mapping.gateway_kind == INGRESS_GATEWAY and all(each.gateway != mapping.gateway for each in left):
+    if mapping.gateway_kind == INGRESS_GATEWAY and all(link.gateway != mapping.gateway for link in left):
         txn.delete(txn.tables.mesh_topology, link_key(mapping.service.name, mapping.gateway.name))
         txn.raise_index(MESH_TOPOLOGY)

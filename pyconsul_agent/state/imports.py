@@ -81,8 +81,8 @@ class ImportedNode:
             return
         if node.id and (old is None or old.id.lower() != node.id.lower()):
             old = self._take_id(node, old)
-        self._txn.put(self._nodes, self._key(), self._dated(node, old))
-        self._raise(NODES, self._node_index)
+        self._txn.put(self._nodes, self._key(), self._with_indexes(node, old))
+        self._raise_indexes(NODES, self._node_index)
         self._raise_services()
 
     def put_service(self, service: NodeService) -> None:
@@ -97,10 +97,10 @@ class ImportedNode:
             old, replace(service, socket_path=old.socket_path, locality=old.locality)
         ):
             return
-        self._txn.put(self._services, self._key(service.id), ServiceRow(self._name, self._dated(service, old)))
-        self._raise(SERVICES, NODES, self._node_index, service_index(service.service), kind_index(service.kind))
+        self._txn.put(self._services, self._key(service.id), ServiceRow(self._name, self._with_indexes(service, old)))
+        self._raise_indexes(SERVICES, NODES, self._node_index, service_index(service.service), kind_index(service.kind))
         if old is not None:
-            self._left(old)
+            self._on_instance_removed(old)
 
     def put_check(self, check: HealthCheck) -> None:
         """Insert or update a check. Raises RPCError."""
@@ -115,8 +115,8 @@ class ImportedNode:
         old = self._checks.get(self._key(check.check_id))
         if old is not None and registration.same_check(old, check):
             return
-        self._txn.put(self._checks, self._key(check.check_id), self._dated(check, old))
-        self._raise(CHECKS)
+        self._txn.put(self._checks, self._key(check.check_id), self._with_indexes(check, old))
+        self._raise_indexes(CHECKS)
         self._raise_services(check.service_id)
         if old is not None and old.service_id != check.service_id:
             self._raise_services(old.service_id)
@@ -131,7 +131,7 @@ class ImportedNode:
             self.delete_check(check.check_id)
         self._txn.delete(self._nodes, self._key())
         self._txn.delete_index(peer_index(self._peer, self._node_index))
-        self._raise(NODES, node_index.EXTINCTION)
+        self._raise_indexes(NODES, node_index.EXTINCTION)
 
     def delete_service(self, service_id: str) -> None:
         """Delete an instance with its checks."""
@@ -141,8 +141,8 @@ class ImportedNode:
         for check in self._checks.lookup("node_service", self._key(service_id)):
             self.delete_check(check.check_id)
         self._txn.delete(self._services, self._key(service_id))
-        self._raise(CHECKS, SERVICES, NODES, self._node_index)
-        if not self._left(row.service):
+        self._raise_indexes(CHECKS, SERVICES, NODES, self._node_index)
+        if not self._on_instance_removed(row.service):
             virtual_ip.release(self._txn, row.service.service, peer=self._peer)
 
     def delete_check(self, check_id: str) -> None:
@@ -152,9 +152,9 @@ class ImportedNode:
             return
         self._txn.delete(self._checks, self._key(check_id))
         self._raise_services(check.service_id)
-        self._raise(CHECKS)
+        self._raise_indexes(CHECKS)
         if not check.service_id:
-            self._raise(SERVICES)
+            self._raise_indexes(SERVICES)
 
     def _take_id(self, node: Node, old: Node | None) -> Node | None:
         """Delete the node that had this ID under another name. Return the row that `node` replaces."""
@@ -167,32 +167,32 @@ class ImportedNode:
         ImportedNode(self._txn, self._peer, renamed.node).delete()
         return renamed
 
-    def _left(self, old: NodeService) -> bool:
+    def _on_instance_removed(self, old: NodeService) -> bool:
         """Raise the indexes of queries that returned a replaced or deleted instance.
 
         Return whether any instance with that service name remains.
         """
-        self._raise(kind_index(old.kind))
+        self._raise_indexes(kind_index(old.kind))
         other = self._services.first("name", peer_key(self._peer, old.service))
         if other is None:
             self._txn.delete_index(peer_index(self._peer, service_index(old.service)))
-            self._raise(EXTINCTION)
+            self._raise_indexes(EXTINCTION)
             return False
-        self._raise(service_index(old.service), service_index(other.service.service))
+        self._raise_indexes(service_index(old.service), service_index(other.service.service))
         return True
 
     def _key(self, *parts: str) -> bytes:
         return peer_key(self._peer, self._name, *parts)
 
-    def _dated(self, row: RowT, old: RowT | None) -> RowT:
+    def _with_indexes(self, row: RowT, old: RowT | None) -> RowT:
         created = old.create_index if old is not None else self._txn.index
         return replace(row, create_index=created, modify_index=self._txn.index)
 
-    def _raise(self, *names: str) -> None:
+    def _raise_indexes(self, *names: str) -> None:
         self._txn.raise_index(*(peer_index(self._peer, name) for name in names))
 
     def _raise_services(self, service_id: str = "") -> None:
         """Raise the indexes of one service instance, or of all instances on the node."""
         one = self._services.get(self._key(service_id)) if service_id else None
         for row in self._services.scan(self._key("")) if one is None else [one]:
-            self._raise(service_index(row.service.service), kind_index(row.service.kind))
+            self._raise_indexes(service_index(row.service.service), kind_index(row.service.kind))

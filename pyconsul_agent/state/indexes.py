@@ -37,12 +37,12 @@ def bump_outdated_indexes(txn: Txn) -> None:
             rule(txn, old, table.get(key))
 
 
-def _node(txn: Txn, old: Node | None, new: Node | None) -> None:
+def _on_node_change(txn: Txn, old: Node | None, new: Node | None) -> None:
     if old is not None and new is not None and old.id and old.id != new.id:
         node_index.id_lost(txn)
 
 
-def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
+def _on_instance_change(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
     txn.raise_index(catalog.SERVICES)
     if new is not None and (old is None or old.service.service != new.service.service):
         _registered_or_not(txn, new.service.service)
@@ -50,7 +50,7 @@ def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
         return
     is_renamed = new is None or new.service.service != old.service.service
     if is_renamed:
-        _name_left(txn, old.service.service)
+        _on_service_lost_instance(txn, old.service.service)
         _registered_or_not(txn, old.service.service)
     if is_renamed and new is not None:  # to callers who may not read the new name, this is a deletion
         node_index.service_deleted(txn, new.node)
@@ -58,10 +58,10 @@ def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
         txn.raise_index(kind_index(old.service.kind))
     for destination in connect_names(old):
         if is_renamed or new is None or destination not in connect_names(new):
-            _destination_left(txn, destination)
+            _on_destination_lost_proxy(txn, destination)
 
 
-def _name_left(txn: Txn, name: str) -> None:
+def _on_service_lost_instance(txn: Txn, name: str) -> None:
     """Raise the indexes for a service name that lost an instance.
 
     These are the indexes of the name's remaining spellings or, if no instance remains, the extinction index.
@@ -74,7 +74,7 @@ def _name_left(txn: Txn, name: str) -> None:
         txn.raise_index(service_index(name), service_index(other.service.service))
 
 
-def _destination_left(txn: Txn, destination: bytes) -> None:
+def _on_destination_lost_proxy(txn: Txn, destination: bytes) -> None:
     """Raise the unlink index if needed, since the remaining proxies may have other names with unchanged indexes."""
     other = txn.tables.services.first("connect", destination)
     own = () if other is None else (service_index(other.service.service),)
@@ -100,39 +100,39 @@ def _check(txn: Txn, old: HealthCheck | None, new: HealthCheck | None) -> None:
         registration.touch_check_services(txn, old, instance)
 
 
-def _coordinate(txn: Txn, old: Coordinate | None, new: Coordinate | None) -> None:
+def _on_coordinate_change(txn: Txn, old: Coordinate | None, new: Coordinate | None) -> None:
     txn.raise_index(COORDINATES)
 
 
-def _mapping(txn: Txn, old: GatewayService | None, new: GatewayService | None) -> None:
+def _on_mapping_change(txn: Txn, old: GatewayService | None, new: GatewayService | None) -> None:
     if old is not None and new is None:
         txn.raise_index(catalog.UNLINKED)
 
 
-def _entry(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
+def _on_entry_change(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None) -> None:
     if old is not None and has_destination(old) and _is_terminated(txn, entry_name(old)):
         txn.raise_index(GATEWAY_SERVICES)
 
 
-def _metadata(txn: Txn, old: SystemMetadataEntry | None, new: SystemMetadataEntry | None) -> None:
+def _on_metadata_change(txn: Txn, old: SystemMetadataEntry | None, new: SystemMetadataEntry | None) -> None:
     row, was_written = old or new, txn.store.index(intention.INTENTIONS, CONFIG_ENTRIES) > 0
     if row is not None and fold(row.key) == fold(intention.FORMAT) and was_written:
         txn.raise_index(intention.MOVED)
 
 
-def _authority(txn: Txn, old: CAConfiguration | None, new: CAConfiguration | None) -> None:
+def _on_authority_change(txn: Txn, old: CAConfiguration | None, new: CAConfiguration | None) -> None:
     if old is not None and new is not None and old.cluster_id != new.cluster_id:
         txn.raise_index(connect_ca.TRUST_DOMAIN)
 
 
 _RULES: dict[str, Callable[[Txn, Any, Any], None]] = {
-    catalog.NODES: _node,
-    catalog.SERVICES: _instance,
+    catalog.NODES: _on_node_change,
+    catalog.SERVICES: _on_instance_change,
     catalog.CHECKS: _check,
-    COORDINATES: _coordinate,
-    GATEWAY_SERVICES: _mapping,
-    CONFIG_ENTRIES: _entry,
-    SYSTEM_METADATA: _metadata,
-    connect_ca.CONFIG: _authority,
+    COORDINATES: _on_coordinate_change,
+    GATEWAY_SERVICES: _on_mapping_change,
+    CONFIG_ENTRIES: _on_entry_change,
+    SYSTEM_METADATA: _on_metadata_change,
+    connect_ca.CONFIG: _on_authority_change,
 }
 """The rules by table. Each receives the replaced row and the final row, where None means no row."""

@@ -72,7 +72,7 @@ def index_of_all(store: Store, watch: WatchSet) -> int:
     return store.index(config_entry.CONFIG_ENTRIES, MOVED)
 
 
-def _all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
+def _all_intentions(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
     index = index_of_all(store, watch)
     if not in_config_entries(store.tables):
         return index, store.tables.intentions.scan()
@@ -83,7 +83,7 @@ def _all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
     """List all intentions, highest precedence first."""
-    index, rows = _all(store, watch)
+    index, rows = _all_intentions(store, watch)
     return index, sorted(rows, key=precedence_key)
 
 
@@ -95,7 +95,7 @@ def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intentio
     except ValueError as error:
         words = "failed config entry lookup: index error" if moved else "failed intention lookup: index error"
         raise RPCError(f"{words}: {error}") from None
-    index, rows = _all(store, watch)
+    index, rows = _all_intentions(store, watch)
     wanted = row_id(intention_id)
     return index, next((row for row in rows if row.id and row_id(row.id) == wanted), None)
 
@@ -104,7 +104,7 @@ def get_exact(
     store: Store, watch: WatchSet, source: str, destination: str, peer: str = ""
 ) -> tuple[int, Intention | None]:
     """Look up the intention between two names, treating wildcards literally. In config entries, source case matters."""
-    index, rows = _all(store, watch)
+    index, rows = _all_intentions(store, watch)
     if in_config_entries(store.tables):
         rows = [row for row in rows if row.source_name == source]
     for row in (row for row in rows if row.source_peer == peer):
@@ -115,7 +115,7 @@ def get_exact(
 
 def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple[int, list[Intention]]:
     """List the intentions that apply to a source or destination, highest precedence first."""
-    index, rows = _all(store, watch)
+    index, rows = _all_intentions(store, watch)
     if by_source:
         rows = [row for row in rows if not row.source_peer]
 
@@ -185,7 +185,7 @@ def _create(txn: Txn, mutation: IntentionMutation) -> None:
     _store(txn, replace(entry, sources=(*(entry.sources or ()), _value(mutation))), legacy=True)
 
 
-def _with_id(txn: Txn, intention_id: str, verb: str) -> ServiceIntentionsConfigEntry:
+def _entry_with_id(txn: Txn, intention_id: str, verb: str) -> ServiceIntentionsConfigEntry:
     try:
         found = txn.tables.config_entries.lookup("intention", uuid_key(intention_id))
     except ValueError as error:
@@ -198,19 +198,19 @@ def _with_id(txn: Txn, intention_id: str, verb: str) -> ServiceIntentionsConfigE
 
 
 def _update(txn: Txn, mutation: IntentionMutation) -> None:
-    entry = _with_id(txn, mutation.id, "modify")
-    sources = _replaced(entry, lambda source: row_id(source.legacy_id) == row_id(mutation.id), _value(mutation))
+    entry = _entry_with_id(txn, mutation.id, "modify")
+    sources = _replace_source(entry, lambda source: row_id(source.legacy_id) == row_id(mutation.id), _value(mutation))
     _store(txn, replace(entry, sources=sources), legacy=True)
 
 
-def _replaced(
+def _replace_source(
     entry: ServiceIntentionsConfigEntry, wanted: Callable[[SourceIntention], bool], value: SourceIntention
 ) -> tuple[SourceIntention, ...]:
     return tuple(value if wanted(source) else source for source in entry.sources or ())
 
 
 def _delete_by_id(txn: Txn, intention_id: str) -> None:
-    entry = _with_id(txn, intention_id, "delete")
+    entry = _entry_with_id(txn, intention_id, "delete")
     kept = tuple(source for source in entry.sources or () if row_id(source.legacy_id) != row_id(intention_id))
     _store(txn, replace(entry, sources=kept), legacy=True)
 
@@ -220,17 +220,17 @@ def _delete_by_name(txn: Txn, mutation: IntentionMutation) -> None:
     if entry is None:
         return
     sources = list(entry.sources or ())
-    if (place := _place(sources, mutation.source.name)) < len(sources):
+    if (place := _source_position(sources, mutation.source.name)) < len(sources):
         del sources[place]
         _store(txn, replace(entry, sources=tuple(sources)), legacy=False)
 
 
-def _place(sources: list[SourceIntention], name: str) -> int:
+def _source_position(sources: list[SourceIntention], name: str) -> int:
     """Return the position of the first source with this name, or the end of the list.
 
     compat: as in Consul's state, it may be a source at a peer.
     """
-    return next((place for place, source in enumerate(sources) if source.name == name), len(sources))
+    return next((position for position, source in enumerate(sources) if source.name == name), len(sources))
 
 
 def _upsert(txn: Txn, mutation: IntentionMutation) -> None:
@@ -238,7 +238,7 @@ def _upsert(txn: Txn, mutation: IntentionMutation) -> None:
     if entry is None:
         entry = ServiceIntentionsConfigEntry(kind=SERVICE_INTENTIONS, name=mutation.destination.name)
     sources = list(entry.sources or ())
-    place = _place(sources, mutation.source.name)
+    place = _source_position(sources, mutation.source.name)
     sources[place : place + 1] = [_value(mutation)]
     _store(txn, replace(entry, sources=tuple(sources)), legacy=False)
 
@@ -259,7 +259,7 @@ def put_row(txn: Txn, row: Intention) -> None:
     existing = txn.tables.intentions.get(row_id(row.id))
     same_names = txn.tables.intentions.first("names", intention_names(row))
     if same_names is not None and same_names.id != row.id:
-        raise RPCError(f"duplicate intention found: {_words(same_names)}")
+        raise RPCError(f"duplicate intention found: {_describe(same_names)}")
     row = replace(
         row,
         precedence=_row_precedence(row),
@@ -280,7 +280,7 @@ def _row_precedence(row: Intention) -> int:
     return highest - (2 - exact(row.source_ns, row.source_name))
 
 
-def _words(row: Intention) -> str:
+def _describe(row: Intention) -> str:
     namespaces = {row.source_ns or NAMESPACE, row.destination_ns or NAMESPACE}
     source, destination = row.source_name, row.destination_name
     if namespaces != {NAMESPACE}:

@@ -90,21 +90,21 @@ def validate_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = F
     if not entry.sources:
         raise RPCError("At least one source is required")
     seen = set()
-    for place, source in enumerate(entry.sources):
+    for position, source in enumerate(entry.sources):
         problem = _source_problem(entry, source, legacy)
         if problem is not None:
-            raise RPCError(f"Sources[{place}].{problem}")
+            raise RPCError(f"Sources[{position}].{problem}")
         for permission in source.permissions or ():
             _validate_jwt(permission.jwt)
         if (source.peer, source.name) in seen:
             peer = f"peer({quote(source.peer)}) " if source.peer else ""
-            raise RPCError(f"Sources[{place}] defines {peer}{quote(source.name)} more than once")
+            raise RPCError(f"Sources[{position}] defines {peer}{quote(source.name)} more than once")
         seen.add((source.peer, source.name))
 
 
 def _validate_jwt(required: IntentionJWTRequirement | None) -> None:
     providers = required.providers if required is not None else None
-    if problems := ["JWT provider name is required" for each in providers or () if not each.name]:
+    if problems := ["JWT provider name is required" for provider in providers or () if not provider.name]:
         raise combine_problems(problems)
 
 
@@ -136,9 +136,9 @@ def _source_problem(entry: ServiceIntentionsConfigEntry, source: SourceIntention
         return "Permissions cannot be specified on intentions with wildcarded destinations"
     if source.type != CONSUL:
         return "Type must be set to 'consul'"
-    for place, permission in enumerate(source.permissions or ()):
+    for position, permission in enumerate(source.permissions or ()):
         if (problem := _permission_problem(permission)) is not None:
-            return f"Permissions[{place}].{problem}"
+            return f"Permissions[{position}].{problem}"
     return None
 
 
@@ -191,14 +191,14 @@ def _permission_problem(permission: IntentionPermission) -> str | None:
 
 
 def _header_problem(http: IntentionHTTPPermission) -> str | None:
-    for place, header in enumerate(http.header or ()):
+    for position, header in enumerate(http.header or ()):
         if not header.name:
-            return f"HTTP.Header[{place}] missing required Name field"
+            return f"HTTP.Header[{position}] missing required Name field"
         if header.comparisons != 1:
             last = "Contains, or Regex" if header.contains else "or Regex"  # compat: Consul 1.16 has no `Contains`
-            return f"HTTP.Header[{place}] should only contain one of Present, Exact, Prefix, Suffix, {last}"
+            return f"HTTP.Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, {last}"
         if header.ignore_case and (header.present or header.regex):
-            return f"HTTP.Header[{place}] can have IgnoreCase only with Exact, Prefix, Suffix, or Contains"
+            return f"HTTP.Header[{position}] can have IgnoreCase only with Exact, Prefix, Suffix, or Contains"
     return None
 
 

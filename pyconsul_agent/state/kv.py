@@ -118,7 +118,7 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True, keep_expiry: bo
         create_index=existing.create_index if existing else txn.index,
         modify_index=txn.index,
     )
-    if existing is not None and _same(existing, row):
+    if existing is not None and _same_entry(existing, row):
         return replace(row, modify_index=existing.modify_index)
     txn.put(txn.tables.kvs, row.key, row)
     txn.set_index(KVS)
@@ -138,7 +138,7 @@ def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None
         store.expiries.discard(key)
 
 
-def _same(one: DirEntry, other: DirEntry) -> bool:
+def _same_entry(one: DirEntry, other: DirEntry) -> bool:
     return (
         one.lock_index == other.lock_index
         and one.flags == other.flags
@@ -165,7 +165,7 @@ def delete(txn: Txn, key: bytes) -> None:
     if txn.tables.kvs.get(key) is None:
         return
     txn.cancel_expiry(key)
-    _bury(txn, key)
+    _add_tombstone(txn, key)
     txn.delete(txn.tables.kvs, key)
     txn.set_index(KVS)
 
@@ -192,7 +192,7 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
     if txn.tables.tombstones.count(prefix) > (prefix in txn.tables.tombstones.rows):
         txn.set_index(TREE_DELETED)  # compat: in Consul, the index of a listing inside the tree decreases
     if prefix:
-        _bury(txn, prefix)
+        _add_tombstone(txn, prefix)
     txn.set_index(KVS)
 
 
@@ -233,6 +233,6 @@ def unlock(txn: Txn, entry: DirEntry) -> DirEntry | None:
     return put(txn, replace(entry, session="", lock_index=existing.lock_index), keep_session=False)
 
 
-def _bury(txn: Txn, key: bytes) -> None:
+def _add_tombstone(txn: Txn, key: bytes) -> None:
     txn.put(txn.tables.tombstones, key, Tombstone(key, txn.index))
     txn.set_index(TOMBSTONES)

@@ -10,29 +10,29 @@ class LockDelays:
     """The lock delays of keys whose session was invalidated. Local to this server, never replicated."""
 
     def __init__(self) -> None:
-        self._until: dict[bytes, float] = {}
+        self._expires_at: dict[bytes, float] = {}
         """Key -> monotonic time at which its delay expires. Expired entries may remain, and have no effect."""
         self._sweep_at = _SWEEP_AT
         """The size at which expired entries are swept: twice what the last sweep left, and at least `_SWEEP_AT`."""
 
     def __len__(self) -> int:
-        return len(self._until)
+        return len(self._expires_at)
 
     def note(self, key: bytes, until: float, now: float) -> None:
         """Refuse locks on `key` until `until`. Expired entries are swept occasionally to keep the table small."""
-        if len(self._until) >= self._sweep_at:
-            self._until = {held: end for held, end in self._until.items() if end > now}
-            self._sweep_at = max(_SWEEP_AT, 2 * len(self._until))
-        self._until[key] = until
+        if len(self._expires_at) >= self._sweep_at:
+            self._expires_at = {held: end for held, end in self._expires_at.items() if end > now}
+            self._sweep_at = max(_SWEEP_AT, 2 * len(self._expires_at))
+        self._expires_at[key] = until
 
     def remaining_s(self, key: bytes, now: float) -> float:
         """Return the seconds until `key` may be locked, or 0."""
-        until = self._until.get(key, 0.0)
+        until = self._expires_at.get(key, 0.0)
         if until <= now:
-            self._until.pop(key, None)
+            self._expires_at.pop(key, None)
             return 0.0
         return until - now
 
     def clear(self) -> None:
         """Remove all delays, after the state was replaced."""
-        self._until.clear()
+        self._expires_at.clear()

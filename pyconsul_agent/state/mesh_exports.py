@@ -54,7 +54,7 @@ def local_chain(store: Store, watch: WatchSet, service: str, datacenter: str) ->
         _, chain = config_entry.discovery_chain(store, watch, CompileRequest(service, datacenter, trust_domain=""))
     except RPCError:  # writes refuse such entries, so they can only come from an old snapshot
         return None
-    return None if any(each.service == "consul" for each in (chain.targets or {}).values()) else chain
+    return None if any(target.service == "consul" for target in (chain.targets or {}).values()) else chain
 
 
 def calling_peers(store: Store, watch: WatchSet, service: str, datacenter: str) -> tuple[int, set[str]]:
@@ -64,6 +64,6 @@ def calling_peers(store: Store, watch: WatchSet, service: str, datacenter: str) 
     for name in chain_names(store, watch) if entry is not None else ():
         if (more := consumers(entry, name) - peers) and (chain := local_chain(store, watch, name, datacenter)):
             targets = (chain.targets or {}).values()
-            if any(each.service == service and each.datacenter == datacenter for each in targets):
+            if any(target.service == service and target.datacenter == datacenter for target in targets):
                 peers |= more
     return index, {peer.lower() for peer in peers}

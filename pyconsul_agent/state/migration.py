@@ -56,7 +56,7 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     for line, names in ((CATALOG_SYNC, _synced_from_kubernetes(tables)), (OTHER_PRECEDENCE, _ambiguous_calls(store))):
         for name in names:
             found.setdefault(line, {})[name] = None
-    for row, name in chain(_of_rows(tables), *map(_of_definition, defined)):
+    for row, name in chain(_check_rows(tables), *map(_check_definition, defined)):
         if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
             found.setdefault(row.effect, {})[name] = None
     return {what: list(names) for what, names in found.items()}
@@ -68,8 +68,10 @@ def uncertain_features(store: Store) -> list[str]:
     is_possible = {
         Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),
         Unsupported.TEMPLATE.effect: any(map(is_template, tables.prepared_queries.scan())),
-        Unsupported.JWT_STRICTER.effect: any(entry_kind(each) == JWT_PROVIDER for each in tables.config_entries.scan()),
-        GATEWAY_ROUTING: any(entry_kind(each) == API_GATEWAY for each in tables.config_entries.scan()),
+        Unsupported.JWT_STRICTER.effect: any(
+            entry_kind(entry) == JWT_PROVIDER for entry in tables.config_entries.scan()
+        ),
+        GATEWAY_ROUTING: any(entry_kind(entry) == API_GATEWAY for entry in tables.config_entries.scan()),
         RIGHTS: len(tables.acl_tokens) > 0,
     }
     return [line for line, applies in is_possible.items() if applies]
@@ -100,31 +102,31 @@ def _ambiguous_calls(store: Store) -> Iterator[str]:
             yield f"{source} => {destination}"
 
 
-def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
+def _check_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     instances = tables.services.scan()
     for entry in tables.config_entries.scan():
-        yield from ((row, _name(entry)) for row in chain(_of_entry(entry), _of_jwts(tables, entry)))
-    for each in instances:
-        service, node = each.service, tables.nodes.get(fold(each.node))
+        yield from ((row, _name(entry)) for row in chain(_check_entry(entry), _check_jwts(tables, entry)))
+    for instance in instances:
+        service, node = instance.service, tables.nodes.get(fold(instance.node))
         address = service.address or (node.address if node else "")
-        yield from ((row, service.service) for row in _of_instance(service.kind, service.proxy, address))
+        yield from ((row, service.service) for row in _check_instance(service.kind, service.proxy, address))
         if (service.meta or {}).get(unsupported.WAN_FEDERATION_KEY) == "1":
             yield Unsupported.WAN_FEDERATION, service.service
     for config in tables.ca_config.scan():
-        yield from _of_ca(config)
+        yield from _check_ca(config)
     for method in tables.acl_auth_methods.scan():
         if method.type not in unsupported.AUTH_METHODS:
             yield Unsupported.AUTH_METHOD, method.name
 
 
-def _of_entry(entry: ConfigEntry) -> Iterator[Unsupported]:
+def _check_entry(entry: ConfigEntry) -> Iterator[Unsupported]:
     if not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return
     if isinstance(entry, ProxyConfigEntry):
-        yield from _of_config(entry.config)
+        yield from _check_config(entry.config)
 
 
-def _of_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
+def _check_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
     if isinstance(entry, JWTProviderConfigEntry) and entry.json_web_key_set and entry.json_web_key_set.remote:
         cluster = entry.json_web_key_set.remote.jwks_cluster or JWKSCluster()
         lacks_ca = cluster.tls_certificates is not None and cluster.tls_certificates.trusted_ca is None
@@ -132,20 +134,20 @@ def _of_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
             yield Unsupported.JWT_KEY_SERVER
     if isinstance(entry, ServiceIntentionsConfigEntry) and jwt_providers(entry):
         proxies = (row.service.proxy for row in tables.services.scan() if row.service.kind == "connect-proxy")
-        own = {each.destination_service_name: folded_keys(each.config).get("protocol") for each in proxies}
+        own = {proxy.destination_service_name: folded_keys(proxy.config).get("protocol") for proxy in proxies}
         names = own if entry.name == WILDCARD else [entry.name]
         if not all(is_http_like(str(own.get(name) or service_protocol(tables, name))) for name in names):
             yield Unsupported.JWT_WITHOUT_HTTP
 
 
-def _of_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:
-    yield from ((row, service.name) for row in _of_instance(service.kind, service.proxy, service.address))
+def _check_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:
+    yield from ((row, service.name) for row in _check_instance(service.kind, service.proxy, service.address))
     if service.connect and (sidecar := service.connect.sidecar_service):
-        rows = _of_instance("connect-proxy", sidecar.proxy, sidecar.address or service.address)
+        rows = _check_instance("connect-proxy", sidecar.proxy, sidecar.address or service.address)
         yield from ((row, service.name) for row in rows)
 
 
-def _of_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
+def _check_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> Iterator[Unsupported]:
     proxy = given or ConnectProxyConfig()
     if kind and kind not in unsupported.SERVED_PROXIES:
         yield Unsupported.GATEWAY_KIND
@@ -155,15 +157,15 @@ def _of_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> I
         yield Unsupported.EXTENSION
     if unsupported.json_of_proxy(proxy):
         yield Unsupported.ENVOY_JSON
-    yield from _of_config(proxy.config)
+    yield from _check_config(proxy.config)
 
 
-def _of_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
+def _check_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
     if unsupported.BOOTSTRAP_TEMPLATE.replace("_", "") in folded_keys(config):
         yield Unsupported.PROXY_KEY
 
 
-def _of_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
+def _check_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
     if config.provider not in unsupported.CA_PROVIDERS:
         yield Unsupported.CA_PROVIDER, config.provider
     elif config.provider == "vault":

@@ -60,9 +60,15 @@ def other_spelling(tables: Tables, entry: ConfigEntry) -> str:
     kind, name = entry_kind(entry), entry_name(entry)
     if kind not in ENTRY_KINDS or kind == SERVICE_INTENTIONS:
         return ""
-    others = [tables.config_entries.get(join(fold(each), fold(name))) for each in ENTRY_KINDS if each != kind]
-    names = {entry_name(each) for each in others if each is not None} | related_services(entry)
-    for each in tables.config_entries.lookup("link", fold(name)):
-        if (entry_kind(each), fold(entry_name(each))) != (kind, fold(name)):
-            names |= related_services(each)
-    return min((each for each in names if each != name and fold(each) == fold(name)), default="")
+    others = [
+        tables.config_entries.get(join(fold(other_kind), fold(name)))
+        for other_kind in ENTRY_KINDS
+        if other_kind != kind
+    ]
+    names = {entry_name(other) for other in others if other is not None} | related_services(entry)
+    for other_entry in tables.config_entries.lookup("link", fold(name)):
+        if (entry_kind(other_entry), fold(entry_name(other_entry))) != (kind, fold(name)):
+            names |= related_services(other_entry)
+    return min(
+        (other_name for other_name in names if other_name != name and fold(other_name) == fold(name)), default=""
+    )

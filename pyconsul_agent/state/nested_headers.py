@@ -17,12 +17,16 @@ from pyconsul_agent.structs.config_routing import ServiceSplit, ServiceSplitterC
 def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
     """Return the names of two splitters that Consul could not merge after this write, or an empty string."""
     stored = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
-    splitters = {fold(each.name): each for each in (*stored, entry) if isinstance(each, ServiceSplitterConfigEntry)}
+    splitters = {
+        fold(other_entry.name): other_entry
+        for other_entry in (*stored, entry)
+        if isinstance(other_entry, ServiceSplitterConfigEntry)
+    }
     for splitter in splitters.values():
         for outer in splitter.splits or ():
             if outer.request_headers is None and outer.response_headers is None:
                 continue
-            for name, inner in _below(splitters, splitter.name, outer):
+            for name, inner in _nested_splits(splitters, splitter.name, outer):
                 if _lacks(outer.request_headers, inner.request_headers) or _lacks(
                     inner.response_headers, outer.response_headers
                 ):
@@ -30,7 +34,7 @@ def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> 
     return ""
 
 
-def _below(
+def _nested_splits(
     splitters: Mapping[bytes, ServiceSplitterConfigEntry], owner: str, split: ServiceSplit
 ) -> Iterator[tuple[str, ServiceSplit]]:
     """Yield the splits nested below a split, each with the name of its splitter."""

@@ -44,5 +44,5 @@ def index_of(store: Store, node: Node | None, services: Iterable[NodeService], s
         return store.index("nodes") if node is None and seen > 1 else 0
     if node is None:
         return max(since if seen > 1 else 1, store.index(EXTINCTION))
-    written = (each.modify_index for each in services)
+    written = (service.modify_index for service in services)
     return max(since, store.index(PREFIX + node.node.lower()), node.modify_index, *written)

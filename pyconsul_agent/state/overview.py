@@ -39,8 +39,12 @@ def overview(store: Store) -> Steps[CatalogSummary]:
 def _summaries(counts: Counts) -> tuple[HealthSummary, ...] | None:
     rows = [
         HealthSummary(
-            name=name, total=each.total(), passing=each["passing"], warning=each["warning"], critical=each["critical"]
+            name=name,
+            total=tally.total(),
+            passing=tally["passing"],
+            warning=tally["warning"],
+            critical=tally["critical"],
         )
-        for name, each in sorted(counts.items())
+        for name, tally in sorted(counts.items())
     ]
     return tuple(rows) or None

@@ -59,9 +59,9 @@ def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
     except ValueError as error:
         raise RPCError(f"failed prepared query lookup: index error: {error}") from error
     if query.name:
-        if _taken(table.lookup("any_name", fold(query.name)), query):
+        if _is_name_taken(table.lookup("any_name", fold(query.name)), query):
             raise RPCError(f"name '{query.name}' aliases an existing query name")
-    elif is_template(query) and _taken(table.lookup("template", b""), query):
+    elif is_template(query) and _is_name_taken(table.lookup("template", b""), query):
         raise RPCError("a query template with an empty name already exists")
     if _is_uuid(query.name) and table.get(row_id(query.name)) is not None:
         raise RPCError(f"name '{query.name}' aliases an existing query ID")
@@ -79,7 +79,7 @@ def delete(txn: Txn, query_id: str) -> None:
     delete_known(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES)
 
 
-def _taken(rows: list[PreparedQuery], query: PreparedQuery) -> bool:
+def _is_name_taken(rows: list[PreparedQuery], query: PreparedQuery) -> bool:
     return any(row_id(row.id) != row_id(query.id) for row in rows)
 
 

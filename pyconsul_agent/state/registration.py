@@ -247,7 +247,8 @@ def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
         if not sessions.controls_check(session, check):
             continue
         lives = any(
-            sessions.controls_check(each, check) for each in txn.tables.sessions.lookup("node", fold(check.node))
+            sessions.controls_check(other_session, check)
+            for other_session in txn.tables.sessions.lookup("node", fold(check.node))
         )
         status = "passing" if lives else CRITICAL
         if check.status == status:

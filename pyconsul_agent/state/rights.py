@@ -37,7 +37,7 @@ def rights_basis(store: Store, secret_id: str) -> RightsBasis:
     from pyconsul_agent.state.acl_reads import linked_index
 
     role_ids = [link.id for link in token.roles or ()]
-    roles = [role for each in role_ids if (role := tables.acl_roles.get(row_id(each))) is not None]
+    roles = [role for role_id in role_ids if (role := tables.acl_roles.get(row_id(role_id))) is not None]
     policy_ids = [link.id for link in token.policies or ()] + [
         link.id for role in roles for link in role.policies or ()
     ]

@@ -51,7 +51,7 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
         )
     if service is not None:
         reply = _with_service(reply, service)
-    asked = _asked(request)
+    asked = _requested_upstreams(request)
     is_later = request.upstream_service_names is not None and request.upstreams is None and not request.upstream_ids
     if is_later and service is not None:
         reply = replace(reply, meta=service.meta)
@@ -62,31 +62,31 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
         for config in configs.values():
             if check := config.get("passive_health_check"):
                 config["passive_health_check"] = convert_struct(check, WholePassiveHealthCheck)
-        return replace(reply, named_upstream_configs=_named(configs, request, reply))
+        return replace(reply, named_upstream_configs=_named_upstream_configs(configs, request, reply))
     always = ANY if request.upstream_service_names is not None else None  # pyconsul agents send both request formats
-    local = {key[1]: each for key, each in configs.items() if not key[0] and (each or key == always)}
+    local = {key[1]: config for key, config in configs.items() if not key[0] and (config or key == always)}
     if not local:
         return reply
     if request.upstream_ids:
-        rows = tuple(OpaqueUpstreamConfig(upstream=ServiceID(id=name), config=each) for name, each in local.items())
+        rows = tuple(OpaqueUpstreamConfig(upstream=ServiceID(id=name), config=config) for name, config in local.items())
         return replace(reply, upstream_id_configs=rows)
     return replace(reply, upstream_configs=local)
 
 
-def _asked(request: ServiceConfigRequest) -> list[PeeredName]:
+def _requested_upstreams(request: ServiceConfigRequest) -> list[PeeredName]:
     """Return the requested upstreams, from whichever field the agent's version uses."""
-    local = [each.id for each in request.upstream_ids or ()] or request.upstreams or ()
+    local = [upstream_id.id for upstream_id in request.upstream_ids or ()] or request.upstreams or ()
     named = request.upstream_service_names or ()
-    return [("", name) for name in local] or [(each.peer, each.service_name.name) for each in named]
+    return [("", name) for name in local] or [(service.peer, service.service_name.name) for service in named]
 
 
-def _named(
+def _named_upstream_configs(
     configs: dict[PeeredName, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
 ) -> tuple[NamedUpstreamConfig, ...] | None:
     """Return the upstream configurations in the format of Consul 1.16."""
     rows = (
-        NamedUpstreamConfig(upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=each)
-        for (peer, name), each in with_gateway_modes(configs, request.mesh_gateway, reply).items()
+        NamedUpstreamConfig(upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=config)
+        for (peer, name), config in with_gateway_modes(configs, request.mesh_gateway, reply).items()
     )
     return tuple(rows) or None
 
@@ -165,7 +165,9 @@ def _upstreams(
     upstreams = service.upstream_config if service is not None else None
     defaults = upstreams.defaults if upstreams is not None else None
     named = (upstreams.overrides if upstreams else None) or ()
-    overrides = {(each.peer, each.name): each for each in named if each.name}
+    overrides = {
+        (other_service.peer, other_service.name): other_service for other_service in named if other_service.name
+    }
     configs = {} if defaults is None else {ANY: _settings(defaults)}
     for peer, name in sorted({*asked, *overrides}):
         own = None if peer else reader.service(name)

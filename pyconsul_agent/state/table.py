@@ -46,7 +46,7 @@ def prefix_end(prefix: bytes) -> bytes | None:
 class Table(Generic[RowT]):
     """A table of rows of one type. `indexes` maps each index name to a function that returns a row's index keys."""
 
-    __slots__ = ("__weakref__", "_frozen", "_functions", "_indexes", "_order", "name", "rows", "version")
+    __slots__ = ("__weakref__", "_frozen", "_index_functions", "_indexes", "_key_order", "name", "rows", "version")
 
     def __init__(self, name: str, indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None) -> None:
         self.name = name
@@ -57,10 +57,10 @@ class Table(Generic[RowT]):
         """
         self.version = 0
         """A counter that increases with every write, including one that is rolled back."""
-        self._order = SortedList()
+        self._key_order = SortedList()
         """The keys of `rows`, in sorted order."""
-        self._functions = dict(indexes or {})
-        self._indexes: dict[str, Index] = {index: {} for index in self._functions}
+        self._index_functions = dict(indexes or {})
+        self._indexes: dict[str, Index] = {index: {} for index in self._index_functions}
         """The secondary indexes: index name -> index key -> sorted primary keys of the matching rows.
 
         No entry is empty.
@@ -68,7 +68,7 @@ class Table(Generic[RowT]):
         self._frozen: weakref.ref[Table[RowT]] | None = None
         """The view that `frozen` has returned since the last write.
 
-        It shares `rows`, `_order` and `_indexes` with this table, so every write first gives it copies (`_detach`).
+        It shares `rows`, `_key_order` and `_indexes` with this table, so every write first gives it copies (`_detach`).
         """
 
     def frozen(self) -> Table[RowT]:
@@ -86,7 +86,7 @@ class Table(Generic[RowT]):
         """Give the frozen view, if any, its own copy of the data. Must be called before each write."""
         reader, self._frozen = None if self._frozen is None else self._frozen(), None
         if reader is not None:
-            reader.rows, reader._order = self.rows.copy(), self._order.copy()
+            reader.rows, reader._key_order = self.rows.copy(), self._key_order.copy()
             reader._indexes = {
                 index: {at: keys if type(keys) is tuple else tuple(keys) for at, keys in entries.items()}
                 for index, entries in self._indexes.items()
@@ -102,22 +102,24 @@ class Table(Generic[RowT]):
     def keys(self, prefix: bytes = b"") -> list[bytes]:
         """Return the keys with `prefix`, in order."""
         if not prefix:
-            return list(self._order)
-        return list(self._order.irange(prefix, prefix_end(prefix), inclusive=(True, False)))
+            return list(self._key_order)
+        return list(self._key_order.irange(prefix, prefix_end(prefix), inclusive=(True, False)))
 
     def count(self, prefix: bytes) -> int:
         """Count the keys with `prefix`, without iterating over them."""
         end = prefix_end(prefix)
-        return int((len(self) if end is None else self._order.bisect_left(end)) - self._order.bisect_left(prefix))
+        return int(
+            (len(self) if end is None else self._key_order.bisect_left(end)) - self._key_order.bisect_left(prefix)
+        )
 
     def keys_from(self, start: bytes, prefix: bytes) -> Iterator[bytes]:
         """Iterate over the keys with `prefix`, starting at `start`. A write invalidates the iterator."""
-        keys: Iterator[bytes] = self._order.irange(max(start, prefix), prefix_end(prefix), inclusive=(True, False))
+        keys: Iterator[bytes] = self._key_order.irange(max(start, prefix), prefix_end(prefix), inclusive=(True, False))
         return keys
 
     def has_prefix(self, prefix: bytes) -> bool:
         """Return whether any key has `prefix`."""
-        return next(self._order.irange(prefix, prefix_end(prefix), inclusive=(True, False)), None) is not None
+        return next(self._key_order.irange(prefix, prefix_end(prefix), inclusive=(True, False)), None) is not None
 
     def scan(self, prefix: bytes = b"") -> list[RowT]:
         """Return the rows whose keys have `prefix`, in key order."""
@@ -164,7 +166,7 @@ class Table(Generic[RowT]):
 
     def keys_of(self, index: str, row: RowT) -> Iterable[bytes]:
         """Return a row's keys in a secondary index."""
-        return self._functions[index](row)
+        return self._index_functions[index](row)
 
     def put(self, key: bytes, row: RowT) -> RowT | None:
         """Insert or replace a row, and return the previous one."""
@@ -173,9 +175,9 @@ class Table(Generic[RowT]):
         self.version += 1
         old = self.rows.get(key)
         if old is None:
-            self._order.add(key)
+            self._key_order.add(key)
         self.rows[key] = row
-        for index, function in self._functions.items():
+        for index, function in self._index_functions.items():
             before, after = () if old is None else function(old), function(row)
             if before == after:
                 continue
@@ -189,8 +191,8 @@ class Table(Generic[RowT]):
         self._detach()
         self.version += 1
         self.rows.update(zip(keys, rows, strict=True))
-        self._order.update(keys)
-        for index, function in self._functions.items():
+        self._key_order.update(keys)
+        for index, function in self._index_functions.items():
             for key, row in zip(keys, rows, strict=True):
                 if under := function(row):
                     _index(self._indexes[index], key, under)
@@ -202,8 +204,8 @@ class Table(Generic[RowT]):
         old = self.rows.pop(key, None)
         if old is not None:
             self.version += 1
-            self._order.remove(key)
-            for index, function in self._functions.items():
+            self._key_order.remove(key)
+            for index, function in self._index_functions.items():
                 _unindex(self._indexes[index], key, function(old))
         return old
 
@@ -213,8 +215,8 @@ class Table(Generic[RowT]):
         self.version += 1
         keys = self.keys(prefix)
         rows = list(map(self.rows.pop, keys))
-        start = self._order.bisect_left(prefix)
-        self._order = SortedList(self._order[:start] + self._order[start + len(keys) :])
+        start = self._key_order.bisect_left(prefix)
+        self._key_order = SortedList(self._key_order[:start] + self._key_order[start + len(keys) :])
         for entries in self._indexes.values():
             for at, under in list(entries.items()):
                 if left := [key for key in under if key in self.rows]:

@@ -92,8 +92,8 @@ class Mesh:
         """Return each API gateway with the services that its bound routes ultimately target."""
         bindings: list[Any] = config_entry.by_kind(self._store, self._watch, BOUND_API_GATEWAY)[1]
         return [
-            (each.name, [target for service in each.services or () for target in self._targets(service)])
-            for each in bindings
+            (binding.name, [target for service in binding.services or () for target in self._targets(service)])
+            for binding in bindings
         ]
 
     def allowed_upstreams(self, name: str) -> dict[str, str]:
@@ -102,13 +102,13 @@ class Mesh:
         """
         called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
         addressed = (row.service for row in self._store.tables.virtual_ips.scan())
-        called |= {each.service_name.name for each in addressed if not each.peer}
+        called |= {service.service_name.name for service in addressed if not service.peer}
         return {other: why for other in sorted(called - {CONSUL, name}) if (why := self._reason(name, other))}
 
     def allowed_destinations(self, name: str) -> list[str]:
         """Return the external services, defined by a `Destination` in their defaults, that `name` may call."""
         _, defaults = config_entry.by_kind(self._store, self._watch, SERVICE_DEFAULTS)
-        external = [each.name for each in defaults if isinstance(each, ServiceConfigEntry) and each.destination]
+        external = [entry.name for entry in defaults if isinstance(entry, ServiceConfigEntry) and entry.destination]
         return [other for other in external if other != name and self._reason(name, other)]
 
     def _by_intentions(self, name: str) -> tuple[dict[str, str], dict[str, str]]:
@@ -149,12 +149,12 @@ class Mesh:
         entries = self._store.tables.config_entries
         if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING_KINDS):
             return [upstream]  # the common case, which avoids compiling a chain
-        asked = CompileRequest(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
+        request = CompileRequest(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
         try:
-            _, chain = config_entry.discovery_chain(self._store, self._watch, asked)
+            _, chain = config_entry.discovery_chain(self._store, self._watch, request)
         except RPCError:  # a Consul 1.16.4 leader accepts proxy-defaults that break a chain
             return [upstream]
-        return [each.service for each in (chain.targets or {}).values() if each.datacenter == self._datacenter]
+        return [target.service for target in (chain.targets or {}).values() if target.datacenter == self._datacenter]
 
     def _instances(self, names: Iterable[str]) -> tuple[CheckServiceNode, ...] | None:
         """Return the instances of these services and of their proxies."""
@@ -168,7 +168,7 @@ class Mesh:
     def _protocol(self, name: str, kind: str) -> str:
         if kind == API_GATEWAY:
             gateway: Any = config_entry.get(self._store, self._watch, API_GATEWAY, name)[1]
-            spoken = {each.protocol for each in gateway.listeners or ()} if gateway else set()
+            spoken = {listener.protocol for listener in gateway.listeners or ()} if gateway else set()
             return str(spoken.pop()) if len(spoken) == 1 else "tcp"
         if kind != INGRESS_GATEWAY:
             return config_entry.service_protocol(self._store.tables, name)

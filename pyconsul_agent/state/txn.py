@@ -50,11 +50,11 @@ def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
     """Run all operations, and collect their rows or errors."""
     rows: list[TxnResult | DirEntry] = []
     errors: list[TxnError] = []
-    for place, op in enumerate(ops):
+    for position, op in enumerate(ops):
         try:
             rows += _run_one(txn, op)
         except RPCError as error:
-            errors.append(TxnError(op_index=place, what=str(error)))
+            errors.append(TxnError(op_index=position, what=str(error)))
     if not errors:
         return Outcome(rows, errors)
     return Outcome((), errors, len(errors) < len(ops) and all(is_overlooked(ops, error) for error in errors))
@@ -68,17 +68,17 @@ def is_overlooked(ops: Sequence[TxnOp], error: TxnError) -> bool:
 
 def _run_one(txn: Txn, op: TxnOp) -> Sequence[TxnResult | DirEntry]:
     if op.kv is not None:
-        return _kv(txn, op.kv)
+        return _apply_kv_op(txn, op.kv)
     if op.node is not None:
-        return [TxnResult(node=row) for row in _node(txn, op.node)]
+        return [TxnResult(node=row) for row in _apply_node_op(txn, op.node)]
     if op.service is not None:
-        return _service(txn, op.service)
+        return _apply_service_op(txn, op.service)
     if op.check is not None:
         return _check(txn, op.check)
     if op.session is not None:
-        return _session(txn, op.session)
+        return _apply_session_op(txn, op.session)
     if op.intention is not None:
-        _intention(txn, op.intention)
+        _apply_intention_op(txn, op.intention)
         return []
     raise RPCError("no operation specified")
 
@@ -90,7 +90,7 @@ def _text(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def _kv(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
+def _apply_kv_op(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
     if op.verb == "get-tree":
         return txn.tables.kvs.scan(op.dir_ent.key)
     if op.verb == GET_OR_EMPTY:
@@ -191,12 +191,12 @@ _KV_VERBS: dict[str, Callable[[Txn, DirEntry], DirEntry | None]] = {
 # --- catalog --------------------------------------------------------------------------------------------------
 
 
-def _stale(stored: int | None, wanted: int) -> bool:
+def _is_stale(stored: int | None, wanted: int) -> bool:
     """Return whether a compare-and-set must fail. `stored` is None for a missing row, which `wanted` 0 requires."""
     return stored is not None if wanted == 0 else stored != wanted
 
 
-def _node(txn: Txn, op: TxnNodeOp) -> list[Node]:
+def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
     name, wanted = op.node.node, op.node.modify_index
     existing = txn.tables.nodes.get(fold(name))
     stored = existing.modify_index if existing else None
@@ -206,7 +206,7 @@ def _node(txn: Txn, op: TxnNodeOp) -> list[Node]:
             raise RPCError(f'node "{name}" doesn\'t exist')
         return [found]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _stale(stored, wanted):
+        if op.verb == "cas" and _is_stale(stored, wanted):
             raise RPCError(f'failed to set node "{name}", index is stale')
         registration.put_node(txn, op.node)
         found = registration.find_node(txn, op.node)
@@ -219,7 +219,7 @@ def _node(txn: Txn, op: TxnNodeOp) -> list[Node]:
     raise RPCError(f'unknown Node verb "{op.verb}"')
 
 
-def _service(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
+def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
     key, wanted = service_key(op.node, op.service.id), op.service.modify_index
     words = f'service "{op.service.id}" on node "{op.node}"'
     existing = txn.tables.services.get(key)
@@ -229,7 +229,7 @@ def _service(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
             raise RPCError(f"{words} doesn't exist")
         return [TxnResult(service=existing.service)]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _stale(stored, wanted):
+        if op.verb == "cas" and _is_stale(stored, wanted):
             raise RPCError(f"failed to set {words}, index is stale")
         registration.put_service(txn, op.node, op.service)
         return [TxnResult(service=txn.tables.services.rows[key].service)]
@@ -251,7 +251,7 @@ def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
             raise RPCError(f"{words} doesn't exist")
         return [TxnResult(check=existing)]
     if op.verb in ("set", "cas"):
-        if op.verb == "cas" and _stale(stored, wanted):
+        if op.verb == "cas" and _is_stale(stored, wanted):
             raise RPCError(f"failed to set {words}, index is stale")
         registration.put_check(txn, op.check)
         return [TxnResult(check=txn.tables.checks.rows[key])]
@@ -265,7 +265,7 @@ def _check(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
     raise RPCError(f'unknown Check verb "{op.verb}"')
 
 
-def _session(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
+def _apply_session_op(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
     if op.verb != "delete":
         raise RPCError(f'unknown Session verb "{op.verb}"')
     row = txn.tables.sessions.get(row_id(op.session.id))
@@ -276,7 +276,7 @@ def _session(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
     return []
 
 
-def _intention(txn: Txn, op: TxnIntentionOp) -> None:
+def _apply_intention_op(txn: Txn, op: TxnIntentionOp) -> None:
     """Apply an operation on the legacy intentions table. Consul 1.9 and later servers do not write these."""
     if op.op in ("create", "update") and op.intention is not None:
         intention.put_row(txn, op.intention)

@@ -74,13 +74,13 @@ def _raise_indexes(txn: Txn, peer: str) -> None:
 def _assign(txn: Txn, name: str, peer: str = "") -> str:
     if txn.tables.virtual_ips.get(row_key(name, peer)) is None:
         service = PeeredServiceName(service_name=ServiceName(name=name), peer=peer)
-        row = ServiceVirtualIP(service=service, ip=_next(txn), create_index=txn.index, modify_index=txn.index)
+        row = ServiceVirtualIP(service=service, ip=_allocate_ip(txn), create_index=txn.index, modify_index=txn.index)
         txn.put(txn.tables.virtual_ips, row_key(name, peer), row)
         _raise_indexes(txn, peer)
     return address_of(txn.tables, name, peer)
 
 
-def _next(txn: Txn) -> bytes:
+def _allocate_ip(txn: Txn) -> bytes:
     free = txn.tables.free_virtual_ips
     if released := free.get(RELEASED):
         txn.delete(free, RELEASED)
@@ -123,16 +123,18 @@ def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeServic
     if (is_proxy or service.connect.native) and name and enabled_at(txn.tables, VIRTUAL_IPS):
         added[VIRTUAL_TAG] = ServiceAddress(address=_assign(txn, name, peer), port=service.port)
     if service.kind == kinds.TERMINATING_GATEWAY and not peer and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
-        added |= _behind(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
+        added |= _linked_addresses(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
     return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **added}) if added else service
 
 
-def _linked(entry: kinds.ConfigEntry | None) -> list[str]:
-    return [each.name for each in entry.services or ()] if isinstance(entry, TerminatingGatewayConfigEntry) else []
+def _linked_services(entry: kinds.ConfigEntry | None) -> list[str]:
+    return (
+        [service.name for service in entry.services or ()] if isinstance(entry, TerminatingGatewayConfigEntry) else []
+    )
 
 
-def _behind(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddress]:
-    return {f"{VIRTUAL_TAG}:{name}": ServiceAddress(address=_assign(txn, name)) for name in _linked(entry)}
+def _linked_addresses(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddress]:
+    return {f"{VIRTUAL_TAG}:{name}": ServiceAddress(address=_assign(txn, name)) for name in _linked_services(entry)}
 
 
 def entry_has_address(kind: str, name: str) -> bool:
@@ -149,10 +151,10 @@ def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntr
         return
     if isinstance(existing, TerminatingGatewayConfigEntry) and existing.services == entry.services:
         return
-    addresses = _behind(txn, entry)
+    addresses = _linked_addresses(txn, entry)
     for row in txn.tables.services.lookup("name", fold(name)):
         _readdress(txn, row, addresses)
-    for service in _linked(existing):
+    for service in _linked_services(existing):
         if f"{VIRTUAL_TAG}:{service}" not in addresses and not _is_reachable(txn.tables, service):
             release(txn, service, gateway=name)
 
@@ -165,13 +167,13 @@ def _is_reachable(tables: Tables, name: str) -> bool:
     links = tables.gateway_services.lookup("service", fold(name))
     gateways = (link.gateway.name for link in links if link.gateway_kind == kinds.TERMINATING_GATEWAY)
     return bool(tables.services.first("connect", fold(name))) or any(
-        tables.services.first("name", fold(each)) for each in gateways
+        tables.services.first("name", fold(gateway)) for gateway in gateways
     )
 
 
 def _readdress(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:
     old = row.service.tagged_addresses
-    tagged = {tag: each for tag, each in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")} | addresses
+    tagged = {tag: address for tag, address in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")} | addresses
     if tagged != old:
         # compat: Consul's copy of the instance has empty tags and metadata where it had none.
         tags, meta = row.service.tags or (), row.service.meta or {}
@@ -217,7 +219,7 @@ def lacks_address(tables: Tables, service: NodeService) -> bool:
     """Return whether a stored instance would get a virtual IP if it were written again."""
     if service.kind == kinds.TERMINATING_GATEWAY:
         entry = tables.config_entries.get(join(fold(service.kind), fold(service.service)))
-        tags = {f"{VIRTUAL_TAG}:{name}" for name in _linked(entry)}
+        tags = {f"{VIRTUAL_TAG}:{name}" for name in _linked_services(entry)}
     else:
         tags = {VIRTUAL_TAG} if service.kind == CONNECT_PROXY or service.connect.native else set()
     return bool(tags.difference(service.tagged_addresses or ())) and is_on(tables)

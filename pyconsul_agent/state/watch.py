@@ -94,16 +94,16 @@ class WatchRegistry:
     """Blocked reads, indexed by what they watch."""
 
     def __init__(self) -> None:
-        self._next = 0
+        self._next_token = 0
         """The next registration token. Tokens are never reused, so they sort in registration order."""
-        self._wakes: dict[int, tuple[tuple[ChangedKey, ...], tuple[ChangedKey, ...], Callable[[], None]]] = {}
+        self._watchers: dict[int, tuple[tuple[ChangedKey, ...], tuple[ChangedKey, ...], Callable[[], None]]] = {}
         """Maps each token to its watched rows, its prefixes and its wake callback.
 
         There are at most `WATCHERS_MAX` entries, and each remains until `unregister`, even after a wakeup. Tuples are
         used because they need a fifth of the memory of a small set, and no lookups are required.
         """
         self._rows: dict[ChangedKey, set[int]] = {}
-        """The inverse of `_wakes`: row -> tokens, as `_prefixes` is for prefixes. Neither holds an empty set."""
+        """The inverse of `_watchers`: row -> tokens, as `_prefixes` is for prefixes. Neither holds an empty set."""
         self._prefixes: dict[ChangedKey, set[int]] = {}
         self._lengths: dict[str, dict[int, int]] = {}
         """The number of registered prefixes, by table and prefix length. Zero counts are removed."""
@@ -111,12 +111,12 @@ class WatchRegistry:
         """For each open `journal`, the commits since it was opened, in order."""
 
     def __len__(self) -> int:
-        return len(self._wakes) + len(self._journals)
+        return len(self._watchers) + len(self._journals)
 
     @contextmanager
     def journal(self) -> Iterator[list[Changes]]:
         """Collect the commits made during the block, for a sliced read that knows its watch set only at the end."""
-        token, self._next = self._next, self._next + 1
+        token, self._next_token = self._next_token, self._next_token + 1
         self._journals[token] = []
         try:
             yield self._journals[token]
@@ -128,11 +128,11 @@ class WatchRegistry:
 
         Return a token, or None if there are too many watchers. The contents of `watch` are copied.
         """
-        if len(self._wakes) >= WATCHERS_MAX:
+        if len(self._watchers) >= WATCHERS_MAX:
             return None
-        token = self._next
-        self._next += 1
-        self._wakes[token] = (tuple(watch.rows), tuple(watch.prefixes), wake)
+        token = self._next_token
+        self._next_token += 1
+        self._watchers[token] = (tuple(watch.rows), tuple(watch.prefixes), wake)
         for touch in watch.rows:
             self._rows.setdefault(touch, set()).add(token)
         for table, prefix in watch.prefixes:
@@ -143,7 +143,7 @@ class WatchRegistry:
 
     def unregister(self, token: int) -> None:
         """Forget a registration; unknown tokens are ignored."""
-        found = self._wakes.pop(token, None)
+        found = self._watchers.pop(token, None)
         if found is None:
             return
         rows, prefixes, _ = found
@@ -180,16 +180,16 @@ class WatchRegistry:
             journal.append(changes)
         for touch in changes.touched:  # most commits affect no watcher
             if touch in self._rows or self._lengths.get(touch[0]) or changes.cleared:
-                self._call(self.match(changes.touched, changes.cleared))
+                self._wake_watchers(self.match(changes.touched, changes.cleared))
                 return
 
     def wake_all(self) -> None:
         """Wake all reads, after the whole store was replaced."""
-        self._call(sorted(self._wakes))
+        self._wake_watchers(sorted(self._watchers))
 
-    def _call(self, tokens: list[int]) -> None:
+    def _wake_watchers(self, tokens: list[int]) -> None:
         for token in tokens:
-            self._wakes[token][2]()
+            self._watchers[token][2]()
 
 
 _NONE: frozenset[int] = frozenset()

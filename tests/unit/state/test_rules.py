@@ -122,9 +122,9 @@ def test_a_critical_check_ends_the_session_releases_the_lock_and_delays_the_next
 def test_many_lock_delays_are_swept_a_few_times_and_not_once_each():
     delays, sweeps = Store().lock_delays, 0
     for number in range(5000):
-        before = delays._until
+        before = delays._expires_at
         delays.note(b"%d" % number, 15.0, 0.0)
-        sweeps += delays._until is not before
+        sweeps += delays._expires_at is not before
     assert (len(delays), sweeps) == (5000, 3)
     for number in range(5000):
         delays.note(b"later%d" % number, 35.0, 20.0)
