@@ -11,7 +11,7 @@ RESERVED_IDS = "00000000-0000-0000-0000-0000000000"
 ANONYMOUS_ID = "00000000-0000-0000-0000-000000000002"
 
 
-def _everything(level: str, *unnamed: str) -> str:
+def _rules_for_everything(level: str, *unnamed: str) -> str:
     """Return rules that grant `level` on everything. `unnamed` adds resources that otherwise follow `operator`."""
 
     def prefix(name: str, *more: str) -> str:
@@ -35,7 +35,7 @@ MANAGEMENT_POLICY = ACLPolicy(
     id="00000000-0000-0000-0000-000000000001",
     name="global-management",
     description="Builtin Policy that grants unlimited access",
-    rules=_everything("write"),
+    rules=_rules_for_everything("write"),
 )
 """The management policy.
 
@@ -45,7 +45,7 @@ Its rules must match byte for byte: Consul leaders replace any others, and repli
 NEWER_MANAGEMENT_POLICY = replace(
     MANAGEMENT_POLICY,
     description="A built-in policy that grants read and write access to all Consul features",
-    rules=_everything("write", "mesh", "peering"),
+    rules=_rules_for_everything("write", "mesh", "peering"),
 )
 """The management policy as worded in Consul 1.16. It grants the same permissions."""
 
@@ -53,7 +53,7 @@ READ_ONLY_POLICY = ACLPolicy(
     id="00000000-0000-0000-0000-000000000002",
     name="builtin/global-read-only",
     description="A built-in policy that grants read-only access to all Consul features",
-    rules=_everything("read", "mesh", "peering"),
+    rules=_rules_for_everything("read", "mesh", "peering"),
 )
 """The read-only policy of Consul 1.16. It needs a Consul version that allows the slash in its name."""
 
@@ -67,4 +67,4 @@ def covers(rules: str, builtin: ACLPolicy) -> bool:
     """
     level = "read" if builtin.id == READ_ONLY_POLICY.id else "write"
     lines = iter(rules.splitlines())
-    return all(line in lines for line in _everything(level).splitlines()) and '"deny"' not in rules
+    return all(line in lines for line in _rules_for_everything(level).splitlines()) and '"deny"' not in rules

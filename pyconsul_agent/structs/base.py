@@ -131,13 +131,13 @@ def convert_struct(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
 
 @cache
 def _shared_names(kind: type, form: type) -> tuple[str, ...]:
-    return tuple({each.name for each in fields(kind)} & {each.name for each in fields(form)})
+    return tuple({spec.name for spec in fields(kind)} & {spec.name for spec in fields(form)})
 
 
 @cache
 def _values(kind: type, *left_out: str) -> Callable[[Any], Any]:
     """Return a function that extracts a struct's field values for comparison and hashing."""
-    names = [each.name for each in fields(kind) if each.name not in left_out]
+    names = [spec.name for spec in fields(kind) if spec.name not in left_out]
     return attrgetter(*names) if names else lambda value: ()
 
 

@@ -35,7 +35,7 @@ def request_for(service: NodeService) -> ServiceConfigRequest:
     Only the 1.16 form can name a peer. pyconsul servers use it if the first list is absent.
     """
     own = service.proxy
-    keys = [_key(each) for each in own.upstreams or () if _is_service(each)]
+    keys = [_key(upstream) for upstream in own.upstreams or () if _is_service(upstream)]
     return ServiceConfigRequest(
         name=own.destination_service_name or service.service,
         mesh_gateway=own.mesh_gateway,
@@ -56,12 +56,13 @@ def merged_proxy(
     Consul 1.10 agent registrations they do not. Unless `as_maps` is set, central settings remain structs, as in a
     server's response, so their unset fields are null over RPC.
     """
-    proxy = _proxy(own, central)
+    proxy = _merge_proxy(own, central)
     configs = _by_name(central)
     if inherit_gateway:
         configs = with_gateway_modes(configs, own.mesh_gateway, central)
     return replace(
-        proxy, upstreams=_upstreams(proxy, _as_map(configs) if as_maps else configs, inherit_gateway=inherit_gateway)
+        proxy,
+        upstreams=_merge_upstreams(proxy, _as_map(configs) if as_maps else configs, inherit_gateway=inherit_gateway),
     )
 
 
@@ -73,8 +74,8 @@ def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: Servic
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     inherited = {"mesh_gateway": gateway} if gateway else {}
     wildcard = configs.get(ANY, {}) | ({"mesh_gateway": own} if own.mode else {})
-    merged = {key: inherited | each for key, each in (configs | {ANY: wildcard}).items()}
-    return {key: each for key, each in merged.items() if each or (key == ANY and ANY in configs)}
+    merged = {key: inherited | config for key, config in (configs | {ANY: wildcard}).items()}
+    return {key: config for key, config in merged.items() if config or (key == ANY and ANY in configs)}
 
 
 def _by_name(central: ServiceConfigResponse) -> Configs:
@@ -82,21 +83,24 @@ def _by_name(central: ServiceConfigResponse) -> Configs:
     named = central.named_upstream_configs or ()
     found = (
         {("", name): config for name, config in (central.upstream_configs or {}).items()}
-        or {(each.upstream.peer, each.upstream.service_name.name): each.config for each in named}
-        or {("", each.upstream.id): each.config for each in central.upstream_id_configs or ()}
+        or {(upstream.upstream.peer, upstream.upstream.service_name.name): upstream.config for upstream in named}
+        or {
+            ("", upstream_config.upstream.id): upstream_config.config
+            for upstream_config in central.upstream_id_configs or ()
+        }
     )
     return {key: dict(config or {}) for key, config in found.items()}
 
 
-def _proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
+def _merge_proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
     near, far = own.transparent_proxy, central.transparent_proxy
     return replace(
         own,
-        config=_overlaid(central.proxy_config or {}, own.config or {}) or None,
+        config=_overlay(central.proxy_config or {}, own.config or {}) or None,
         mode=own.mode or central.mode,
         mesh_gateway=own.mesh_gateway if own.mesh_gateway.mode else central.mesh_gateway,
         mutual_tls_mode=own.mutual_tls_mode or central.mutual_tls_mode,
-        access_logs=_access_logs(own.access_logs, central.access_logs),
+        access_logs=_merge_access_logs(own.access_logs, central.access_logs),
         envoy_extensions=central.envoy_extensions,
         expose=ExposeConfig(
             checks=own.expose.checks or central.expose.checks, paths=own.expose.paths or central.expose.paths
@@ -108,44 +112,50 @@ def _proxy(own: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectPr
     )
 
 
-def _access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogsConfig:
-    return replace(central, **{each.name: item for each in fields(own) if (item := getattr(own, each.name))})
+def _merge_access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogsConfig:
+    return replace(central, **{field.name: item for field in fields(own) if (item := getattr(own, field.name))})
 
 
-def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, inherit_gateway: bool) -> tuple[Upstream, ...] | None:
+def _merge_upstreams(
+    proxy: ConnectProxyConfig, central: Configs, *, inherit_gateway: bool
+) -> tuple[Upstream, ...] | None:
     """Merge central settings into the upstreams.
 
     A transparent proxy also gets the upstreams that are only defined centrally.
     """
     rows = list(proxy.upstreams or ())
-    for place, own in enumerate(rows):
+    for position, own in enumerate(rows):
         if _is_service(own) and not own.destination_peer:
-            rows[place] = _filled(own, central.get(_key(own), {}), proxy.mesh_gateway.mode if inherit_gateway else "")
+            rows[position] = _merge_upstream(
+                own, central.get(_key(own), {}), proxy.mesh_gateway.mode if inherit_gateway else ""
+            )
         elif _is_service(own) and (inherit_gateway or _key(own) in central):  # a peer has its own protocol
             config = central.get(_key(own), central.get(ANY, {}))
-            rows[place] = _filled(own, {key: item for key, item in config.items() if key != "protocol"})
+            rows[position] = _merge_upstream(own, {key: item for key, item in config.items() if key != "protocol"})
     if proxy.mode == TRANSPARENT:
-        others = sorted(central.keys() - {_key(each) for each in rows if _is_service(each)})
+        others = sorted(central.keys() - {_key(row) for row in rows if _is_service(row)})
         rows += [
-            _added(key, central[key], inherit_gateway=inherit_gateway)
+            _central_upstream(key, central[key], inherit_gateway=inherit_gateway)
             for key in others
             if inherit_gateway or (central[key] and not key[0])
         ]
     return tuple(rows) or None
 
 
-def _filled(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -> Upstream:
+def _merge_upstream(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -> Upstream:
     config = dict(central)
     gateway = MeshGatewayConfig(mode=_as_map(config.pop("mesh_gateway", {})).get("Mode") or gateway_mode)
     return replace(
         own,
-        config=_overlaid(config, own.config or {}) or None,
+        config=_overlay(config, own.config or {}) or None,
         mesh_gateway=own.mesh_gateway if own.mesh_gateway.mode else gateway,
     )
 
 
-def _added(key: PeeredName, central: Mapping[str, Any], *, inherit_gateway: bool) -> Upstream:
-    row = _filled(Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central)
+def _central_upstream(key: PeeredName, central: Mapping[str, Any], *, inherit_gateway: bool) -> Upstream:
+    row = _merge_upstream(
+        Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central
+    )
     if not inherit_gateway:
         return replace(row, destination_type=SERVICE)
     config = dict(central) or None
@@ -160,19 +170,19 @@ def _is_service(upstream: Upstream) -> bool:
     return upstream.destination_type in ("", SERVICE)
 
 
-def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
+def _overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
     """Overlay `above` on `below`. Maps are merged key by key, and other values are replaced."""
     merged = dict(below)
     for key, item in above.items():
         under = _as_map(below[key]) if is_record(below.get(key)) else below.get(key)
-        merged[key] = _overlaid(under, item) if isinstance(item, Mapping) and isinstance(under, Mapping) else item
+        merged[key] = _overlay(under, item) if isinstance(item, Mapping) and isinstance(under, Mapping) else item
     return merged
 
 
 def _as_map(item: Any) -> Any:
     """Convert structs to maps. A server's local response has structs where one received over the network has maps."""
     if is_record(item):
-        item = {each.metadata["wire"]: getattr(item, each.name) for each in fields(item) if each.metadata["wire"]}
+        item = {field.metadata["wire"]: getattr(item, field.name) for field in fields(item) if field.metadata["wire"]}
     return (
         {key: _as_map(inner) for key, inner in item.items() if inner is not None} if isinstance(item, Mapping) else item
     )

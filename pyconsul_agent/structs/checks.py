@@ -104,7 +104,7 @@ WITHOUT_MEANING = ("service_id", "serviceid")
 WITHOUT_MEANING_IN_FILES = (*WITHOUT_MEANING, "token")
 
 
-def _fine(check: CheckType) -> str | None:
+def _no_problem(check: CheckType) -> str | None:
     return None
 
 
@@ -134,7 +134,7 @@ class CheckKind(Record):
     """Whether the check runs periodically and therefore needs an interval."""
     runs_code: bool = False
     """Whether the check executes code from its definition, which the agent's options must allow."""
-    problem: Callable[[CheckType], str | None] = _fine
+    problem: Callable[[CheckType], str | None] = _no_problem
     """Returns why the kind's fields are invalid, or None if they are valid."""
     type_rank: int = 9
 

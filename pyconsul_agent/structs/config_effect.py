@@ -41,11 +41,11 @@ def unserved_features(entry: ConfigEntry) -> list[str]:
     if kind not in kinds.KINDS:
         return [f"config entries of kind {ascii(kind)[1:-1][:NAME_MAX]}"]
     found = {UNSUPPORTED_BY_KIND[kind]} if kind in UNSUPPORTED_BY_KIND else set()
-    for owner, name, value in _later_values(entry):
+    for owner, name, value in _newer_field_values(entry):
         if not name:
             found.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
         elif name == "EnvoyExtensions":
-            found.update(REQUIRED_EXTENSIONS if each.required else OPTIONAL_EXTENSIONS for each in value)
+            found.update(REQUIRED_EXTENSIONS if extension.required else OPTIONAL_EXTENSIONS for extension in value)
     return sorted(found)
 
 
@@ -53,8 +53,8 @@ def first_newer_part(entry: ConfigEntry) -> str:
     """Return the first part of an entry that a Consul 1.10 server would lose, or "" if there is none."""
     if (kind := entry_kind(entry)) not in kinds.REFERENCE_KINDS:
         return f"config entry kind {ascii(kind)[1:-1][:NAME_MAX]}"
-    for owner, name, value in _later_values(entry):
-        if name != "Hash" and not (name.endswith("Partition") and value == "default") and _says_something(value):
+    for owner, name, value in _newer_field_values(entry):
+        if name != "Hash" and not (name.endswith("Partition") and value == "default") and _is_nonempty(value):
             return f"{owner}.{name or min(value)}"
     return ""
 
@@ -65,7 +65,7 @@ def required_feature(entry: ConfigEntry) -> tuple[str, str] | None:
 
 
 def _needed_rows(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
-    for owner, name, _ in _later_values(entry):
+    for owner, name, _ in _newer_field_values(entry):
         if (owner, name) in AFTER_1_16:
             yield AFTER_1_16[owner, name], f"{owner}.{name}"
     if (row := kinds.KINDS.get(kind := entry_kind(entry))) and row.needs:
@@ -77,20 +77,20 @@ def _needed_rows(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
 
 
 def _names_certificate_files(gateway: Any) -> bool:
-    references = (each for listener in gateway.listeners or () for each in listener.tls.certificates or ())
-    return any(each.kind == kinds.FILE_SYSTEM_CERTIFICATE for each in references)
+    references = (reference for listener in gateway.listeners or () for reference in listener.tls.certificates or ())
+    return any(reference.kind == kinds.FILE_SYSTEM_CERTIFICATE for reference in references)
 
 
-def _says_something(value: Any) -> bool:
+def _is_nonempty(value: Any) -> bool:
     """Return False for an empty block, which Nomad and the Go client send for unset values."""
     return value != type(value)() if is_record(value) and not isinstance(value, type) else True
 
 
-def _later_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, Any]]:
+def _newer_field_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, Any]]:
     """Yield (struct, name, value) for each set field that is newer than Consul 1.10 or nested in such a field."""
     if type(item) is tuple or isinstance(item, Mapping):
-        for each in item.values() if isinstance(item, Mapping) else item:
-            yield from _later_values(each, inside)
+        for element in item.values() if isinstance(item, Mapping) else item:
+            yield from _newer_field_values(element, inside)
     elif is_record(item) and type(item) is not GoTime:
         form: Any = type(item)
         for attribute, name, is_later, default in _fields(form):
@@ -100,9 +100,9 @@ def _later_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, A
             if is_later or inside:
                 yield form.__name__, name, value
             if name:
-                yield from _later_values(value, is_later or inside)
+                yield from _newer_field_values(value, is_later or inside)
 
 
 @cache
 def _fields(form: Any) -> list[tuple[str, str, bool, Any]]:
-    return [(each.name, each.metadata["wire"], "own" in each.metadata, each.default) for each in fields(form)]
+    return [(field.name, field.metadata["wire"], "own" in field.metadata, field.default) for field in fields(form)]

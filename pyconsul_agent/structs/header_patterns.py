@@ -52,11 +52,13 @@ def entry_for_earlier_agents(entry: ConfigEntry) -> ConfigEntry:
 
 
 def _rewritten(permissions: Iterable[IntentionPermission]) -> Iterable[IntentionPermission]:
-    for each in permissions:
-        if each.http is not None and each.http.header:
-            yield replace(each, http=replace(each.http, header=tuple(map(_as_regex, each.http.header))))
+    for permission in permissions:
+        if permission.http is not None and permission.http.header:
+            yield replace(
+                permission, http=replace(permission.http, header=tuple(map(_as_regex, permission.http.header)))
+            )
         else:
-            yield each
+            yield permission
 
 
 def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermission:
@@ -68,7 +70,7 @@ def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermi
         raise ValueError(text)
     before = ANY_BYTES if header.suffix or header.contains else ""
     after = ANY_BYTES if header.prefix or header.contains else ""
-    literal = "".join(_character(each, ignore_case=header.ignore_case) for each in text)
+    literal = "".join(_character(character, ignore_case=header.ignore_case) for character in text)
     return replace(
         header, exact="", prefix="", suffix="", contains="", ignore_case=False, regex=before + literal + after
     )

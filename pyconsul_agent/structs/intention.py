@@ -155,7 +155,10 @@ def _denying(row: Intention) -> Intention:
     if needs_jwt(row):
         return _denial(row)
     if any(map(needs_jwt, permissions)):
-        denying = (replace(each, action="deny", jwt=None) if needs_jwt(each) else each for each in permissions)
+        denying = (
+            replace(permission, action="deny", jwt=None) if needs_jwt(permission) else permission
+            for permission in permissions
+        )
         return replace(row, permissions=tuple(denying))
     return row
 
@@ -167,8 +170,14 @@ def needs_jwt(item: Intention | IntentionPermission) -> bool:
 
 def required_providers(rows: Iterable[Intention]) -> set[str]:
     """Return the names of the `jwt-provider` entries that intentions or their permissions refer to."""
-    required = [each for row in rows for each in (row.jwt, *(permission.jwt for permission in row.permissions or ()))]
-    return {provider.name for each in required if each is not None for provider in each.providers or ()}
+    required = [
+        requirement
+        for row in rows
+        for requirement in (row.jwt, *(permission.jwt for permission in row.permissions or ()))
+    ]
+    return {
+        provider.name for requirement in required if requirement is not None for provider in requirement.providers or ()
+    }
 
 
 def local_sources(rows: Iterable[Intention]) -> list[Intention]:
@@ -183,7 +192,7 @@ def _has_unknown(permission: IntentionPermission) -> bool:
     http = permission.http or IntentionHTTPPermission()
     # A server that does not know a match operator, such as `Contains` in Consul 1.16, returns the header without one.
     is_incomplete = any(not header.comparisons for header in http.header or ())
-    return is_incomplete or any(each.unknown for each in (permission, http, *(http.header or ())))
+    return is_incomplete or any(part.unknown for part in (permission, http, *(http.header or ())))
 
 
 def newer_header_field(permissions: Iterable[IntentionPermission]) -> str:
@@ -197,5 +206,10 @@ def newer_header_field(permissions: Iterable[IntentionPermission]) -> str:
 
 def jwt_providers(entry: ServiceIntentionsConfigEntry) -> set[str]:
     """Return the names of the `jwt-provider` entries that an entry refers to."""
-    required = [entry.jwt, *(each.jwt for source in entry.sources or () for each in source.permissions or ())]
-    return {provider.name for each in required if each is not None for provider in each.providers or ()}
+    required = [
+        entry.jwt,
+        *(permission.jwt for source in entry.sources or () for permission in source.permissions or ()),
+    ]
+    return {
+        provider.name for requirement in required if requirement is not None for provider in requirement.providers or ()
+    }

@@ -18,11 +18,11 @@ def service_problems(service: NodeService, *, reworded: bool = False) -> str | N
     """Return why a service of a special kind, or with a sidecar, cannot be registered, or None if it can."""
     problems: list[str] = []
     if service.kind == CONNECT_PROXY:
-        problems += _of_proxy(service, reworded)
+        problems += _proxy_problems(service, reworded)
     elif service.kind in GATEWAYS:
-        problems += _of_gateway(service)
+        problems += _gateway_problems(service)
     if service.connect.sidecar_service is not None:
-        problems += _of_sidecar(service.connect.sidecar_service)
+        problems += _sidecar_problems(service.connect.sidecar_service)
     if service.connect.peer_meta is not None:
         problems.append("Connect.PeerMeta can be set only by a cluster peer")
     return multi_error(problems) if problems else None
@@ -35,7 +35,7 @@ def native_problem(service: NodeService) -> str | None:
     return None
 
 
-def _of_proxy(service: NodeService, reworded: bool) -> Iterable[str]:
+def _proxy_problems(service: NodeService, reworded: bool) -> Iterable[str]:
     proxy, lacks_port = service.proxy, not service.port and not service.socket_path
     if lacks_port and reworded:
         yield "Port or SocketPath must be set for a connect-proxy"
@@ -47,13 +47,13 @@ def _of_proxy(service: NodeService, reworded: bool) -> Iterable[str]:
         yield "Port or SocketPath must be set for a Connect proxy"
     if service.connect.native:
         yield "A Proxy cannot also be Connect Native, only typical services"
-    yield from _of_upstreams(proxy.upstreams or ())
+    yield from _upstream_list_problems(proxy.upstreams or ())
 
 
-def _of_upstreams(upstreams: Iterable[Upstream]) -> Iterable[str]:
+def _upstream_list_problems(upstreams: Iterable[Upstream]) -> Iterable[str]:
     seen: set[str] = set()
     for upstream in upstreams:
-        problem = _of_upstream(upstream)
+        problem = _upstream_problem(upstream)
         if problem:
             yield problem
             continue
@@ -67,7 +67,7 @@ def _of_upstreams(upstreams: Iterable[Upstream]) -> Iterable[str]:
         seen.add(at)
 
 
-def _of_upstream(upstream: Upstream) -> str:
+def _upstream_problem(upstream: Upstream) -> str:
     if upstream.destination_type not in DESTINATION_TYPES:
         return f'unknown upstream destination type: "{upstream.destination_type}"'
     if not upstream.destination_name:
@@ -81,7 +81,7 @@ def _of_upstream(upstream: Upstream) -> str:
     return ""
 
 
-def _of_gateway(service: NodeService) -> Iterable[str]:
+def _gateway_problems(service: NodeService) -> Iterable[str]:
     proxy, kind = service.proxy, service.kind
     if kind in ("mesh-gateway", "terminating-gateway") and not service.port:
         yield f"Port must be non-zero for a {kind}"
@@ -99,7 +99,7 @@ def _of_gateway(service: NodeService) -> Iterable[str]:
             yield f"The Proxy.{name} configuration is invalid for a {kind}"
 
 
-def _of_sidecar(sidecar: ServiceDefinition) -> Iterable[str]:
+def _sidecar_problems(sidecar: ServiceDefinition) -> Iterable[str]:
     if sidecar.id:
         yield "A SidecarService cannot specify an ID as this is managed by the agent"
     if sidecar.connect is not None:

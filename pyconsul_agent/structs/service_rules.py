@@ -146,7 +146,7 @@ def _pair_problem(key: str, value: str, allow_reserved: bool) -> str | None:
 
 def default_port(ports: Sequence[ServicePort] | None) -> int:
     """Return the default among named ports. It is also stored as `Port`, the only field that most clients read."""
-    return next((each.port for each in ports or () if each.default), 0)
+    return next((port.port for port in ports or () if port.default), 0)
 
 
 def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str | None:
@@ -154,15 +154,15 @@ def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str | None:
     if not ports:
         return None
     names: set[str] = set()
-    for each in ports:
-        if not each.name.strip():
+    for named_port in ports:
+        if not named_port.name.strip():
             return "Ports.Name cannot be empty"
-        if not 0 < each.port <= PORT_MAX:
+        if not 0 < named_port.port <= PORT_MAX:
             return f"Ports.Port must be between 1 and {PORT_MAX}"
-        if each.name.lower() in names:
-            return f'Ports.Name "{each.name}" has to be unique'
-        names.add(each.name.lower())
-    if sum(each.default for each in ports) != 1:
+        if named_port.name.lower() in names:
+            return f'Ports.Name "{named_port.name}" has to be unique'
+        names.add(named_port.name.lower())
+    if sum(named_port.default for named_port in ports) != 1:
         return "exactly one of the Ports must be marked as Default"
     return None if port in (0, default_port(ports)) else "Port must match the default entry in Ports"
 

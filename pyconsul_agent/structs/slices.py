@@ -84,10 +84,10 @@ def count_rows(value: Any) -> int:
             return len(value) + sum(map(len, filter(None, map(_VALUE, value)))) // ROW_BYTES
         return sum(map(count_rows, value)) if value and isinstance(value[0], HoldsRows) else len(value)
     if isinstance(value, dict):
-        return len(value) if len(value) > _FEW else sum(map(count_rows, value.values()))
+        return len(value) if len(value) > _SMALL_MAP_MAX else sum(map(count_rows, value.values()))
     count = 1
     if isinstance(value, HoldsRows):
-        for name in _holding(kind):
+        for name in _container_fields(kind):
             inner = getattr(value, name)
             count += 1 if inner is None else count_rows(inner)
     return count
@@ -106,7 +106,7 @@ def _weight(row: Any) -> int:
     return 1 + len(row.value or b"") // ROW_BYTES
 
 
-_FEW = 16
+_SMALL_MAP_MAX = 16
 """The largest map that `count_rows` descends into.
 
 It covers transaction and prepared query responses, which nest rows.
@@ -115,8 +115,8 @@ _SCALARS = frozenset({"int", "bool", "str", "Duration"})
 
 
 @cache
-def _holding(kind: Any) -> tuple[str, ...]:
-    return tuple(each.name for each in fields(kind) if each.type not in _SCALARS)
+def _container_fields(kind: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(kind) if field.type not in _SCALARS)
 
 
 def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
@@ -125,11 +125,11 @@ def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
         yield from (rows[start : start + SLICE_ROWS] for start in range(0, len(rows), SLICE_ROWS))
         return
     start = count = 0
-    for at, row in enumerate(rows):
+    for position, row in enumerate(rows):
         size = count_rows(row) if isinstance(row, HoldsRows) else _weight(row) if isinstance(row, HoldsValue) else 1
         if count and count + size > SLICE_ROWS:
-            yield rows[start:at]
-            start, count = at, 0
+            yield rows[start:position]
+            start, count = position, 0
         count += size
     if count:
         yield rows[start:]

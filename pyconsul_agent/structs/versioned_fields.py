@@ -64,9 +64,9 @@ def unsupported_field_error(
     item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS
 ) -> str | None:
     """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
-    for each in item if isinstance(item, tuple) else (item,):
-        for name in FIELDS_BY_STRUCT[type(each)]:
-            if not (inner := getattr(each, name)) or name in ignored:
+    for element in item if isinstance(item, tuple) else (item,):
+        for name in FIELDS_BY_STRUCT[type(element)]:
+            if not (inner := getattr(element, name)) or name in ignored:
                 continue
             if name in THRESHOLDS:
                 return f"the catalog cannot store {name}"
@@ -91,7 +91,7 @@ def drop_unsupported_fields(item: T, gate: VersionGate) -> T:
 
 def _without(item: Any, gate: VersionGate) -> Any:
     if isinstance(item, tuple):
-        return tuple(_without(each, gate) for each in item)
+        return tuple(_without(element, gate) for element in item)
     if type(item) is Upstream and item.destination_peer and (problem := unsupported_field_error(item, gate)):
         raise RPCError(problem)
     if type(item) is HealthCheckDefinition and item.expect and (problem := gate.own_refusal("Expect")):

@@ -55,5 +55,5 @@ class ManualIPsResponse(GoStruct):
 def without_virtual_ips(stored: NodeService, registered: NodeService) -> NodeService:
     """Return a catalog instance without the virtual IPs that the servers added to its registration."""
     own, tagged = registered.tagged_addresses or {}, stored.tagged_addresses or {}
-    kept = {tag: each for tag, each in tagged.items() if tag in own or tag.partition(":")[0] != VIRTUAL_TAG}
+    kept = {tag: address for tag, address in tagged.items() if tag in own or tag.partition(":")[0] != VIRTUAL_TAG}
     return replace(stored, tagged_addresses=kept)
