@@ -8,12 +8,12 @@ class Awareness:
 
     def __init__(self, multiplier_max: int) -> None:
         assert multiplier_max >= 1
-        self._most = multiplier_max - 1
+        self._score_max = multiplier_max - 1
         self.score = 0
 
     def apply_delta(self, delta: int) -> None:
         """Add `delta` to the score, clamping it to its range."""
-        self.score = min(max(0, self.score + delta), self._most)
+        self.score = min(max(0, self.score + delta), self._score_max)
 
     def scaled(self, span_s: float) -> float:
         """Scale a probe interval by the current health score."""

@@ -110,14 +110,14 @@ class Swim:
         self._last_ticket = 0
         self._lag_counted_at: float | None = None
         """When our own lag last raised the health score, which it does at most once per probe interval."""
-        self._complaints = _LogThrottle()
-        self._look_after_from = 0.0
-        """The earliest time for the next `_look_after` call.
+        self._log_throttle = _LogThrottle()
+        self._next_dead_sync_at = 0.0
+        """The earliest time for the next `_sync_with_dead_sender` call.
 
-        The next two fields rate-limit `_remind` and `_ask_for_news` in the same way.
+        The next two fields rate-limit `_resend_refutation` and `_sync_with_member` in the same way.
         """
         self._remind_from = 0.0
-        self._ask_for_news_from = 0.0
+        self._next_member_sync_at = 0.0
 
     # --- driving ------------------------------------------------------------------------------------------------
 
@@ -193,33 +193,33 @@ class Swim:
         """Handle datagrams (without label and encryption) and their senders, oldest first."""
         for data, source in packets:
             if self._members.gone:
-                self._look_after(source, now)
+                self._sync_with_dead_sender(source, now)
             try:
                 self._receive_one(data, source, now)
             except DecodeError as error:
-                self._complain(now, "Failed to decode a packet", error=str(error), source=source[0])
+                self._log_throttled(now, "Failed to decode a packet", error=str(error), source=source[0])
         for message, source in self._inbox.drain():
             self._handle(message, source, now)
         self._finish_waiting(now)
 
-    def _look_after(self, source: Address, now: float) -> None:
+    def _sync_with_dead_sender(self, source: Address, now: float) -> None:
         """Start a rate-limited push/pull with a supposedly dead sender, whose refutation we may have missed."""
         name = self._members.gone.get(source)
-        if name is None or now < self._look_after_from:
+        if name is None or now < self._next_dead_sync_at:
             return
-        self._look_after_from = now + self._scaled(LOOK_AFTER_INTERVAL_S)
+        self._next_dead_sync_at = now + self._scaled(LOOK_AFTER_INTERVAL_S)
         self._streams.push_pull_with(source, name, join=False, now=now)
 
-    def _ask_for_news(self, now: float) -> None:
+    def _sync_with_member(self, now: float) -> None:
         """Start a rate-limited push/pull with a known member.
 
         A ping from an unknown node means that we missed an update.
         """
-        if now >= self._ask_for_news_from:
-            self._ask_for_news_from = now + self._scaled(ASK_FOR_NEWS_INTERVAL_S)
+        if now >= self._next_member_sync_at:
+            self._next_member_sync_at = now + self._scaled(ASK_FOR_NEWS_INTERVAL_S)
             self._push_pull(now)
 
-    def _remind(self, accusation: Suspect | Dead, source: Address, now: float) -> None:
+    def _resend_refutation(self, accusation: Suspect | Dead, source: Address, now: float) -> None:
         """Send the refutation to the sender of an accusation that has already been refuted, whichever member it
         concerns.
 
@@ -248,20 +248,20 @@ class Swim:
     def _receive_one(self, data: bytes, source: Address, now: float) -> None:
         parts = open_packet_body(data)
         if parts.truncated:
-            self._complain(now, "Compound request had truncated messages", count=parts.truncated, source=source[0])
+            self._log_throttled(now, "Compound request had truncated messages", count=parts.truncated, source=source[0])
         for error in parts.errors:
-            self._complain(now, "Failed to decode a part of a packet", error=error, source=source[0])
+            self._log_throttled(now, "Failed to decode a part of a packet", error=error, source=source[0])
         for body in parts.messages:
             try:
                 self._dispatch(decode_message(body), source, now)
             except DecodeError as error:
-                self._complain(now, "Failed to decode a message", error=str(error), source=source[0])
+                self._log_throttled(now, "Failed to decode a message", error=str(error), source=source[0])
 
     def _dispatch(self, message: PacketMessage, source: Address, now: float) -> None:
         """Handle probe messages immediately, and queue the others until the whole burst has been read."""
         match message:
             case Ping():
-                self._answer_ping(message, source, now)
+                self._handle_ping(message, source, now)
             case IndirectPing():
                 self._prober.ping_for(message, source, now)
             case Ack():
@@ -270,7 +270,7 @@ class Swim:
                 self._prober.handle_nack(message.sequence_number, source)
             case Alive() | Suspect() | Dead() | UserMessage():
                 if not self._inbox.put(message, source):
-                    self._complain(now, "handler queue full, dropping message", source=source[0])
+                    self._log_throttled(now, "handler queue full, dropping message", source=source[0])
             case _:
                 raise DecodeError(f"a {type(message).__name__} message is not allowed in a packet")
 
@@ -279,21 +279,21 @@ class Swim:
             case Alive():
                 self._members.handle_alive(message, now)
             case Suspect():
-                self._remind(message, source, now)
+                self._resend_refutation(message, source, now)
                 self._members.handle_suspect(message, now)
             case Dead():
-                self._remind(message, source, now)
+                self._resend_refutation(message, source, now)
                 self._members.handle_dead(message, now)
             case UserMessage():
                 self._effects.append(Deliver(message.data, source))
 
-    def _answer_ping(self, ping: Ping, source: Address, now: float) -> None:
+    def _handle_ping(self, ping: Ping, source: Address, now: float) -> None:
         if ping.node and ping.node != self._members.name:
-            self._complain(now, "Got ping for unexpected node", node=ping.node, source=source[0])
+            self._log_throttled(now, "Got ping for unexpected node", node=ping.node, source=source[0])
             return
         to = ack_address(ping.source_address, ping.source_port, source)
         if ping.node and ping.source_node and ping.source_node not in self._members.nodes:
-            self._ask_for_news(now)
+            self._sync_with_member(now)
         self._sender.send(encode_message(Ack(ping.sequence_number, self._delegate.ack_payload())), to)
 
     # --- streams ------------------------------------------------------------------------------------------------
@@ -309,18 +309,20 @@ class Swim:
                 answer = encode_stream(self._streams.local_state(message.join))
                 error = self._streams.merge(message, message.join, now)
                 if error is not None:
-                    self._complain(now, "Failed push/pull merge", error=error, source=source[0])
+                    self._log_throttled(now, "Failed push/pull merge", error=error, source=source[0])
                 self._finish_waiting(now)
                 return answer
             case Ping():
                 if message.node and message.node != self._members.name:
-                    self._complain(now, "Got ping for unexpected node", node=message.node, source=source[0])
+                    self._log_throttled(now, "Got ping for unexpected node", node=message.node, source=source[0])
                     return None
                 return encode_stream(Ack(message.sequence_number))
             case UserMessage():
                 self._effects.append(Deliver(message.data, source))
             case _:
-                self._complain(now, "Received invalid stream message", source=source[0], type=type(message).__name__)
+                self._log_throttled(
+                    now, "Received invalid stream message", source=source[0], type=type(message).__name__
+                )
         return None
 
     def stream_answered(self, id: int, message: StreamMessage, now: float) -> None:
@@ -501,8 +503,8 @@ class Swim:
     def _log(self, level: LogLevel, message: str, **pairs: object) -> None:
         self._effects.append(log_line(level, message, **pairs))
 
-    def _complain(self, now: float, message: str, **pairs: object) -> None:
-        line = self._complaints.limit(log_line(LogLevel.WARN, message, **pairs), now)
+    def _log_throttled(self, now: float, message: str, **pairs: object) -> None:
+        line = self._log_throttle.limit(log_line(LogLevel.WARN, message, **pairs), now)
         if line is not None:
             self._effects.append(line)
 
@@ -512,18 +514,18 @@ class _LogThrottle:
 
     def __init__(self) -> None:
         self._second = -1
-        self._said = 0
-        self._withheld = 0
+        self._logged = 0
+        self._suppressed = 0
 
     def limit(self, line: LogLine, now: float) -> LogLine | None:
         """Return the line to log, or None if it is suppressed."""
         if int(now) != self._second:
-            self._second, self._said = int(now), 0
-        if self._said >= COMPLAINTS_MAX:
-            self._withheld += 1
+            self._second, self._logged = int(now), 0
+        if self._logged >= COMPLAINTS_MAX:
+            self._suppressed += 1
             return None
-        self._said += 1
-        if self._withheld:
-            line = LogLine(line.level, line.message, (*line.pairs, ("withheld_before", self._withheld)))
-            self._withheld = 0
+        self._logged += 1
+        if self._suppressed:
+            line = LogLine(line.level, line.message, (*line.pairs, ("withheld_before", self._suppressed)))
+            self._suppressed = 0
         return line

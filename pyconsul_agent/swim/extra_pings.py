@@ -24,7 +24,7 @@ from pyconsul_agent.swim.timing import LOOKED_AT_INTERVALS, extra_pings
 LARGE_POOL = 16
 
 
-class _Waiting(Record):
+class _PendingPing(Record):
     """A ping that is waiting for its ack."""
 
     node: Node
@@ -48,7 +48,7 @@ class ExtraPings:
         self._members = members
         self._awareness = awareness
         self._ping = ping
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _PendingPing] = {}
         self._watched: list[str] = []
         """The watched members that have not been pinged yet in this round."""
 
@@ -67,7 +67,7 @@ class ExtraPings:
         else:
             targets = self._members.choose(count, lambda node: not node.is_gone and node.name != but)
         for node in targets:
-            self._waiting[self._ping(node)] = _Waiting(node, now, ends_at)
+            self._waiting[self._ping(node)] = _PendingPing(node, now, ends_at)
 
     def _next_watched(self, but: str) -> list[Node]:
         """Return the watched member whose turn it is, unless it is `but` or has gone."""

@@ -96,7 +96,7 @@ class Membership:
 
         The message is retried if the old address stops responding within `MOVE_MEMORY_S`.
         """
-        self._refused: dict[str, float] = {}
+        self._refused_at: dict[str, float] = {}
         """When each node's host last reported a closed port, by node name.
 
         A response or a new alive record clears the entry.
@@ -126,13 +126,13 @@ class Membership:
     def choose(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
         """Return up to `count` random other members for which `fits` is true."""
         if len(self.ring) > SCAN_NODES_MAX:
-            found = self._draw(count, fits)
+            found = self._sample(count, fits)
             if len(found) == count:
                 return found
         candidates = [node for name, node in self.nodes.items() if name != self.name and fits(node)]
         return self._rng.sample(candidates, min(count, len(candidates)))
 
-    def _draw(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
+    def _sample(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
         """Sample matching members without scanning them all. In a large pool, most members match."""
         found: dict[str, Node] = {}
         for _ in range(DRAWS_PER_NODE * count):
@@ -244,7 +244,7 @@ class Membership:
         node = replace(claim, state=NodeState.ALIVE, changed_at=changed_at)
         self.nodes[node.name] = node
         self._moves.pop(node.name, None)
-        self._refused.pop(node.name, None)
+        self._refused_at.pop(node.name, None)
         self.gone.pop(known.endpoint, None)
         if known.is_gone:
             self._emit(NotifyJoin(node))
@@ -338,7 +338,7 @@ class Membership:
             return True
         if known.state == NodeState.SUSPECT and self._delegate.same_identity(known.meta, claim.meta):
             return True
-        refused_at = self._refused.get(known.name)
+        refused_at = self._refused_at.get(known.name)
         return refused_at is not None and now - refused_at <= MOVE_MEMORY_S
 
     # --- evidence about moved members ---------------------------------------------------------------------------
@@ -346,10 +346,10 @@ class Membership:
     def note_refused(self, address: Address, now: float) -> None:
         """Record that the host at `address` reported a closed port."""
         for node in [node for node in self.nodes.values() if node.endpoint == address and node.name != self.name]:
-            self._refused[node.name] = now
+            self._refused_at[node.name] = now
             suspicion = self.suspicions.get(node.name)
             if suspicion is not None:
-                self._trust_refusal(suspicion)
+                self._shorten_suspicion(suspicion)
             self._accept_remembered_move(node.name, now)
 
     def backdate_suspicion(self, name: str, since: float, now: float) -> None:
@@ -359,7 +359,7 @@ class Membership:
         """
         suspicion = self.suspicions.get(name)
         if suspicion is not None and suspicion.is_hastened:
-            suspicion.backdate(max(since, now - self._least_ns(1) * BACKDATED_PART_MAX / NANOSECONDS))
+            suspicion.backdate(max(since, now - self._min_suspicion_ns(1) * BACKDATED_PART_MAX / NANOSECONDS))
 
     def record_response(self, node: Node, now: float) -> None:
         """Record a response from `node`, provided that it still has the address that was pinged."""
@@ -375,7 +375,7 @@ class Membership:
         suspicion = self.suspicions.get(name)
         if suspicion is not None:
             suspicion.restart(now)
-        self._refused.pop(name, None)
+        self._refused_at.pop(name, None)
         self._moves.pop(name, None)
 
     def _accept_remembered_move(self, name: str, now: float) -> None:
@@ -406,8 +406,8 @@ class Membership:
             known, state=NodeState.SUSPECT, incarnation=message.incarnation, changed_at=now
         )
         suspicion = self.suspicions[known.name] = self._new_suspicion(message.sender, now)
-        if now - self._refused.get(known.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
-            self._trust_refusal(suspicion)
+        if now - self._refused_at.get(known.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
+            self._shorten_suspicion(suspicion)
         self._accept_remembered_move(known.name, now)
 
     def _new_suspicion(self, suspector: str, now: float) -> Suspicion:
@@ -415,17 +415,17 @@ class Membership:
         needed = config.suspicion_mult - 2
         if len(self.nodes) - 2 < needed:
             needed = 0
-        least = self._least_ns(len(self.nodes))
+        least = self._min_suspicion_ns(len(self.nodes))
         return Suspicion(suspector, needed, least, config.suspicion_max_timeout_mult * least, now)
 
-    def _trust_refusal(self, suspicion: Suspicion) -> None:
+    def _shorten_suspicion(self, suspicion: Suspicion) -> None:
         """Shorten a suspicion after the suspect's host reported a closed port, which makes confirmations
         unnecessary.
         """
         if self._config.refusal_shortens_suspicion:
-            suspicion.shorten_timeout(self._least_ns(1))
+            suspicion.shorten_timeout(self._min_suspicion_ns(1))
 
-    def _least_ns(self, node_count: int) -> int:
+    def _min_suspicion_ns(self, node_count: int) -> int:
         """Return the minimum suspicion timeout for a pool of this size."""
         config = self._config
         return suspicion_timeout_ns(config.suspicion_mult, node_count, round(config.probe_interval_s * NANOSECONDS))
@@ -518,7 +518,7 @@ class Membership:
                 continue  # an agent that has left still reports its own state
             del self.nodes[node.name]
             self.gone.pop(node.endpoint, None)
-            self._refused.pop(node.name, None)
+            self._refused_at.pop(node.name, None)
             self._moves.pop(node.name, None)
             self.contested.discard(node.name)
         self.ring = [name for name in self.ring if name in self.nodes]

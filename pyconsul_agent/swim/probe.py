@@ -104,9 +104,9 @@ class Prober:
 
         Probes, extra pings and relays share it, so an ack belongs to one of them.
         """
-        self._place = 0
+        self._probe_index = 0
         """The next position in `members.ring`. At the end it returns to 0, and the ring is pruned and shuffled."""
-        self._regular: int | None = None
+        self._periodic_probe: int | None = None
         """The key in `_probes` of the running periodic probe, or None.
 
         The next periodic probe waits until it has finished.
@@ -126,7 +126,7 @@ class Prober:
 
     def next_deadline(self) -> float | None:
         """Return when `tick` next has work to do."""
-        due = self._next_at if self._regular is None else None
+        due = self._next_at if self._periodic_probe is None else None
         for probe in self._probes.values():
             ends_at = probe.ends_at if probe.asked_others else probe.ack_by
             due = ends_at if due is None else min(due, ends_at)
@@ -140,15 +140,15 @@ class Prober:
 
     def tick(self, now: float) -> None:
         """Advance the running probes and relays, and start the next probe if it is due."""
-        self._end_relays(now)
+        self._expire_relays(now)
         for probe in list(self._probes.values()):
             if not probe.asked_others and probe.ack_by <= now:
-                self._ask_others(probe, now)
+                self._probe_indirectly(probe, now)
             if probe.ends_at <= now:
-                self._end(probe, now)
+                self._on_probe_timeout(probe, now)
         for node, pinged_at in self._extra.unanswered(now):
             self._follow_up(node, pinged_at, now)
-        if self._regular is None and self._next_at is not None and self._next_at <= now:
+        if self._periodic_probe is None and self._next_at is not None and self._next_at <= now:
             self._next_at = max(self._next_at + self._config.probe_interval_s, now)
             self._probe_next(now)
 
@@ -168,7 +168,7 @@ class Prober:
         node = node or self._next_in_ring(now)
         if node is None:
             return
-        self._regular = self._begin(node, now, silent_since=now)
+        self._periodic_probe = self._start_probe(node, now, silent_since=now)
         self._extra.start(now, but=node.name)
 
     def _follow_up(self, node: Node, pinged_at: float, now: float) -> None:
@@ -178,9 +178,9 @@ class Prober:
                 probe.silent_since = min(probe.silent_since, pinged_at)
                 return
         if len(self._probes) <= FOLLOW_UPS_MAX:
-            self._begin(node, now, silent_since=pinged_at)
+            self._start_probe(node, now, silent_since=pinged_at)
 
-    def _begin(self, node: Node, now: float, *, silent_since: float) -> int:
+    def _start_probe(self, node: Node, now: float, *, silent_since: float) -> int:
         config = self._config
         ends_at = now + self._awareness.scaled(config.probe_interval_s)
         ack_by = min(now + config.probe_timeout_s, ends_at)
@@ -190,12 +190,12 @@ class Prober:
 
     def _send_ping(self, node: Node) -> int:
         number = self._next_sequence_number()
-        ping = self._ping(number, node.name)
+        ping = self._encode_ping(number, node.name)
         if node.state == NodeState.ALIVE:
             self._sender.send(ping, node.endpoint)
         else:
             # Include the suspicion, so that the suspect can refute it immediately.
-            self._sender.send_to_node([ping, self._suspicion(node)], node)
+            self._sender.send_to_node([ping, self._encode_suspect(node)], node)
         return number
 
     def _contested_node(self) -> Node | None:
@@ -211,17 +211,17 @@ class Prober:
     def _next_in_ring(self, now: float) -> Node | None:
         members = self._members
         for _ in range(len(members.ring) + 1):
-            if self._place >= len(members.ring):
-                self._place = 0
+            if self._probe_index >= len(members.ring):
+                self._probe_index = 0
                 members.reap_dead_nodes(now)
                 continue
-            node = members.nodes[members.ring[self._place]]
-            self._place += 1
+            node = members.nodes[members.ring[self._probe_index]]
+            self._probe_index += 1
             if node.name != members.name and not node.is_gone:
                 return node
         return None
 
-    def _ask_others(self, probe: _Probe, now: float) -> None:
+    def _probe_indirectly(self, probe: _Probe, now: float) -> None:
         probe.asked_others = True
         node, config = probe.node, self._config
         peers = self._members.choose(
@@ -244,7 +244,7 @@ class Prober:
             if node.state == NodeState.ALIVE:
                 self._sender.send(encode_message(request), peer.endpoint)
             else:  # include the suspicion, so that a peer with newer information can correct it
-                self._sender.send_to_node([encode_message(request), self._suspicion(node)], peer)
+                self._sender.send_to_node([encode_message(request), self._encode_suspect(node)], peer)
         if config.tcp_pings and node.protocol_max >= PROTOCOL_TCP_PING:
             request_bytes = self.stream_ping(node.name, probe.sequence_number)
             self._streams.open(
@@ -256,7 +256,7 @@ class Prober:
                 sequence=probe.sequence_number,
             )
 
-    def _end(self, probe: _Probe, now: float) -> None:
+    def _on_probe_timeout(self, probe: _Probe, now: float) -> None:
         node = probe.node
         if probe.tcp_answered:
             self._emit(
@@ -268,7 +268,7 @@ class Prober:
             )
             self._succeed(probe, now)
             return
-        self._finish(probe)
+        self._remove_probe(probe)
         if probe.was_deaf:
             self._emit(
                 log_line(
@@ -284,14 +284,14 @@ class Prober:
         self._members.backdate_suspicion(node.name, probe.silent_since, now)
 
     def _succeed(self, probe: _Probe, now: float) -> None:
-        self._finish(probe)
+        self._remove_probe(probe)
         self._awareness.apply_delta(-1)
         self._members.record_response(probe.node, now)
 
-    def _finish(self, probe: _Probe) -> None:
+    def _remove_probe(self, probe: _Probe) -> None:
         del self._probes[probe.sequence_number]
-        if self._regular == probe.sequence_number:
-            self._regular = None
+        if self._periodic_probe == probe.sequence_number:
+            self._periodic_probe = None
 
     # --- answers ------------------------------------------------------------------------------------------------
 
@@ -334,7 +334,7 @@ class Prober:
         """Start the indirect pings immediately, because the direct ping bounced."""
         for probe in self._probes.values():
             if probe.node.endpoint == address and not probe.asked_others:
-                self._ask_others(probe, now)
+                self._probe_indirectly(probe, now)
 
     # --- for others ---------------------------------------------------------------------------------------------
 
@@ -348,9 +348,9 @@ class Prober:
         number = self._next_sequence_number()
         ends_at = now + self._config.probe_timeout_s
         self._relays[number] = _Relay(asker, request.sequence_number, request.nack, ends_at)
-        self._sender.send(self._ping(number, request.node), target)
+        self._sender.send(self._encode_ping(number, request.node), target)
 
-    def _end_relays(self, now: float) -> None:
+    def _expire_relays(self, now: float) -> None:
         if not self._relays:
             return
         for number in [number for number, relay in self._relays.items() if relay.ends_at <= now]:
@@ -358,12 +358,12 @@ class Prober:
             if relay.wants_nack:
                 self._sender.send(encode_message(Nack(relay.sequence_number)), relay.asker)
 
-    def _suspicion(self, node: Node) -> bytes:
+    def _encode_suspect(self, node: Node) -> bytes:
         return encode_message(Suspect(node.incarnation, node.name, self._members.name))
 
     # --- bits ---------------------------------------------------------------------------------------------------
 
-    def _ping(self, number: int, node: str) -> bytes:
+    def _encode_ping(self, number: int, node: str) -> bytes:
         return encode_message(self._ping_message(number, node))
 
     def _ping_message(self, number: int, node: str) -> Ping:

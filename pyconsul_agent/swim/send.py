@@ -48,7 +48,7 @@ class Sender:
 
     def send(self, message: bytes, to: Address) -> None:
         """Send one message to an address, with as many piggybacked broadcasts as fit."""
-        space = self._space() - len(message) - COMPOUND_PART_OVERHEAD
+        space = self._payload_bytes_max() - len(message) - COMPOUND_PART_OVERHEAD
         self._wrap_and_emit([message, *self.broadcasts(space)], to, crc=False)
 
     def send_bare(self, message: bytes, to: Address) -> None:
@@ -61,7 +61,7 @@ class Sender:
 
     def gossip(self, node: Node) -> bool:
         """Send one packet of broadcasts. Return False if there was nothing to send."""
-        messages = self.broadcasts(self._space())
+        messages = self.broadcasts(self._payload_bytes_max())
         if messages:
             self.send_to_node(messages, node)
         return bool(messages)
@@ -81,7 +81,7 @@ class Sender:
             chosen += [USER_TYPE + message for message in self._delegate.get_broadcasts(overhead, left)]
         return chosen
 
-    def _space(self) -> int:
+    def _payload_bytes_max(self) -> int:
         return self._config.packet_bytes_max - COMPOUND_HEADER_OVERHEAD - self._config.packet_overhead
 
     def _wrap_and_emit(self, messages: Sequence[bytes], to: Address, *, crc: bool) -> None:

@@ -57,7 +57,7 @@ class Streams:
         self._members = members
         self._delegate = delegate
         self._emit = emit
-        self._book: dict[int, OpenedStream] = {}
+        self._open_streams: dict[int, OpenedStream] = {}
         """Each `OpenStream` whose outcome is pending, by ID. IDs start at 1 and are never reused."""
         self._last_id = 0
 
@@ -74,7 +74,7 @@ class Streams:
     ) -> int:
         """Ask the driver to open a stream, and return its ID."""
         self._last_id += 1
-        self._book[self._last_id] = OpenedStream(purpose, to, node, deadline, join, sequence)
+        self._open_streams[self._last_id] = OpenedStream(purpose, to, node, deadline, join, sequence)
         self._emit(OpenStream(self._last_id, purpose, to, node, request, deadline))
         return self._last_id
 
@@ -86,19 +86,19 @@ class Streams:
 
     def close(self, id: int) -> OpenedStream | None:
         """Stop tracking a stream and return it, or None if it is unknown."""
-        return self._book.pop(id, None)
+        return self._open_streams.pop(id, None)
 
     def next_deadline(self) -> float | None:
         """Return when the first pending stream will be abandoned."""
-        if not self._book:
+        if not self._open_streams:
             return None
-        return min((stream.deadline + DRIVER_GRACE_S for stream in self._book.values()), default=None)
+        return min((stream.deadline + DRIVER_GRACE_S for stream in self._open_streams.values()), default=None)
 
     def overdue(self, now: float) -> list[int]:
         """Return the IDs of the streams that must be abandoned."""
-        if not self._book:
+        if not self._open_streams:
             return []
-        return [number for number, stream in self._book.items() if stream.deadline + DRIVER_GRACE_S <= now]
+        return [number for number, stream in self._open_streams.items() if stream.deadline + DRIVER_GRACE_S <= now]
 
     # --- push/pull ----------------------------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
         for states, skip_empty in ((local, False), (remote, True))
         for state in states
         if state.state == NodeState.ALIVE and (state.versions or not skip_empty)
-        for versions in (_six(state.versions),)
+        for versions in (_pad_versions(state.versions),)
     ]
     least, most = max((v[0] for v in understood), default=0), min((v[1] for v in understood), default=255)
     delegate_least, delegate_most = (
@@ -169,7 +169,7 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
         min((v[4] for v in understood), default=255),
     )
     for state in (*local, *remote):
-        versions = _six(state.versions)
+        versions = _pad_versions(state.versions)
         if not least <= versions[2] <= most:
             return f"Node '{state.name}' protocol version ({versions[2]}) is incompatible: [{least}, {most}]"
         if not delegate_least <= versions[5] <= delegate_most:
@@ -180,5 +180,5 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
     return None
 
 
-def _six(versions: bytes) -> bytes:
+def _pad_versions(versions: bytes) -> bytes:
     return versions[:VERSIONS_LENGTH].ljust(VERSIONS_LENGTH, b"\0")

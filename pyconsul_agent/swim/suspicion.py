@@ -9,8 +9,8 @@ class Suspicion:
     """A suspicion raised by `suspector` at `started` (seconds). If `needed` < 1, it starts at the minimum timeout."""
 
     def __init__(self, suspector: str, needed: int, least_ns: int, most_ns: int, started: float) -> None:
-        self._seen = {suspector}
-        """The nodes that raised or confirmed the suspicion, so `len(_seen) == confirmations + 1`."""
+        self._confirmers = {suspector}
+        """The nodes that raised or confirmed the suspicion, so `len(_confirmers) == confirmations + 1`."""
         self._needed = needed
         """The number of confirmations that reduces the timeout to `_least_ns`.
 
@@ -33,9 +33,9 @@ class Suspicion:
 
     def confirm(self, suspector: str) -> bool:
         """Count a confirmation. Return False if it is a duplicate or no more are needed."""
-        if self.confirmations >= self._needed or suspector in self._seen:
+        if self.confirmations >= self._needed or suspector in self._confirmers:
             return False
-        self._seen.add(suspector)
+        self._confirmers.add(suspector)
         self.confirmations += 1
         self._set_deadline()
         return True
