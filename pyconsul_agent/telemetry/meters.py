@@ -66,7 +66,7 @@ class HTTPMeter:
         """Record a completed request to the route `pattern`."""
         rows = self._rows.get((pattern, method))
         if rows is None:
-            rows = self._make(pattern, method)
+            rows = self._make_series(pattern, method)
         milliseconds = seconds * 1000
         for series in rows:
             series.add(milliseconds)
@@ -80,7 +80,7 @@ class HTTPMeter:
     def flush_cache_hits(self) -> None:
         """Add `cache_hits` to the samples."""
         for pattern, count in self.cache_hits.items():
-            for series in self._rows.get((pattern, "GET")) or self._make(pattern, "GET"):
+            for series in self._rows.get((pattern, "GET")) or self._make_series(pattern, "GET"):
                 series.add_zeros(count)
             call = CATALOG_CALLS.get(pattern)
             if call is not None:
@@ -88,7 +88,7 @@ class HTTPMeter:
                     series.add(count)
         self.cache_hits.clear()
 
-    def _make(self, pattern: str, method: str) -> tuple[Series, ...]:
+    def _make_series(self, pattern: str, method: str) -> tuple[Series, ...]:
         method = method if method in METHODS else "other"
         label, name = path_parts(pattern)
         rows = [self._registry.samples("api.http", method=method, path=label)]
@@ -185,13 +185,13 @@ class RPCMeter:
 
     def record_lookup(self, area: str, service: str, tags: Sequence[str], *, old_tag: bool, found: bool) -> None:
         """Record a lookup of a service's instances. `area` is `catalog.service`, `health.connect` or similar."""
-        self._look_up(f"{area}.query", service, "")
+        self._count_lookup(f"{area}.query", service, "")
         if tags:
-            self._look_up(f"{area}.query-tag{'' if old_tag else 's'}", service, ",".join(sorted(tags)))
+            self._count_lookup(f"{area}.query-tag{'' if old_tag else 's'}", service, ",".join(sorted(tags)))
         if not found:
-            self._look_up(f"{area}.not-found", service, "")
+            self._count_lookup(f"{area}.not-found", service, "")
 
-    def _look_up(self, name: str, service: str, tags: str) -> None:
+    def _count_lookup(self, name: str, service: str, tags: str) -> None:
         """Increment a lookup counter. Beyond `LOOKUPS_MAX` counters, services and tags are labeled `other`."""
         series = self._lookups.get((name, service, tags))
         if series is None:

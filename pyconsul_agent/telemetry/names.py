@@ -11,7 +11,7 @@ from pyconsul_agent.telemetry.registry import DeclaredMetric
 WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy", "backup.age_seconds"})
 
 
-def _all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...]:
+def _declare_all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...]:
     return tuple(DeclaredMetric(name, kind, about, has_default=name not in WITHOUT_DEFAULT) for name, about in rows)
 
 
@@ -24,7 +24,7 @@ _USAGE = (
     ("state.service_instances", "number of registered service instances (label: datacenter)"),
     ("state.services", "number of distinct service names (label: datacenter)"),
 )
-GAUGES = _all(
+GAUGES = _declare_all(
     "gauge",
     (
         "agent.findings",
@@ -67,7 +67,7 @@ GAUGES = _all(
     *_USAGE,
     *((f"consul.{name}", f"the Consul 1.10 name of `{name}`") for name, _ in _USAGE),
 )
-COUNTERS = _all(
+COUNTERS = _declare_all(
     "counter",
     ("acl.refused", "number of RPC calls and requests denied by ACLs; pyconsul only"),
     ("client.rpc", "number of RPC calls from this agent to a server, including to itself if it is a server"),
@@ -112,7 +112,7 @@ COUNTERS = _all(
     ("serf.member.update", "number of members that changed their tags"),
     ("serf.queries", "number of Serf queries received"),
 )
-SAMPLES = _all(
+SAMPLES = _declare_all(
     "summary",
     ("acl.authmethod.delete", "time to handle the ACL.AuthMethodDelete RPC, in ms"),
     ("acl.authmethod.upsert", "time to handle the ACL.AuthMethodSet RPC, in ms"),
@@ -187,7 +187,7 @@ SAMPLES = _all(
     ("txn.read", "time to handle the Txn.Read RPC, in ms"),
 )
 VARYING = (
-    _all(
+    _declare_all(
         "summary",
         (
             "fsm.<command>",
@@ -200,7 +200,7 @@ VARYING = (
             "same as api.http, with the route in the name; not reported if disable_compat_1.9 is set",
         ),
     )
-    + _all(
+    + _declare_all(
         "counter",
         (
             "catalog.<what>.query",
@@ -232,7 +232,7 @@ VARYING = (
         ("serf.events.<name>", "number of user events with this name; at most 64 event and query names are tracked"),
         ("serf.queries.<name>", "number of Serf queries with this name"),
     )
-    + _all(
+    + _declare_all(
         "gauge",
         ("health.problems", "number of problems; reported by servers; pyconsul only (labels: kind, severity)"),
         (

@@ -29,14 +29,14 @@ def sanitize_name(name: str) -> str:
 
 def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str:
     """Return a sample line such as `name{label="text"} 1`."""
-    return f"{name}{suffix}{_braced(_rendered(labels))} {go_number(value)}"
+    return f"{name}{suffix}{_braced(_render_labels(labels))} {go_number(value)}"
 
 
 def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: float, count: int) -> list[str]:
     """Return the lines of a summary: the quantiles, then `_sum` and `_count`."""
     lines = []
     for quantile, value in zip(QUANTILES, quantiles, strict=True):
-        braced = _braced([*_rendered(labels), f'quantile="{quantile:g}"'])
+        braced = _braced([*_render_labels(labels), f'quantile="{quantile:g}"'])
         lines.append(f"{name}{braced} {go_number(value)}")
     lines.append(value_line(name, labels, total, "_sum"))
     lines.append(value_line(name, labels, count, "_count"))
@@ -45,10 +45,10 @@ def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: 
 
 def render_page(families: Iterable[tuple[str, Family]]) -> str:
     """Return the metrics page. A family without series is shown with empty values."""
-    return "".join(_family(name, family) for name, family in families)
+    return "".join(_render_family(name, family) for name, family in families)
 
 
-def _family(name: str, family: Family) -> str:
+def _render_family(name: str, family: Family) -> str:
     lines = family.lines
     if not lines:
         nothing = [math.nan] * len(QUANTILES)
@@ -57,7 +57,7 @@ def _family(name: str, family: Family) -> str:
     return f"# HELP {name} {about}\n# TYPE {name} {family.kind}\n" + "".join(f"{line}\n" for line in lines)
 
 
-def _rendered(labels: Labels) -> list[str]:
+def _render_labels(labels: Labels) -> list[str]:
     return [f'{sanitize_name(label)}="{_escaped(value)}"' for label, value in labels]
 
 

@@ -48,7 +48,7 @@ class SampleWindow:
 
     def add(self, value: float) -> None:
         """Add one sample."""
-        running = self._running()
+        running = self._current_slice()
         if running.skip:
             running.skip -= 1
             return
@@ -60,9 +60,9 @@ class SampleWindow:
 
     def add_zeros(self, count: int) -> None:
         """Add `count` samples of 0."""
-        self._running().zeros += count
+        self._current_slice().zeros += count
 
-    def _running(self) -> _Slice:
+    def _current_slice(self) -> _Slice:
         now = self._ticks.now
         if not self._slices or self._slices[-1].number != now:
             self._slices.append(_Slice(now))
@@ -72,16 +72,16 @@ class SampleWindow:
         """Return the value at each quantile, or NaN if there are no recent samples."""
         oldest = self._ticks.now - SLICES
         weighed: list[tuple[float, int]] = []
-        for each in self._slices:
-            if each.number > oldest:
-                weighed += [(value, each.stride) for value in each.values]
-                if each.zeros:
-                    weighed.append((0.0, each.zeros))
+        for time_slice in self._slices:
+            if time_slice.number > oldest:
+                weighed += [(value, time_slice.stride) for value in time_slice.values]
+                if time_slice.zeros:
+                    weighed.append((0.0, time_slice.zeros))
         weighed.sort()
-        return [_at(weighed, quantile) for quantile in wanted]
+        return [_value_at_quantile(weighed, quantile) for quantile in wanted]
 
 
-def _at(weighed: Sequence[tuple[float, int]], quantile: float) -> float:
+def _value_at_quantile(weighed: Sequence[tuple[float, int]], quantile: float) -> float:
     rank = quantile * sum(weight for _, weight in weighed)
     passed = 0
     for value, weight in weighed:

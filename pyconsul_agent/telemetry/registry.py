@@ -100,13 +100,13 @@ class Series:
         """Add to the counter, or record a sample. Durations are in milliseconds."""
         self._buffered.append(value)
         if len(self._buffered) >= BUFFERED_MAX:
-            self._sum_up()
+            self._flush_buffer()
         if self.recent is not None:
             self.recent.add(value)
         if self._emit is not None:
             self._emit(self.kind, self.key, value)
 
-    def _sum_up(self) -> None:
+    def _flush_buffer(self) -> None:
         values, self._buffered = self._buffered, []
         self._current.add(values)
 
@@ -114,7 +114,7 @@ class Series:
     def current(self) -> Aggregate:
         """The aggregate of the values since the last `take`."""
         if self._buffered:
-            self._sum_up()
+            self._flush_buffer()
         return self._current
 
     def add_ones(self, count: int) -> None:
@@ -186,11 +186,11 @@ class Registry:
         self._series: dict[str, dict[Key, Series]] = {"c": {}, "ms": {}}
         self._gauges: dict[Key, tuple[float, int]] = {}
         self._ticks = Ticks()
-        self._void = Series("c", ("", ()), None)
+        self._null_series = Series("c", ("", ()), None)
         """A series that discards the values of filtered or excess series."""
         self._filter_default = filter_default
         self.set_filter(prefix_filter)
-        self._now()
+        self._current_interval()
 
     def set_filter(self, prefix_filter: Sequence[str]) -> None:
         """Replace the `+prefix` and `-prefix` filter rules on reload. The longest matching prefix wins.
@@ -201,18 +201,18 @@ class Registry:
 
     def counter(self, name: str, **labels: str) -> Series:
         """Return the counter with this name and labels. Hot paths should keep a reference to it."""
-        return self._of("c", name, labels)
+        return self._get_series("c", name, labels)
 
     def samples(self, name: str, **labels: str) -> Series:
         """Return the sample series with this name and labels. Hot paths should keep a reference to it."""
-        return self._of("ms", name, labels)
+        return self._get_series("ms", name, labels)
 
     def gauge(self, name: str, value: float, **labels: str) -> None:
         """Set a gauge. Its name includes the host name after the prefix, unless the registry has no host name."""
         if not self._allowed(name):
             return
         key = self._key(name, labels, host=True)
-        interval = self._now()
+        interval = self._current_interval()
         if key not in self._gauges and len(self._gauges) >= SERIES_MAX:
             self._forget_gauges(interval.start)
         if key not in self._gauges and len(self._gauges) >= SERIES_MAX:
@@ -229,36 +229,42 @@ class Registry:
 
     def count(self, name: str, value: float = 1.0, **labels: str) -> None:
         """Add to a counter."""
-        self._now()
-        self._of("c", name, labels).add(value)
+        self._current_interval()
+        self._get_series("c", name, labels).add(value)
 
     def sample(self, name: str, value: float, **labels: str) -> None:
         """Record a sample. Durations are in milliseconds."""
-        self._now()
-        self._of("ms", name, labels).add(value)
+        self._current_interval()
+        self._get_series("ms", name, labels).add(value)
 
     def roll(self) -> None:
         """Start a new interval if one is due. Call this every second, as the quantiles require."""
-        self._now()
+        self._current_interval()
 
     def display(self) -> dict[str, Any]:
         """Return the last complete interval, or the current one if none is complete yet."""
-        running = self._now()
-        return interval_json(self._intervals[-2]) if len(self._intervals) > 1 else interval_json(self._so_far(running))
+        running = self._current_interval()
+        return (
+            interval_json(self._intervals[-2])
+            if len(self._intervals) > 1
+            else interval_json(self._partial_interval(running))
+        )
 
     def completed(self, after: int) -> list[Interval]:
         """Return the retained complete intervals that started after second `after`, oldest first."""
-        self._now()
+        self._current_interval()
         return [interval for interval in list(self._intervals)[:-1] if interval.start > after]
 
     def prometheus(self) -> str:
         """Return all metrics since startup in the Prometheus text format."""
         from pyconsul_agent.telemetry import prometheus as text_format
 
-        oldest = self._now().start - (self.retention_s or math.inf)
+        oldest = self._current_interval().start - (self.retention_s or math.inf)
         families = {
-            text_format.sanitize_name(f"{self._prefix}.{each.name}"): text_format.Family(each.kind, each.help)
-            for each in self._declared
+            text_format.sanitize_name(f"{self._prefix}.{declared.name}"): text_format.Family(
+                declared.kind, declared.help
+            )
+            for declared in self._declared
         }
 
         def family(key: Key, kind: str) -> tuple[str, list[str]]:
@@ -283,13 +289,19 @@ class Registry:
                     quantiles = series.recent.quantiles() if series.recent is not None else [math.nan] * len(QUANTILES)
                     lines += text_format.summary_lines(name, series.key[1], quantiles, total, count)
         hidden = {
-            text_format.sanitize_name(f"{self._prefix}.{each.name}") for each in self._declared if not each.has_default
+            text_format.sanitize_name(f"{self._prefix}.{declared.name}")
+            for declared in self._declared
+            if not declared.has_default
         }
         return text_format.render_page(
-            sorted((name, each) for name, each in families.items() if each.lines or name not in hidden)
+            sorted(
+                (name, other_family)
+                for name, other_family in families.items()
+                if other_family.lines or name not in hidden
+            )
         )
 
-    def _now(self) -> Interval:
+    def _current_interval(self) -> Interval:
         second = self._wall_ns() // 1_000_000_000
         start = second // INTERVAL_S * INTERVAL_S
         self._ticks.now = second // SLICE_S
@@ -307,23 +319,23 @@ class Registry:
                 if taken is not None:
                     into[key] = taken
 
-    def _so_far(self, running: Interval) -> Interval:
+    def _partial_interval(self, running: Interval) -> Interval:
         counters, samples = (
             {key: series.current for key, series in self._series[kind].items() if series.current.count}
             for kind in ("c", "ms")
         )
         return Interval(running.start, running.gauges, counters, samples)
 
-    def _of(self, kind: str, name: str, labels: Mapping[str, str]) -> Series:
+    def _get_series(self, kind: str, name: str, labels: Mapping[str, str]) -> Series:
         if not self._allowed(name):
-            return self._void
+            return self._null_series
         key = self._key(name, labels)
         rows = self._series[kind]
         series = rows.get(key)
         if series is None:
             if len(rows) >= SERIES_MAX:
                 self.dropped += 1
-                return self._void
+                return self._null_series
             recent = SampleWindow(self._ticks) if kind == "ms" and self.retention_s > 0 else None
             series = rows[key] = Series(kind, key, self._emit, recent)
         return series
@@ -354,8 +366,8 @@ def interval_json(interval: Interval) -> dict[str, Any]:
             for (name, labels), value in sorted(interval.gauges.items())
         ],
         "Points": [],
-        "Counters": [_displayed(key, value) for key, value in sorted(interval.counters.items(), key=_by_key)],
-        "Samples": [_displayed(key, value) for key, value in sorted(interval.samples.items(), key=_by_key)],
+        "Counters": [_aggregate_json(key, value) for key, value in sorted(interval.counters.items(), key=_by_key)],
+        "Samples": [_aggregate_json(key, value) for key, value in sorted(interval.samples.items(), key=_by_key)],
     }
 
 
@@ -363,7 +375,7 @@ def _by_key(item: tuple[Key, Aggregate]) -> Key:
     return item[0]
 
 
-def _displayed(key: Key, value: Aggregate) -> dict[str, Any]:
+def _aggregate_json(key: Key, value: Aggregate) -> dict[str, Any]:
     return {
         "Name": key[0],
         "Count": value.count,

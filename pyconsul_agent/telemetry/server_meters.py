@@ -52,12 +52,12 @@ class FSMMeter:
         """Record an applied command. `op` and `of` (a config entry kind or a datacenter) may be empty."""
         row = self._rows.get((kind, op, of))
         if row is None:
-            row = self._make(kind, op, of)
+            row = self._make_series(kind, op, of)
         milliseconds = seconds * 1000
         self._applied.add(milliseconds)
         row.add(milliseconds)
 
-    def _make(self, kind: int, op: str, of: str) -> Series:
+    def _make_series(self, kind: int, op: str, of: str) -> Series:
         full = len(self._rows) >= COMMANDS_MAX
         if full:
             op, of = op and "other", of and "other"

@@ -31,7 +31,7 @@ Render = Callable[[str, Key, float], bytes]
 def statsd_line(kind: str, key: Key, value: float) -> bytes:
     """Return a statsd or statsite line, `name:value|kind`, with label values appended to the name."""
     name = ".".join([key[0], *(text for _, text in key[1])])
-    return f"{_plain(name)}:{value:f}|{kind}\n".encode("utf-8", "replace")
+    return f"{_sanitize_name(name)}:{value:f}|{kind}\n".encode("utf-8", "replace")
 
 
 def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
@@ -47,7 +47,7 @@ def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
             every.append(f"host:{hostname}")
         every += [f"{label}:{text}" for label, text in key[1]]
         marked = "|#" + ",".join(_one_line(tag) for tag in every) if every else ""
-        return f"{_plain(name)}:{_decimal(value)}|{kind}{marked}\n".encode("utf-8", "replace")
+        return f"{_sanitize_name(name)}:{_decimal(value)}|{kind}{marked}\n".encode("utf-8", "replace")
 
     return render
 
@@ -62,7 +62,7 @@ def _decimal(value: float) -> str:
     return f"{Decimal(text):f}"
 
 
-def _plain(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     return "".join("_" if c in ": \n\r|" else c for c in name)
 
 
@@ -97,7 +97,7 @@ class StatsdSink:
         """Send queued values periodically, and reconnect after a failure."""
         while True:
             try:
-                await (self._over_stream() if self._stream else self._over_datagrams())
+                await (self._send_over_tcp() if self._stream else self._send_over_udp())
             except (NetError, OSError, TimeoutError) as error:
                 self._log.warn("cannot send metrics", to=f"{self._host}:{self._port}", error=str(error))
             await sleep(RECONNECT_S)
@@ -109,7 +109,7 @@ class StatsdSink:
             raise NetError(f"no address found for {self._host}")
         return addresses[0]
 
-    async def _over_datagrams(self) -> None:
+    async def _send_over_udp(self) -> None:
         address = await self._address()
         while True:
             local = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - the socket is only used for sending
@@ -134,7 +134,7 @@ class StatsdSink:
                 self._log.debug("cannot resolve the address of the metrics sink", host=self._host, error=str(error))
         return now
 
-    async def _over_stream(self) -> None:
+    async def _send_over_tcp(self) -> None:
         address = await self._address()
         _, writer = await open_stream(self._net, address, self._port, timeout_s=CONNECT_TIMEOUT_S)
         try:
