@@ -108,8 +108,8 @@ def _headers(value: Any) -> Sequence[tuple[str, str]]:
     if not isinstance(value, Mapping):
         raise BadWatch("Failed to parse 'http_handler_config': header: expected a map")
     found = []
-    for name, each in value.items():
-        for text in [each] if isinstance(each, str) else each if isinstance(each, list) else [None]:
+    for name, values in value.items():
+        for text in [values] if isinstance(values, str) else values if isinstance(values, list) else [None]:
             if not isinstance(text, str):
                 raise BadWatch(f"Failed to parse 'http_handler_config': header {name}: expected a list of strings")
             found.append((str(name), text))

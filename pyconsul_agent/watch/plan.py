@@ -86,7 +86,7 @@ class Plan(MutableRecord):
             value = None if missing else shapes.SHAPES[self.kind](json.loads(body))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             return self.handle_failure(f"invalid response: {error}")
-        return self._news(index, value)
+        return self._result_if_changed(index, value)
 
     def handle_failure(self, text: str) -> Failure:
         """Record a failed request. The wait grows with the square of the number of consecutive failures."""
@@ -94,7 +94,7 @@ class Plan(MutableRecord):
         self._index = 0
         return Failure(text, min(RETRY_S * self._failures**2, RETRY_S_MAX))
 
-    def _news(self, index: int, value: Any) -> WatchUpdate | None:
+    def _result_if_changed(self, index: int, value: Any) -> WatchUpdate | None:
         self._failures = 0
         first, before, seen = not self._asked, self._last, self._index
         if not first and index == seen:
@@ -102,7 +102,7 @@ class Plan(MutableRecord):
         if self.kind == "event":
             # An event index is not a counter but is derived from the last event's ID, so it stays valid after a
             # failure.
-            value, self._event_seen, self._index = list(_after(value, self._event_seen)), index, index
+            value, self._event_seen, self._index = list(_events_after(value, self._event_seen)), index, index
             if not first and not value:
                 return None
         else:
@@ -114,11 +114,11 @@ class Plan(MutableRecord):
         return WatchUpdate(value, index)
 
 
-def _after(events: Sequence[Mapping[str, Any]], index: int) -> Sequence[Mapping[str, Any]]:
+def _events_after(events: Sequence[Mapping[str, Any]], index: int) -> Sequence[Mapping[str, Any]]:
     """Return the events after the one whose index was seen last."""
-    for at, event in enumerate(events):
+    for position, event in enumerate(events):
         if index and _event_index(str(event["ID"])) == index:
-            return events[at + 1 :]
+            return events[position + 1 :]
     return events
 
 
@@ -158,9 +158,9 @@ class _Parameters:
             return [value]
         if not isinstance(value, list):
             raise BadWatch(f"Expecting {name} to be a string or []string")
-        for at, each in enumerate(value):
-            if not isinstance(each, str):
-                raise BadWatch(f"Index {at} of {name} expected to be string")
+        for position, event_id in enumerate(value):
+            if not isinstance(event_id, str):
+                raise BadWatch(f"Index {position} of {name} expected to be string")
         return value
 
 
@@ -188,14 +188,14 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
 Query = dict[str, str | Sequence[str]]
 
 
-def _key(given: _Parameters, query: Query) -> str:
+def _key_path(given: _Parameters, query: Query) -> str:
     key = given.text("key")
     if not key:
         raise BadWatch("Must specify a single key to watch")
     return f"/v1/kv/{key}"
 
 
-def _keyprefix(given: _Parameters, query: Query) -> str:
+def _keyprefix_path(given: _Parameters, query: Query) -> str:
     prefix = given.text("prefix")
     if not prefix:
         raise BadWatch("Must specify a single prefix to watch")
@@ -203,17 +203,17 @@ def _keyprefix(given: _Parameters, query: Query) -> str:
     return f"/v1/kv/{prefix}"
 
 
-def _services(given: _Parameters, query: Query) -> str:
+def _services_path(given: _Parameters, query: Query) -> str:
     _filter(given, query)
     return "/v1/catalog/services"
 
 
-def _nodes(given: _Parameters, query: Query) -> str:
+def _nodes_path(given: _Parameters, query: Query) -> str:
     _filter(given, query)
     return "/v1/catalog/nodes"
 
 
-def _service(given: _Parameters, query: Query) -> str:
+def _service_path(given: _Parameters, query: Query) -> str:
     service = given.text("service")
     if not service:
         raise BadWatch("Must specify a single service to watch")
@@ -225,7 +225,7 @@ def _service(given: _Parameters, query: Query) -> str:
     return f"/v1/health/service/{service}"
 
 
-def _checks(given: _Parameters, query: Query) -> str:
+def _checks_path(given: _Parameters, query: Query) -> str:
     service, state = given.text("service"), given.text("state")
     if service and state:
         raise BadWatch("Cannot specify service and state")
@@ -233,7 +233,7 @@ def _checks(given: _Parameters, query: Query) -> str:
     return f"/v1/health/checks/{service}" if service else f"/v1/health/state/{state or 'any'}"
 
 
-def _event(given: _Parameters, query: Query) -> str:
+def _event_path(given: _Parameters, query: Query) -> str:
     if name := given.text("name"):
         query["name"] = name
     return "/v1/event/list"
@@ -245,11 +245,11 @@ def _filter(given: _Parameters, query: Query) -> None:
 
 
 _READERS = {
-    "key": _key,
-    "keyprefix": _keyprefix,
-    "services": _services,
-    "nodes": _nodes,
-    "service": _service,
-    "checks": _checks,
-    "event": _event,
+    "key": _key_path,
+    "keyprefix": _keyprefix_path,
+    "services": _services_path,
+    "nodes": _nodes_path,
+    "service": _service_path,
+    "checks": _checks_path,
+    "event": _event_path,
 }

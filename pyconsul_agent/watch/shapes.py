@@ -145,7 +145,7 @@ def reshape_entry(source: Mapping[str, Any]) -> Object:
     return {
         "Node": reshape_node(source["Node"]),
         "Service": reshape_service(source["Service"]),
-        "Checks": [check(each) for each in source.get("Checks") or []],
+        "Checks": [check(raw_check) for raw_check in source.get("Checks") or []],
     }
 
 
@@ -164,19 +164,19 @@ def reshape_event(source: Mapping[str, Any]) -> Object:
     )
 
 
-def _each(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[Any], Any]:
+def _for_each_item(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[Any], Any]:
     def shaped(value: Any) -> Any:
-        return [] if value is None else [shape(each) for each in value]
+        return [] if value is None else [shape(item) for item in value]
 
     return shaped
 
 
 SHAPES: dict[str, Callable[[Any], Any]] = {
     "key": lambda value: reshape_pair(value[0]) if value else None,
-    "keyprefix": _each(reshape_pair),
+    "keyprefix": _for_each_item(reshape_pair),
     "services": lambda value: _sorted(value or {}),
-    "nodes": _each(reshape_node),
-    "service": _each(reshape_entry),
-    "checks": _each(check),
-    "event": _each(reshape_event),
+    "nodes": _for_each_item(reshape_node),
+    "service": _for_each_item(reshape_entry),
+    "checks": _for_each_item(check),
+    "event": _for_each_item(reshape_event),
 }
