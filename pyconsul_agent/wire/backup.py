@@ -88,12 +88,12 @@ def encrypt_archive(
 
 def decrypt_backup(backup: Iterable[bytes], keys: Sequence[bytes]) -> Iterator[bytes]:
     """Decrypt a backup that starts with MAGIC and yield its archive. Raises DecodeError with the cause and the fix."""
-    return _decrypted(backup, lambda header: _file_key(header, keys))
+    return _decrypt(backup, lambda header: _file_key(header, keys))
 
 
 def decrypt_with_file_key(backup: Iterable[bytes], file_key: bytes) -> Iterator[bytes]:
     """Yield the archive in a backup that the caller has just encrypted. Raises DecodeError."""
-    return _decrypted(backup, lambda header: file_key)
+    return _decrypt(backup, lambda header: file_key)
 
 
 def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
@@ -111,7 +111,7 @@ def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
         raise DecodeError(DAMAGED)
 
 
-def _decrypted(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
+def _decrypt(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 

@@ -64,21 +64,21 @@ def _values(data: Any) -> Iterator[Any]:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
 
 
-def _next(values: Iterator[Any]) -> Any:
+def _next_value(values: Iterator[Any]) -> Any:
     for value in values:
         return value
     raise DecodeError("an encoded value is truncated")
 
 
-def _map(values: Iterator[Any]) -> dict[bytes, Any]:
-    value = _next(values)
+def _next_map(values: Iterator[Any]) -> dict[bytes, Any]:
+    value = _next_value(values)
     if type(value) is not dict:
         raise DecodeError(f"cannot decode {type(value).__name__} as map")
     return value
 
 
-def _count(values: Iterator[Any]) -> int:
-    value = _next(values)
+def _next_count(values: Iterator[Any]) -> int:
+    value = _next_value(values)
     if type(value) is not int or value < 0:
         raise DecodeError("invalid config entry count")
     return value
@@ -118,7 +118,7 @@ def _plain_bound(value: Any) -> dict[str, Any]:
     return fields
 
 
-def _bound(value: Any) -> Any:
+def _decode_bound(value: Any) -> Any:
     if type(value) is dict and type(services := value.get(b"Services")) is dict:
         named = {
             build(ServiceName, dict(key)).name if type(key) is _StructKey else key: routes
@@ -136,7 +136,7 @@ def _plain_service_request(value: ServiceConfigRequest) -> dict[str, Any]:
     return plain_fields(value) | ({"UpstreamServiceNames": None} if value.upstream_service_names == () else {})
 
 
-def _service_request(value: Any) -> ServiceConfigRequest:
+def _decode_service_request(value: Any) -> ServiceConfigRequest:
     request: ServiceConfigRequest = fields_builder(ServiceConfigRequest)(value)
     if value and b"UpstreamServiceNames" in value:
         return replace(request, upstream_service_names=request.upstream_service_names or ())
@@ -150,7 +150,7 @@ def _plain_service_response(value: ServiceConfigResponse) -> bytes:
     return pack(fields)
 
 
-def _service_response(value: Any) -> Any:
+def _decode_service_response(value: Any) -> Any:
     fields = unpack(value) if type(value) is bytes else value
     if type(fields) is dict and type(rows := fields.get(b"UpstreamConfigs")) is list:
         fields = fields | {b"UpstreamConfigs": None, b"NamedUpstreamConfigs": rows}
@@ -164,10 +164,10 @@ def _plain_request(value: ConfigEntryRequest) -> bytes:
     return pack("" if value.entry is None else entry_kind(value.entry)) + pack(plain_fields(value))
 
 
-def _request(data: Any) -> ConfigEntryRequest:
+def _decode_request(data: Any) -> ConfigEntryRequest:
     values = _values(data)
-    kind = build(str, _next(values))
-    fields = _map(values)
+    kind = build(str, _next_value(values))
+    fields = _next_map(values)
     entry = build_entry(kind, fields.pop(b"Entry", None))
     request: ConfigEntryRequest = fields_builder(ConfigEntryRequest)(fields)
     return replace(request, entry=entry)
@@ -176,9 +176,9 @@ def _request(data: Any) -> ConfigEntryRequest:
 def open_request(data: Any) -> tuple[str, dict[bytes, Any]]:
     """Return the kind and the unpacked entry of a `ConfigEntryRequest`. Raises DecodeError."""
     values = _values(data)
-    kind = build(str, _next(values))
-    entry = _map(values).get(b"Entry") or {}
-    return kind, _map(_values(entry) if type(entry) is bytes else iter([entry]))
+    kind = build(str, _next_value(values))
+    entry = _next_map(values).get(b"Entry") or {}
+    return kind, _next_map(_values(entry) if type(entry) is bytes else iter([entry]))
 
 
 def _plain_response(value: ConfigEntryResponse) -> bytes:
@@ -189,11 +189,11 @@ def _plain_response(value: ConfigEntryResponse) -> bytes:
     return pack(entry_kind(value.entry)) + pack(to_plain(value.entry)) + pack(fields)
 
 
-def _response(data: Any) -> ConfigEntryResponse:
+def _decode_response(data: Any) -> ConfigEntryResponse:
     values = _values(data)
-    kind = build(str, _next(values))
-    entry = build_entry(kind, _next(values)) if kind else None
-    response: ConfigEntryResponse = fields_builder(ConfigEntryResponse)(_map(values))
+    kind = build(str, _next_value(values))
+    entry = build_entry(kind, _next_value(values)) if kind else None
+    response: ConfigEntryResponse = fields_builder(ConfigEntryResponse)(_next_map(values))
     return replace(response, entry=entry)
 
 
@@ -201,11 +201,11 @@ def _plain_indexed(value: IndexedConfigEntries) -> bytes:
     return pack(len(value.entries or ())) + pack(value.kind) + pack(plain_fields(value))
 
 
-def _indexed(data: Any) -> IndexedConfigEntries:
+def _decode_indexed(data: Any) -> IndexedConfigEntries:
     values = _values(data)
-    _count(values)
-    kind = build(str, _next(values))
-    fields = _map(values)
+    _next_count(values)
+    kind = build(str, _next_value(values))
+    fields = _next_map(values)
     rows = fields.pop(b"Entries", None)
     if rows is not None and type(rows) is not list:
         raise DecodeError(f"cannot decode {type(rows).__name__} as array")
@@ -222,24 +222,24 @@ def _plain_generic(value: IndexedGenericConfigEntries) -> bytes:
     return pack(len(entries)) + pairs + pack(fields)
 
 
-def _generic(data: Any) -> IndexedGenericConfigEntries:
+def _decode_generic(data: Any) -> IndexedGenericConfigEntries:
     values = _values(data)
     entries = []
-    for _ in range(_count(values)):
-        kind = build(str, _next(values))
-        entries.append(build_entry(kind, _next(values)))
-    reply: IndexedGenericConfigEntries = fields_builder(IndexedGenericConfigEntries)(_map(values))
+    for _ in range(_next_count(values)):
+        kind = build(str, _next_value(values))
+        entries.append(build_entry(kind, _next_value(values)))
+    reply: IndexedGenericConfigEntries = fields_builder(IndexedGenericConfigEntries)(_next_map(values))
     return replace(reply, entries=tuple(entries) or None)
 
 
 FORMS: dict[str, tuple[Convert, Convert]] = {
-    "BoundAPIGatewayConfigEntry": (_plain_bound, _bound),
+    "BoundAPIGatewayConfigEntry": (_plain_bound, _decode_bound),
     "ProxyConfigEntry": _wrapped(ProxyConfigEntry),
-    "ServiceConfigRequest": (_plain_service_request, _service_request),
-    "ServiceConfigResponse": (_plain_service_response, _service_response),
-    "ConfigEntryRequest": (_plain_request, _request),
-    "ConfigEntryResponse": (_plain_response, _response),
-    "IndexedConfigEntries": (_plain_indexed, _indexed),
-    "IndexedGenericConfigEntries": (_plain_generic, _generic),
+    "ServiceConfigRequest": (_plain_service_request, _decode_service_request),
+    "ServiceConfigResponse": (_plain_service_response, _decode_service_response),
+    "ConfigEntryRequest": (_plain_request, _decode_request),
+    "ConfigEntryResponse": (_plain_response, _decode_response),
+    "IndexedConfigEntries": (_plain_indexed, _decode_indexed),
+    "IndexedGenericConfigEntries": (_plain_generic, _decode_generic),
 }
 """The encoder and decoder of each struct, keyed by name because the class may not be loaded yet."""

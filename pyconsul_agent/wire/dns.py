@@ -157,8 +157,8 @@ def parse_query(data: bytes) -> Query | bytes | None:
     if flags & QR:
         return None
     if flags & OPCODE not in (0, OPCODE_NOTIFY):
-        return _rejection(data, id_, _rejected(flags, NOTIMP))
-    formerr = _rejected(flags & ~OPCODE, FORMERR)
+        return _rejection(data, id_, _rejection_flags(flags, NOTIMP))
+    formerr = _rejection_flags(flags & ~OPCODE, FORMERR)
     if questions != 1 or answers > 1 or authority > 1 or additional > 2:
         return _rejection(data, id_, formerr)
     if len(data) == HEADER_BYTES:
@@ -172,7 +172,7 @@ def parse_query(data: bytes) -> Query | bytes | None:
     try:
         _, at = _read_records(data, at, answers + authority)
         records, _ = _read_records(data, at, additional)
-        edns = _edns(records)
+        edns = _parse_edns(records)
     except DecodeError:
         return pack(Message(id_, formerr, (name, type_, cls)))
     return Query(id_, flags, name, type_, cls, edns)
@@ -180,10 +180,10 @@ def parse_query(data: bytes) -> Query | bytes | None:
 
 def parse_usual_query(data: bytes) -> Query | None:
     """Parse a query on the fast path: one question with a plain name, and at most an OPT record. Else return None."""
-    found = _USUAL_QUERY.fullmatch(data)
-    if found is None:
+    match = _USUAL_QUERY.fullmatch(data)
+    if match is None:
         return None
-    question, labels, udp_size, size, options = found.groups()
+    question, labels, udp_size, size, options = match.groups()
     name, at, count = labels.translate(_LENGTHS_TO_DOTS).decode(), 0, 0
     end = len(name)
     while at < end and 0 < question[at] <= _USUAL_LABEL_MAX:
@@ -210,13 +210,13 @@ def _rejection(data: bytes, id_: int, flags: int) -> bytes:
     try:
         for _ in range(questions if additional else 0):
             *_, at = _read_question(data, at)
-        edns = _edns(_read_records(data, at, answers + authority + additional)[0]) if additional else None
+        edns = _parse_edns(_read_records(data, at, answers + authority + additional)[0]) if additional else None
     except DecodeError:
         edns = None
     return pack(Message(id_, flags, additional=[] if edns is None else [opt_record(edns)]))
 
 
-def _rejected(flags: int, rcode: int) -> int:
+def _rejection_flags(flags: int, rcode: int) -> int:
     """Convert a request's flags to those of a rejection with `rcode`."""
     return (flags | QR) & ~(AA | Z | 15) | rcode
 
@@ -336,7 +336,7 @@ def _check_strings(data: bytes, at: int, end: int) -> None:
         raise DecodeError("truncated DNS character-string", offset=end)
 
 
-def _edns(records: list[Record]) -> Edns | None:
+def _parse_edns(records: list[Record]) -> Edns | None:
     """Parse the last OPT record. Raises DecodeError if its options are malformed."""
     found: Edns | None = None
     for record in records:

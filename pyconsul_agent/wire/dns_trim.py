@@ -57,7 +57,7 @@ class _Trimmer:
 
         The binary search targets `aim` octets.
         """
-        if _at_most(self.message, limit):
+        if _certainly_fits(self.message, limit):
             return
         while len(self.message.answers) > 1 and (yield from self.size()) > limit:
             self.message.authority = []
@@ -127,7 +127,7 @@ def trim_tcp_in_steps(message: Message, *, compress: bool) -> Steps[bool]:
     return len(message.answers) < before
 
 
-def _at_most(message: Message, limit: int) -> bool:
+def _certainly_fits(message: Message, limit: int) -> bool:
     """Return whether the message certainly fits, based on its uncompressed size. Most do, and packing is expensive."""
     size = HEADER_BYTES
     if message.question is not None:

@@ -42,7 +42,7 @@ def encode_row(row: GoStruct) -> str:
     """Encode a row for storage in the system metadata."""
     fields = parse(gojson.encode(row))
     later = {name: fields.pop(name) for name in NEWER_FIELDS if name in fields}
-    return "\n".join(json.dumps(each, separators=(",", ":")) for each in (fields, later) if each)
+    return "\n".join(json.dumps(part, separators=(",", ":")) for part in (fields, later) if part)
 
 
 def decode_row(form: type[StructT], text: str) -> StructT:

@@ -36,8 +36,8 @@ _CONTROL = patterns.pattern(r"[\x00\r\n]")
 def route_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
     """Yield each reason why Envoy cannot serve a route."""
     yield from host_problems(route)
-    for place, rule in enumerate(route.rules or ()):
-        yield from (f"Rule[{place}], {text}" for text in rule_problems(rule))
+    for position, rule in enumerate(route.rules or ()):
+        yield from (f"Rule[{position}], {text}" for text in rule_problems(rule))
 
 
 def host_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
@@ -49,13 +49,13 @@ def host_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
 
 def rule_problems(rule: HTTPRouteRule) -> Iterator[str]:
     """Yield each reason why Envoy would reject a rule."""
-    yield from _filters(rule)
-    for place, match in enumerate(rule.matches or ()):
-        yield from (f"Match[{place}], {text}" for text in match_problems(match))
-    for place, service in enumerate(rule.services or ()):
+    yield from _filter_problems(rule)
+    for position, match in enumerate(rule.matches or ()):
+        yield from (f"Match[{position}], {text}" for text in match_problems(match))
+    for position, service in enumerate(rule.services or ()):
         if not service.name:
-            yield f"Service[{place}], missing required Name field"
-        yield from (f"Service[{place}], {text}" for text in _filters(service))
+            yield f"Service[{position}], missing required Name field"
+        yield from (f"Service[{position}], {text}" for text in _filter_problems(service))
 
 
 def match_problems(match: HTTPMatch) -> Iterator[str]:
@@ -68,7 +68,7 @@ def match_problems(match: HTTPMatch) -> Iterator[str]:
             yield f"the name of a query parameter is longer than {QUERY_NAME_BYTES_MAX} bytes"
     conditions: list[HTTPPathMatch | HTTPHeaderMatch | HTTPQueryMatch] = [match.path]
     conditions += [*(match.headers or ()), *(match.query or ())]
-    for expression in (each.value for each in conditions if each.match == "regex"):
+    for expression in (condition.value for condition in conditions if condition.match == "regex"):
         if not expression:
             yield "a regex match needs a Value"
         try:
@@ -77,16 +77,16 @@ def match_problems(match: HTTPMatch) -> Iterator[str]:
             yield f"invalid regular expression {quote(expression)}: {error}"
 
 
-def _filters(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:
+def _filter_problems(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:
     for changes in (*(owner.filters.headers or ()), *(owner.response_filters.headers or ())):
-        yield from _headers(changes)
+        yield from _header_problems(changes)
     rewrite = owner.filters.url_rewrite
     if rewrite is not None and _CONTROL.search(rewrite.path):
         yield f"URLRewrite, {quote(rewrite.path)} is not a valid path"
     yield from _retries_and_timeouts(owner.filters)
 
 
-def _headers(changes: HTTPHeaderFilter) -> Iterator[str]:
+def _header_problems(changes: HTTPHeaderFilter) -> Iterator[str]:
     values = [*(changes.add or {}).items(), *(changes.set or {}).items()]
     for name in (*(name for name, _ in values), *(changes.remove or ())):
         if name.lower() == "host" or name.startswith(":"):

@@ -52,7 +52,7 @@ def catalog_expectation_problem(check: HealthCheck) -> str | None:
     if definition.expect is None:
         return None
     problem = _problem(definition.expect, is_http=bool(definition.http), method=definition.method)
-    return problem and f"Invalid check {_shown(check.check_id or check.name)}: {problem}"
+    return problem and f"Invalid check {_to_json(check.check_id or check.name)}: {problem}"
 
 
 def cost_problem(expect: Expectation | None) -> str | None:
@@ -81,7 +81,7 @@ def _problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
     for path, value in paths.items():
         if not _is_scalar(value):
             return (
-                f"Expect.JSON: {_shown(path)} must be a string, a 64-bit number, a boolean or null; "
+                f"Expect.JSON: {_to_json(path)} must be a string, a 64-bit number, a boolean or null; "
                 'to match a nested value, use a path such as "db.ok"'
             )
     try:
@@ -112,7 +112,7 @@ def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False)
 
 def body_failures(expect: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
     """Return a line for each failed body expectation. `start` is the beginning of a body of `total` bytes."""
-    text, is_cut = _text(start, content_type), total > len(start)
+    text, is_cut = _decode_body(start, content_type), total > len(start)
     failures = []
     if expect.body:
         size = f"the first {len(start)} of {total}" if is_cut else total
@@ -121,7 +121,7 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
             budget = Budget(STEPS_MAX) if regexp.width <= WIDTH_MAX else Budget()
             # The appended character keeps `$` from matching where the body was truncated.
             if not regexp.matches(text + "\ufffd" if is_cut else text, budget):
-                failures.append(f"Expect.Body: wanted a match for {_shown(expect.body)}, got none in {size} bytes")
+                failures.append(f"Expect.Body: wanted a match for {_to_json(expect.body)}, got none in {size} bytes")
         except BadRegexp as error:
             failures.append(f"Expect.Body: got {size} bytes: {error}")
     if expect.json and is_cut:
@@ -131,7 +131,7 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
     return failures
 
 
-def _text(data: bytes, content_type: str) -> str:
+def _decode_body(data: bytes, content_type: str) -> str:
     """Decode a body by its byte order mark, or else by a common declared charset, or else as UTF-8."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
@@ -143,15 +143,15 @@ def _json_failures(wanted: Mapping[str, Any], text: str) -> Iterator[str]:
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
-        yield f"Expect.JSON: wanted JSON, got {_shown(text)}"
+        yield f"Expect.JSON: wanted JSON, got {_to_json(text)}"
         return
     for path, value in sorted(wanted.items()):
-        found = _at(document, path)
+        found = _value_at_path(document, path)
         if found != value or isinstance(found, bool) != isinstance(value, bool):
-            yield f"Expect.JSON: wanted {_shown(path)} to be {_shown(value)}, got {_shown(found)}"
+            yield f"Expect.JSON: wanted {_to_json(path)} to be {_to_json(value)}, got {_to_json(found)}"
 
 
-def _at(value: Any, path: str) -> Any:
+def _value_at_path(value: Any, path: str) -> Any:
     """Return the value at a path of member names and array indexes. Names may contain dots; the longest match wins."""
     steps = path.split(".")
     while steps:
@@ -166,7 +166,7 @@ def _at(value: Any, path: str) -> Any:
     return value
 
 
-def _shown(value: Any) -> str:
+def _to_json(value: Any) -> str:
     if value is _MISSING:
         return "nothing"
     if isinstance(value, dict | list):

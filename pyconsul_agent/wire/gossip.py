@@ -362,7 +362,7 @@ _ENCODERS: dict[type[Any], Callable[[Any], bytes]] = {
 }
 
 
-def _accusation(form: type[Suspect | Dead]) -> Callable[[Get], Suspect | Dead | None]:
+def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[Get], Suspect | Dead | None]:
     def quick(get: Get) -> Suspect | Dead | None:
         incarnation, node, sender = get(b"Incarnation"), get(b"Node"), get(b"From")
         if type(incarnation) is int and 0 <= incarnation <= UINT32_MAX and type(node) is type(sender) is bytes:
@@ -372,7 +372,7 @@ def _accusation(form: type[Suspect | Dead]) -> Callable[[Get], Suspect | Dead | 
     return quick
 
 
-def _alive(get: Get) -> Alive | None:
+def _decode_alive(get: Get) -> Alive | None:
     incarnation, node, address, port = get(b"Incarnation"), get(b"Node"), get(b"Addr"), get(b"Port")
     meta, versions = get(b"Meta"), get(b"Vsn")
     if (
@@ -386,7 +386,7 @@ def _alive(get: Get) -> Alive | None:
     return None
 
 
-def _state(get: Get) -> PushNodeState | None:
+def _decode_state(get: Get) -> PushNodeState | None:
     name, state = get(b"Name"), get(b"State")
     incarnation, address, port = get(b"Incarnation"), get(b"Addr"), get(b"Port")
     meta, versions = get(b"Meta"), get(b"Vsn")
@@ -401,14 +401,14 @@ def _state(get: Get) -> PushNodeState | None:
     return None
 
 
-def _ack(get: Get) -> Ack | None:
+def _decode_ack(get: Get) -> Ack | None:
     number, payload = get(b"SeqNo"), get(b"Payload")
     if type(number) is int and 0 <= number <= UINT32_MAX and (payload is None or type(payload) is bytes):
         return Ack(number, payload)
     return None
 
 
-def _ping(get: Get) -> Ping | None:
+def _decode_ping(get: Get) -> Ping | None:
     number, node = get(b"SeqNo"), get(b"Node")
     address, port, source = get(b"SourceAddr"), get(b"SourcePort"), get(b"SourceNode")
     if (
@@ -422,12 +422,12 @@ def _ping(get: Get) -> Ping | None:
 
 
 _DECODERS: dict[type[Any], Callable[[Get], Any]] = {
-    Suspect: _accusation(Suspect),
-    Dead: _accusation(Dead),
-    Alive: _alive,
-    PushNodeState: _state,
-    Ack: _ack,
-    Ping: _ping,
+    Suspect: _accusation_decoder(Suspect),
+    Dead: _accusation_decoder(Dead),
+    Alive: _decode_alive,
+    PushNodeState: _decode_state,
+    Ack: _decode_ack,
+    Ping: _decode_ping,
 }
 
 

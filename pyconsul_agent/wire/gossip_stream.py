@@ -203,11 +203,11 @@ class _Body:
         self._feed_unpacker(data)
         match self._kind:
             case MessageType.PUSH_PULL:
-                return self._push_pull()
+                return self._parse_push_pull()
             case MessageType.USER:
-                return self._user()
+                return self._parse_user()
             case MessageType.COMPRESS if self._may_compress:
-                return self._compressed()
+                return self._parse_compressed()
             case kind if kind in _SINGLE_TYPES:
                 value = self._next()
                 return None if value is None else convert_checked(FORM_OF[int(kind)], value.value)
@@ -227,7 +227,7 @@ class _Body:
         except UNPACK_ERRORS as error:
             raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
 
-    def _push_pull(self) -> PushPull | None:
+    def _parse_push_pull(self) -> PushPull | None:
         header = self._header
         if header is None:
             value = self._next()
@@ -247,7 +247,7 @@ class _Body:
             return None
         return PushPull(header.join, tuple(self._states), bytes(self._raw))
 
-    def _user(self) -> UserMessage | None:
+    def _parse_user(self) -> UserMessage | None:
         header = self._header
         if header is None:
             value = self._next()
@@ -258,7 +258,7 @@ class _Body:
         assert isinstance(header, UserStreamHeader)
         return UserMessage(bytes(self._raw)) if self._raw_complete(header.length) else None
 
-    def _compressed(self) -> StreamMessage | None:
+    def _parse_compressed(self) -> StreamMessage | None:
         value = self._next()
         if value is None:
             return None

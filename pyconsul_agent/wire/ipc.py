@@ -192,7 +192,7 @@ def member_row(member: Member) -> MemberRow:
 def encode(*objects: object) -> bytes:
     """Encode objects back to back in wire format."""
     return b"".join(
-        cast(bytes, msgpack.packb(to_plain(each), use_bin_type=True, unicode_errors=TEXT_ERRORS)) for each in objects
+        cast(bytes, msgpack.packb(to_plain(value), use_bin_type=True, unicode_errors=TEXT_ERRORS)) for value in objects
     )
 
 

@@ -39,9 +39,9 @@ class JoinToken(Record):
 def parse_join_token(text: str) -> JoinToken:
     """Parse a join token. Raises DecodeError, which never quotes the input."""
     text = text.strip().strip(QUOTES).strip()
-    if (found := TOKEN_PATTERN.fullmatch(text)) is None:
+    if (match := TOKEN_PATTERN.fullmatch(text)) is None:
         raise DecodeError("the token does not begin with PYC1-server- or PYC1-client-")
-    role, body = found.groups()
+    role, body = match.groups()
     if len(body) != BODY_CHARACTERS:
         raise DecodeError("the token is truncated" if len(body) < BODY_CHARACTERS else "the token is too long")
     if BODY.fullmatch(body):

@@ -81,7 +81,7 @@ def _pack_slowly(value: object) -> bytes:
     packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS, autoreset=False)
     if isinstance(value, dict):
         packer.pack_map_header(len(value))
-        return cast(bytes, packer.bytes()) + b"".join(pack(each) for pair in value.items() for each in pair)
+        return cast(bytes, packer.bytes()) + b"".join(pack(item) for pair in value.items() for item in pair)
     if isinstance(value, list | tuple):
         packer.pack_array_header(len(value))
         return cast(bytes, packer.bytes()) + b"".join(map(pack, value))
@@ -165,7 +165,7 @@ def _opener(kind: type) -> Convert:
     if kind is GoTime:
         return encode_time
     if kind in OWN_FORMS:
-        return _own_form(kind)[0]
+        return _custom_codec(kind)[0]
     if kind is not Single and is_record(kind):
         return _fields_opener(kind)
     for base, convert in ((Mapping, dict), (int, int), (str, str)):  # the last two are for enumerations
@@ -178,7 +178,7 @@ _OPENERS = ByType(_opener)
 
 
 @cache
-def _own_form(kind: type) -> tuple[Convert, Convert]:
+def _custom_codec(kind: type) -> tuple[Convert, Convert]:
     """Return the encoder and decoder of a struct with a custom format. Loaded lazily, since few processes need one."""
     return cast(tuple[Convert, Convert], import_module(OWN_FORMS_PLUGIN).FORMS[kind.__name__])
 
@@ -208,130 +208,130 @@ def _builder(form: Any, strict: bool = False) -> Convert:
     origin, arguments = typing.get_origin(form), typing.get_args(form)
     if origin in (types.UnionType, typing.Union):
         inner = [argument for argument in arguments if argument is not type(None)]
-        return _optional(_builder(inner[0], strict) if len(inner) == 1 else _undecided)
+        return _optional_builder(_builder(inner[0], strict) if len(inner) == 1 else _reject_untyped)
     if origin is tuple:
-        return _sequence(_builder(arguments[0], strict), tuple)
+        return _sequence_builder(_builder(arguments[0], strict), tuple)
     if origin is list:
-        return _sequence(_builder(arguments[0], strict), list)
+        return _sequence_builder(_builder(arguments[0], strict), list)
     if origin in (Mapping, dict) or origin is typing.get_origin(Mapping[str, int]):
-        return _mapping(_builder(arguments[1], strict))
+        return _mapping_builder(_builder(arguments[1], strict))
     if form in OWN_FORMS:
-        return _opaque if strict else _own_form(cast(Any, form))[1]
+        return _reject_opaque if strict else _custom_codec(cast(Any, form))[1]
     if is_record(form):
         return fields_builder(cast(type, form), strict)
     raise TypeError(f"no msgpack encoding for {form!r}")
 
 
-def _wrong(value: object, wanted: str) -> DecodeError:
+def _type_error(value: object, wanted: str) -> DecodeError:
     return DecodeError(f"cannot decode {type(value).__name__} as {wanted}")
 
 
-def _text(value: Any) -> str:
+def _decode_text(value: Any) -> str:
     if type(value) is bytes:
         return value.decode("utf-8", TEXT_ERRORS)
     if value is None:
         return ""
     if type(value) is str:
         return value
-    raise _wrong(value, "string")
+    raise _type_error(value, "string")
 
 
-def _raw(value: Any) -> bytes:
+def _decode_raw(value: Any) -> bytes:
     if type(value) is bytes:
         return value
     if value is None:
         return b""
-    raise _wrong(value, "bytes")
+    raise _type_error(value, "bytes")
 
 
-def _integer(value: Any) -> int:
+def _decode_integer(value: Any) -> int:
     if type(value) is int:
         return value
     if value is None:
         return 0
-    raise _wrong(value, "integer")
+    raise _type_error(value, "integer")
 
 
-def _float(value: Any) -> float:
+def _decode_float(value: Any) -> float:
     if type(value) is float:
         return value
     if type(value) is int:
         return float(value)
     if value is None:
         return 0.0
-    raise _wrong(value, "float")
+    raise _type_error(value, "float")
 
 
-def _bool(value: Any) -> bool:
+def _decode_bool(value: Any) -> bool:
     if type(value) is bool:
         return value
     if value is None:
         return False
-    raise _wrong(value, "bool")
+    raise _type_error(value, "bool")
 
 
-def _time(value: Any) -> GoTime:
-    return decode_time(_raw(value))
+def _decode_time(value: Any) -> GoTime:
+    return decode_time(_decode_raw(value))
 
 
-def _anything(value: Any) -> Any:
+def _decode_any(value: Any) -> Any:
     """Decode an `interface{}`: raw strings become text, and everything else keeps its dynamic type."""
     if type(value) is bytes:
         return value.decode("utf-8", TEXT_ERRORS)
     if type(value) is list:
-        return [_anything(item) for item in value]
+        return [_decode_any(item) for item in value]
     if type(value) is dict:
-        return {_anything(key): _anything(item) for key, item in value.items()}
+        return {_decode_any(key): _decode_any(item) for key, item in value.items()}
     return value
 
 
 _SIMPLE: dict[Any, Convert] = {
-    str: _text,
-    bytes: _raw,
-    int: _integer,
-    float: _float,
-    bool: _bool,
-    Duration: _integer,
-    Float32: _float,
-    GoTime: _time,
-    Any: _anything,
+    str: _decode_text,
+    bytes: _decode_raw,
+    int: _decode_integer,
+    float: _decode_float,
+    bool: _decode_bool,
+    Duration: _decode_integer,
+    Float32: _decode_float,
+    GoTime: _decode_time,
+    Any: _decode_any,
 }
 
 
-def _optional(convert: Convert) -> Convert:
+def _optional_builder(convert: Convert) -> Convert:
     def build_optional(value: Any) -> Any:
         return None if value is None else convert(value)
 
     return build_optional
 
 
-def _sequence(convert: Convert, container: Callable[[Iterable[Any]], Any]) -> Convert:
+def _sequence_builder(convert: Convert, container: Callable[[Iterable[Any]], Any]) -> Convert:
     def build_sequence(value: Any) -> Any:
         if type(value) is list:
             return container(map(convert, value))
         if value is None:
             return container([])
-        raise _wrong(value, "array")
+        raise _type_error(value, "array")
 
     return build_sequence
 
 
-def _mapping(convert: Convert) -> Convert:
+def _mapping_builder(convert: Convert) -> Convert:
     def build_mapping(value: Any) -> Any:
         if type(value) is dict:
-            return {_text(key): convert(item) for key, item in value.items()}
+            return {_decode_text(key): convert(item) for key, item in value.items()}
         if value is None:
             return {}
-        raise _wrong(value, "map")
+        raise _type_error(value, "map")
 
     return build_mapping
 
 
-def _undecided(value: Any) -> Any:
+def _reject_untyped(value: Any) -> Any:
     raise DecodeError("cannot decode a value whose kind is not specified")
 
 
-def _opaque(value: Any) -> Any:
+def _reject_opaque(value: Any) -> Any:
     raise MayLoseFields
 
 
@@ -358,7 +358,7 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
 
     It is twice as fast as a loop, and decoding dominates RPC time.
     """
-    hints, names = field_types(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
+    hints, names = field_types(kind), {"kind": kind, "no_map": _decode_non_map, "zero": kind()}
     lines = ["if type(value) is not dict: return no_map(kind, value)", "get = value.get"]
     if strict:
         names |= {"covers": struct_shape(kind)[0].issuperset, "MayLoseFields": MayLoseFields}
@@ -373,7 +373,7 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
         elif hint in _AS_IS:
             built = f"item if type(item) is {_AS_IS[hint]} else {built}"
         lines += [f"item = get({field.metadata['wire'].encode()!r})", f"field_{name} = {built}"]
-    lines.append(f"return kind({', '.join(f'{each.name}=field_{each.name}' for each in fields(kind))})")
+    lines.append(f"return kind({', '.join(f'{field.name}=field_{field.name}' for field in fields(kind))})")
     return compile_function(f"{kind.__name__} from msgpack{', strictly' if strict else ''}", lines, names)
 
 
@@ -388,7 +388,7 @@ def _resolve(names: dict[str, Any], name: str, hint: Any, strict: bool, value: A
     return names[name](value)
 
 
-def _no_map(kind: type, value: Any) -> Any:
+def _decode_non_map(kind: type, value: Any) -> Any:
     if value is None or value == []:
         return kind()
     raise DecodeError(f"Only encoded map or array can be decoded into a struct. ({type(value).__name__})")

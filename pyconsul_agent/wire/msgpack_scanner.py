@@ -111,7 +111,7 @@ class ValueScanner:
                 if lead < 0xA0:
                     size, children = 1, _CHILDREN[lead - 0x80]
                 else:
-                    found = _long(buffer, position, available)
+                    found = _read_long_header(buffer, position, available)
                     if found is None:
                         break
                     size, children = found
@@ -136,7 +136,7 @@ class ValueScanner:
         return None
 
 
-def _long(buffer: bytearray | bytes, position: int, available: int) -> tuple[int, int] | None:
+def _read_long_header(buffer: bytearray | bytes, position: int, available: int) -> tuple[int, int] | None:
     """Return (size without children, child count) of a value, or None if its header is incomplete."""
     lead = buffer[position]
     if lead == 0xDA and position + 3 <= available:  # by far the most common case: log entry data

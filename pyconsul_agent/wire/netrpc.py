@@ -76,12 +76,12 @@ class ResponseHeader(Record):
 
 def encode_request(seq: int, method: str, body: bytes) -> bytes:
     """Encode a request. `body` is one encoded msgpack value."""
-    return b"\x82\xa3Seq%b%b%b" % (_number(seq), _named(method), body)
+    return b"\x82\xa3Seq%b%b%b" % (_encode_seq(seq), _method_field(method), body)
 
 
 def encode_response(header: RequestHeader, body: bytes) -> bytes:
     """Encode a successful response to the request with `header`."""
-    return b"\x83\xa5Error\xa0\xa3Seq%b%b%b" % (_number(header.seq), _named(header.method), body)
+    return b"\x83\xa5Error\xa0\xa3Seq%b%b%b" % (_encode_seq(header.seq), _method_field(header.method), body)
 
 
 def encode_error(header: RequestHeader, text: str, code: str = "") -> bytes:
@@ -93,10 +93,10 @@ def encode_error(header: RequestHeader, text: str, code: str = "") -> bytes:
 
 def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
     """Return (fields that the response echoes, method name, remaining bytes), or None for an unusual header."""
-    found = _REQUEST.match(data)
-    if found is None:
+    match = _REQUEST.match(data)
+    if match is None:
         return None
-    begin = found.end()
+    begin = match.end()
     end = begin + data[begin - 1] - 0xA0
     return data[1:end], data[begin:end].decode("latin-1"), data[end:]
 
@@ -111,7 +111,7 @@ def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
     return b"\x83\xa5Error%b%b%b" % (text, echoed, EMPTY_BODY)
 
 
-def _number(seq: int) -> bytes:
+def _encode_seq(seq: int) -> bytes:
     if 2**16 <= seq < 2**32:
         return b"\xce" + seq.to_bytes(4, "big")
     if 2**8 <= seq < 2**16:
@@ -119,16 +119,16 @@ def _number(seq: int) -> bytes:
     return bytes((seq,)) if 0 <= seq < 128 else encode(seq)
 
 
-def _named(method: str) -> bytes:
-    return _known_name(method) if len(method) <= NAME_MAX else _name(method)
+def _method_field(method: str) -> bytes:
+    return _known_name(method) if len(method) <= NAME_MAX else _encode_method(method)
 
 
-def _name(method: str) -> bytes:
+def _encode_method(method: str) -> bytes:
     """Encode the `ServiceMethod` field, which ends both headers."""
     return b"\xadServiceMethod" + encode(method)
 
 
-_known_name = lru_cache(maxsize=NAMES_MAX)(_name)
+_known_name = lru_cache(maxsize=NAMES_MAX)(_encode_method)
 
 
 class WholeValueCheck:
@@ -167,7 +167,7 @@ class MessageReader(Generic[HeaderT]):
         self._body_bytes_max = body_bytes_max
         self._unpacker: msgpack.Unpacker | None = None
         self._raw = bytearray()
-        self._begun: BytesIO | None = None
+        self._partial_value: BytesIO | None = None
         """The start of a large value, preceding `_raw`. BytesIO can return its contents without copying them."""
         self._consumed = 0
         self._header: HeaderT | None = None
@@ -175,12 +175,12 @@ class MessageReader(Generic[HeaderT]):
     @property
     def buffered(self) -> int:
         """The number of bytes that have been fed but not yet returned."""
-        return len(self._raw) + (0 if self._begun is None else self._begun.tell())
+        return len(self._raw) + (0 if self._partial_value is None else self._partial_value.tell())
 
     @property
     def in_message(self) -> bool:
         """Whether a partial message is buffered."""
-        return bool(self._raw) or self._header is not None or self._begun is not None
+        return bool(self._raw) or self._header is not None or self._partial_value is not None
 
     def feed(self, data: bytes) -> None:
         """Buffer bytes, which may be split anywhere. Raises DecodeError if far more than one message is buffered."""
@@ -228,8 +228,8 @@ class MessageReader(Generic[HeaderT]):
             if self.buffered > bytes_max:
                 raise DecodeError("message too large") from None
             if len(self._raw) > SHORT_BYTES_MAX:
-                self._begun = self._begun or BytesIO()
-                self._begun.write(self._raw)
+                self._partial_value = self._partial_value or BytesIO()
+                self._partial_value.write(self._raw)
                 self._raw.clear()
             return None
         except (ValueError, msgpack.UnpackException, RecursionError) as error:
@@ -238,7 +238,7 @@ class MessageReader(Generic[HeaderT]):
         if end > bytes_max:
             raise DecodeError("message too large")
         self._consumed += end
-        begun, self._begun = self._begun, None
+        begun, self._partial_value = self._partial_value, None
         end -= 0 if begun is None else begun.tell()
         raw = bytes(memoryview(self._raw)[:end])
         del self._raw[:end]

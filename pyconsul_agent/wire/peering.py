@@ -36,7 +36,7 @@ UPSERT = 1
 
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 TOKEN_CHARACTERS_MAX = 256 * 1024
-_OURS = 1000
+_EXTENSION_FIELD = 1000
 """The first field number for pyconsul extensions. Consul skips these fields."""
 
 _TIME = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
@@ -49,8 +49,8 @@ _STATUS = Message(
     Nested(3, "last_heartbeat", _TIME),
     Nested(4, "last_receive", _TIME),
     Nested(5, "last_send", _TIME),
-    Text(_OURS, "cause"),
-    Nested(_OURS + 1, "since", _TIME),
+    Text(_EXTENSION_FIELD, "cause"),
+    Nested(_EXTENSION_FIELD + 1, "since", _TIME),
 )
 
 

@@ -170,7 +170,7 @@ class RepeatedText(Field):
     """A repeated string field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
-        return b"".join(bytes_field(self.number, each.encode("utf-8", "surrogateescape")) for each in value or ())
+        return b"".join(bytes_field(self.number, item.encode("utf-8", "surrogateescape")) for item in value or ())
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into.setdefault(self.name, []).append(value.decode("utf-8", "surrogateescape"))
@@ -192,7 +192,7 @@ class RepeatedUnsigned(Unsigned):
     """A repeated, unpacked unsigned integer field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
-        return b"".join(number_field(self.number, each) for each in value or ())
+        return b"".join(number_field(self.number, item) for item in value or ())
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into.setdefault(self.name, []).append(value)
@@ -233,7 +233,7 @@ class RepeatedNested(Nested):
     """A repeated message field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
-        return b"".join(bytes_field(self.number, self._message.encode(each)) for each in value or ())
+        return b"".join(bytes_field(self.number, self._message.encode(item)) for item in value or ())
 
     def decode_into(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into.setdefault(self.name, []).append(self._message.read(value, budget, depth + 1))
@@ -341,7 +341,7 @@ class Message(Generic[StructT]):
             if field.wire_type != kind:
                 raise DecodeError(f"protobuf field {number} has unexpected wire type {kind}")
             field.decode_into(found, value, budget, depth)
-        return self._form(**{key: tuple(each) if isinstance(each, list) else each for key, each in found.items()})
+        return self._form(**{key: tuple(item) if isinstance(item, list) else item for key, item in found.items()})
 
 
 class FreeForm(Field):
@@ -362,9 +362,9 @@ def _as_text(value: Any) -> bytes:
 
 
 def _write_struct(value: Mapping[Any, Any], depth: int) -> bytes:
-    named = sorted((_as_text(key), each) for key, each in value.items())
+    named = sorted((_as_text(key), item) for key, item in value.items())
     return b"".join(
-        bytes_field(1, bytes_field(1, key) + bytes_field(2, _write_value(each, depth + 1))) for key, each in named
+        bytes_field(1, bytes_field(1, key) + bytes_field(2, _write_value(item, depth + 1))) for key, item in named
     )
 
 
@@ -378,7 +378,7 @@ def _write_value(value: Any, depth: int) -> bytes:
     if isinstance(value, Mapping):
         return bytes_field(5, _write_struct(value, depth))
     if isinstance(value, (list, tuple)):
-        return bytes_field(6, b"".join(bytes_field(1, _write_value(each, depth + 1)) for each in value))
+        return bytes_field(6, b"".join(bytes_field(1, _write_value(item, depth + 1)) for item in value))
     return bytes_field(3, _as_text(value))
 
 
@@ -415,7 +415,7 @@ def _read_value(data: bytes, budget: Budget, depth: int) -> Any:
                 found = _read_struct(value, budget, depth + 1)
             case 6, 2:
                 items = _fields(value, budget, depth + 1)
-                found = [_read_value(each, budget, depth + 2) for at, how, each in items if (at, how) == (1, BYTES)]
+                found = [_read_value(item, budget, depth + 2) for at, how, item in items if (at, how) == (1, BYTES)]
             case _:
                 found = None
     return found

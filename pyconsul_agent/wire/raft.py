@@ -164,7 +164,7 @@ class RequestDecoder:
         body = bytes(memoryview(buffer)[1:end])
         del buffer[:end]
         self._begun = False
-        return _checked(form, msgpack.decode(form, body))
+        return _validate_message(form, msgpack.decode(form, body))
 
     def take(self, count: int) -> bytes:
         """Return up to `count` raw bytes that follow the last request (snapshot data)."""
@@ -214,11 +214,11 @@ class ReplyDecoder:
         if body == b"\xc0":
             return error, None
         form = RESPONSE_OF[request]
-        return error, _checked(form, msgpack.decode(form, body))
+        return error, _validate_message(form, msgpack.decode(form, body))
 
 
-def _checked(form: type[MessageT], message: MessageT) -> MessageT:
-    for name in _numbers(cast(Any, form)):
+def _validate_message(form: type[MessageT], message: MessageT) -> MessageT:
+    for name in _integer_fields(cast(Any, form)):
         number = getattr(message, name)
         if not 0 <= number <= NUMBER_MAX:
             _check_number(number, name)
@@ -229,7 +229,7 @@ def _checked(form: type[MessageT], message: MessageT) -> MessageT:
 
 
 @cache
-def _numbers(form: type[Any]) -> tuple[str, ...]:
+def _integer_fields(form: type[Any]) -> tuple[str, ...]:
     return tuple(field.name for field in fields(form) if field.type == "int")
 
 

@@ -34,7 +34,7 @@ class RawMessage:
 
     def texts(self, number: int) -> list[str]:
         """Return a repeated string field."""
-        return [each.decode("utf-8", "surrogateescape") for each in self._values(number, BYTES)]
+        return [item.decode("utf-8", "surrogateescape") for item in self._values(number, BYTES)]
 
     def text(self, number: int) -> str:
         """Return a string field."""
@@ -56,7 +56,7 @@ class RawMessage:
                 parts.append((number, number_field(number, value)))
             else:
                 texts = [value] if isinstance(value, str) else value
-                parts += [(number, bytes_field(number, each.encode("utf-8", "surrogateescape"))) for each in texts]
+                parts += [(number, bytes_field(number, text.encode("utf-8", "surrogateescape"))) for text in texts]
         return RawMessage(b"".join(data for _, data in sorted(parts, key=lambda part: part[0])))
 
 

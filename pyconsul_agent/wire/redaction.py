@@ -26,7 +26,7 @@ def is_secret_name(name: str) -> bool:
 
 def redacted(text: str) -> str:
     """Redact URL passwords, and the values of `name=value` pairs whose name suggests a secret."""
-    text = _USER.sub(lambda found: f"{_user(found[1])}@", text)
+    text = _USER.sub(lambda found: f"{_redact_user(found[1])}@", text)
     return _SETTING.sub(lambda found: f"{found[1]}={MASK}" if is_secret_name(found[1]) else found[0], text)
 
 
@@ -43,10 +43,10 @@ def redacted_url(url: str) -> str:
     scheme, slashes, rest = url.partition("://") if "://" in url else ("", "", url)
     authority = _AUTHORITY.match(rest)
     user, at, _ = (authority[0] if authority else rest).rpartition("@")
-    return redacted(f"{scheme}{slashes}{_user(user)}{rest[len(user) :]}" if at else url)
+    return redacted(f"{scheme}{slashes}{_redact_user(user)}{rest[len(user) :]}" if at else url)
 
 
-def _user(given: str) -> str:
+def _redact_user(given: str) -> str:
     """Redact user info to `user:***`, as Go does. A user without a password is treated as a token."""
     name, _, password = given.partition(":")
     return f"{name}:{MASK}" if password else MASK

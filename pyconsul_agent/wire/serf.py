@@ -331,10 +331,10 @@ def decode_tags(meta: bytes) -> dict[str, str]:
         return {"role": meta.decode("utf-8", TEXT_ERRORS)}
     value, _ = _unpack_first(meta, 1)
     tags = build(cast(type[dict[str, str]], dict[str, str]), value)
-    return {sys.intern(key): _shared(text) for key, text in tags.items()}
+    return {sys.intern(key): _intern_short(text) for key, text in tags.items()}
 
 
-def _shared(text: str) -> str:
+def _intern_short(text: str) -> str:
     """Intern short text, since the members of a pool have nearly identical tags."""
     return sys.intern(text) if len(text) <= SHARED_TEXT_MAX else text
 

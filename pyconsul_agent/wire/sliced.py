@@ -54,8 +54,8 @@ def _write(value: object, out: BytesIO) -> Steps[None]:
     else:
         items = value if isinstance(value, dict) else to_plain_shallow(value)
         out.write(msgpack.Packer().pack_map_header(len(items)))
-        for at, (key, item) in enumerate(items.items()):
-            if not at % SLICE_ROWS:
+        for position, (key, item) in enumerate(items.items()):
+            if not position % SLICE_ROWS:
                 yield
             out.write(encode(key))
             yield from _write(item, out)
@@ -197,5 +197,5 @@ def _shape(form: Any) -> tuple[Any, Any]:
         return dict, arguments[1]
     if origin is None and isinstance(form, type) and issubclass(form, HoldsRows):
         hints, kind = typing.get_type_hints(form), typing.cast(Any, form)
-        return form, {each.metadata["wire"].encode(): (each.name, hints[each.name]) for each in fields(kind)}
+        return form, {field.metadata["wire"].encode(): (field.name, hints[field.name]) for field in fields(kind)}
     return None, None

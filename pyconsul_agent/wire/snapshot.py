@@ -255,13 +255,13 @@ class ArchiveReader:
         self._rest = bytearray()
         self._buffer = bytearray()
         self._member = ""
-        self._left = 0
+        self._bytes_left = 0
         self._skip = 0
         self._ended = False
         self._after_end = 0
         self._sizes: dict[str, int] = {}
         self._digests = {META_NAME: hashlib.sha256(), STATE_NAME: hashlib.sha256()}
-        self._small: dict[str, bytearray] = {META_NAME: bytearray(), SUMS_NAME: bytearray()}
+        self._small_members: dict[str, bytearray] = {META_NAME: bytearray(), SUMS_NAME: bytearray()}
 
     def feed(self, data: bytes) -> None:
         """Process the next bytes of the archive. Raises DecodeError."""
@@ -275,12 +275,12 @@ class ArchiveReader:
         while data and not self._inflate.eof:
             plain = self._inflated(data)
             data = self._inflate.unconsumed_tail or self._inflate.unused_data
-            self._take(plain)
+            self._consume(plain)
         # Drain the data that zlib still buffers if the last output chunk was exactly full.
         while not self._inflate.eof and (plain := self._inflated(b"")):
-            self._take(plain)
+            self._consume(plain)
         if data:
-            self._after_gzip(data)
+            self._reject_trailing_data(data)
 
     def _inflated(self, data: bytes) -> bytes:
         try:
@@ -289,16 +289,16 @@ class ArchiveReader:
             text = str(error)
             checked = "data check" in text or "length check" in text
             reason = "gzip: invalid checksum" if checked else "flate: corrupt input"
-            raise DecodeError(reason if checked else self._where() + reason) from error
+            raise DecodeError(reason if checked else self._error_prefix() + reason) from error
 
-    def _after_gzip(self, data: bytes) -> None:
+    def _reject_trailing_data(self, data: bytes) -> None:
         """Reject data after the gzip stream. Even another valid gzip member is an error."""
         self._rest += data[:GZIP_HEAD_BYTES]
         if len(self._rest) >= GZIP_HEAD_BYTES:
             good = self._rest.startswith(GZIP_MAGIC)
             raise DecodeError("unread uncompressed bytes remain" if good else "gzip: invalid header")
 
-    def _where(self) -> str:
+    def _error_prefix(self) -> str:
         """Return the error message prefix for the part that is being read."""
         if self._ended:
             return ""
@@ -307,26 +307,26 @@ class ArchiveReader:
             STATE_NAME: "failed to read or write snapshot data: ",
             SUMS_NAME: "failed to read snapshot hashes: ",
         }
-        return READ_FAILED + (inside[self._member] if self._left else READING_FAILED)
+        return READ_FAILED + (inside[self._member] if self._bytes_left else READING_FAILED)
 
     def finish(self) -> SnapshotMeta:
         """Verify the complete archive and return its metadata. Raises DecodeError."""
         if len(self._head) < GZIP_HEAD_BYTES:
             raise DecodeError(f"failed to decompress snapshot: {'unexpected EOF' if self._head else 'EOF'}")
-        if not self._inflate.eof or self._left or self._buffer:
-            raise DecodeError(f"{self._where()}unexpected EOF")
+        if not self._inflate.eof or self._bytes_left or self._buffer:
+            raise DecodeError(f"{self._error_prefix()}unexpected EOF")
         if self._rest:
             raise DecodeError("unexpected EOF")
         self._check_sums()
         try:
-            meta, _ = decode_meta(bytes(self._small[META_NAME]))
+            meta, _ = decode_meta(bytes(self._small_members[META_NAME]))
         except DecodeError as error:
             raise DecodeError(f"{READ_FAILED}failed to decode snapshot metadata: {error}") from error
         if meta.size != self._sizes[STATE_NAME]:
             raise DecodeError(f"{READ_FAILED}state.bin has {self._sizes[STATE_NAME]} bytes, meta.json says {meta.size}")
         return meta
 
-    def _take(self, plain: bytes) -> None:
+    def _consume(self, plain: bytes) -> None:
         self._buffer += plain
         while self._buffer and self._step():
             pass
@@ -340,10 +340,10 @@ class ArchiveReader:
                 raise DecodeError(f"{READ_FAILED}{READING_FAILED}unexpected data after the last file in the archive")
             buffer.clear()
             return False
-        if self._left:
-            piece = bytes(memoryview(buffer)[: self._left])
+        if self._bytes_left:
+            piece = bytes(memoryview(buffer)[: self._bytes_left])
             del buffer[: len(piece)]
-            self._left -= len(piece)
+            self._bytes_left -= len(piece)
             self._member_bytes(piece)
             return True
         if self._skip:
@@ -374,7 +374,7 @@ class ArchiveReader:
         size = _octal(block[124:136])
         if size > limits[name]:
             raise DecodeError(f'{READ_FAILED}file "{name}" in snapshot is larger than {limits[name]} bytes')
-        self._member, self._left, self._skip = name, size, -size % BLOCK
+        self._member, self._bytes_left, self._skip = name, size, -size % BLOCK
         self._sizes[name] = size
 
     def _member_bytes(self, piece: bytes) -> None:
@@ -384,12 +384,12 @@ class ArchiveReader:
         if self._member == STATE_NAME:
             self._write_state(piece)
         else:
-            self._small[self._member] += piece
+            self._small_members[self._member] += piece
 
     def _check_sums(self) -> None:
         prefix = f"{READ_FAILED}failed checking integrity of snapshot: "
         seen = set()
-        for line in self._small[SUMS_NAME].decode("utf-8", "replace").splitlines():
+        for line in self._small_members[SUMS_NAME].decode("utf-8", "replace").splitlines():
             parts = line.split("  ", 1)
             name = parts[1] if len(parts) == 2 else ""
             digest = self._digests.get(name)

@@ -44,8 +44,8 @@ def parse_identity(uri: str) -> Identity:
     if not slash:
         raise ValueError("SPIFFE ID in CSR must be a service or agent ID")
     for pattern in (_SERVICE, _AGENT):
-        if found := re.fullmatch(pattern, slash + path):
-            datacenter, name = map(unquote, found.groups())
+        if match := re.fullmatch(pattern, slash + path):
+            datacenter, name = map(unquote, match.groups())
             if "/" not in datacenter + name:
                 return Identity(host.lower(), datacenter, name, is_agent=pattern == _AGENT)
     raise ValueError(f"SPIFFE ID is not in the expected format: {uri}")
@@ -53,6 +53,6 @@ def parse_identity(uri: str) -> Identity:
 
 def parse_requested(uri: str) -> Identity:
     """Parse the SPIFFE ID in a CSR, which may also identify a Consul server or mesh gateway. Raises ValueError."""
-    if found := re.fullmatch(f"spiffe://([^/]+)/({SERVER}|{MESH_GATEWAY})/dc/([A-Za-z0-9_-]+)", uri):
-        return Identity(found[1].lower(), found[3], "", role=found[2])
+    if match := re.fullmatch(f"spiffe://([^/]+)/({SERVER}|{MESH_GATEWAY})/dc/([A-Za-z0-9_-]+)", uri):
+        return Identity(match[1].lower(), match[3], "", role=match[2])
     return parse_identity(uri)

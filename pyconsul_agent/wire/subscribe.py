@@ -84,7 +84,7 @@ def _texts(number: int, name: str) -> MapOf:
     return MapOf(number, name, Text(2, "value"), "")
 
 
-_OURS = 1000
+_PRIVATE_FIELD = 1000
 """The private number for a field that Consul added after 1.16.4 without documenting its number.
 
 Consul skips this field.
@@ -192,7 +192,9 @@ _SERVICE = Message(
     Text(17, "socket_path"),
     Text(18, "peer_name"),
     Nested(19, "locality", _LOCALITY),
-    RepeatedNested(_OURS, "ports", Message(ServicePort, Text(1, "name"), Signed(2, "port"), Flag(3, "default"))),
+    RepeatedNested(
+        _PRIVATE_FIELD, "ports", Message(ServicePort, Text(1, "name"), Signed(2, "port"), Flag(3, "default"))
+    ),
 )
 
 
@@ -239,9 +241,11 @@ _DEFINITION = Message(
     Text(23, "udp"),
     Text(24, "os_service"),
     Flag(25, "tcp_use_tls"),
-    Text(_OURS, "session_name"),
+    Text(_PRIVATE_FIELD, "session_name"),
     Nested(
-        _OURS + 1, "expect", Message(Expectation, RepeatedUnsigned(1, "status"), Text(2, "body"), FreeForm(3, "json"))
+        _PRIVATE_FIELD + 1,
+        "expect",
+        Message(Expectation, RepeatedUnsigned(1, "status"), Text(2, "body"), FreeForm(3, "json")),
     ),
 )
 _CHECK = Message(

@@ -64,7 +64,7 @@ def _plan(hint: Any) -> _Plan:
     if hint is bytes:
         return _Plan(str, str.encode)
     if hint is Any:
-        return _Plan(Any, _checked)
+        return _Plan(Any, _check_free_form)
     if is_plain_struct(hint):
         return _struct_plan(hint)
     return _container_plan(hint)
@@ -80,7 +80,7 @@ def _container_plan(hint: Any) -> _Plan:
     if finish is None:
         return _Plan(hint)
     if is_map:
-        return _Plan(origin[str, item.decoded], lambda value: {key: finish(each) for key, each in value.items()})
+        return _Plan(origin[str, item.decoded], lambda value: {key: finish(item) for key, item in value.items()})
     if _is_optional(hint):
         return _Plan(item.decoded | None, lambda value: None if value is None else finish(value))
     return _Plan(origin[item.decoded, *arguments[1:]], lambda value: origin(map(finish, value)))
@@ -89,7 +89,7 @@ def _container_plan(hint: Any) -> _Plan:
 def _struct_plan(kind: Any) -> _Plan:
     hints, zero = field_types(kind), kind()
     plans, needs_twin = {}, False
-    for name in (each.name for each in fields(kind)):
+    for name in (field.name for field in fields(kind)):
         hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
         is_recursive = _contains(hint, kind, set())
         plans[name] = _Plan(hint, _decline) if is_recursive else _plan(hint)
@@ -110,7 +110,7 @@ def _twin_plan(kind: Any, plans: Mapping[str, _Plan]) -> _Plan:
     twin = msgspec.defstruct(
         kind.__name__,
         [(name, plan.decoded | None, None) for name, plan in plans.items()],
-        rename={each.name: each.metadata["wire"] for each in fields(kind)},
+        rename={field.name: field.metadata["wire"] for field in fields(kind)},
         forbid_unknown_fields=True,
     )
     names = {"kind": kind, "zero": kind()} | {f"finish_{name}": plan.finish for name, plan in plans.items()}
@@ -138,12 +138,12 @@ def _decline(value: Any) -> Any:
     raise ValueError("the value needs the lenient decoder")
 
 
-def _checked(value: Any, depth: int = 0) -> Any:
+def _check_free_form(value: Any, depth: int = 0) -> Any:
     """Return a free-form value if it consists of scalars, lists and maps, and decline it otherwise."""
     if type(value) in _SCALARS:
         return value
     if type(value) not in (list, dict) or depth > DEPTH_MAX:
         _decline(value)
     for part in value if type(value) is list else (*value, *value.values()):
-        _checked(part, depth + 1)
+        _check_free_form(part, depth + 1)
     return value

@@ -41,11 +41,11 @@ class TypedEncoder:
 
     def _preparer(self, kind: type) -> Callable[[Any], Any]:
         simple: dict[type, Callable[[Any], Any]] = {
-            str: _text,
-            bytes: _raw,
-            tuple: self._sequence,
-            list: self._sequence,
-            dict: self._mapping,
+            str: _prepare_text,
+            bytes: _prepare_raw,
+            tuple: self._prepare_sequence,
+            list: self._prepare_sequence,
+            dict: self._prepare_mapping,
         }
         if kind in simple:
             return simple[kind]
@@ -55,13 +55,13 @@ class TypedEncoder:
             return self._struct_preparer(kind)
         return lambda value: Raw(self._general(value))
 
-    def _sequence(self, value: Sequence[Any]) -> Any:
+    def _prepare_sequence(self, value: Sequence[Any]) -> Any:
         for item in value:
             if not (type(item) is str and len(item) < SHORT and item.isascii()):
-                return [self._by_type[type(each)](each) for each in value]
+                return [self._by_type[type(item)](item) for item in value]
         return value
 
-    def _mapping(self, value: dict[Any, Any]) -> Any:
+    def _prepare_mapping(self, value: dict[Any, Any]) -> Any:
         result = {}
         for key, item in value.items():
             if not (type(key) is str and len(key) < SHORT and key.isascii()):
@@ -103,14 +103,14 @@ def has_template(kind: Any) -> bool:
     """Return whether `TypedEncoder` handles this struct itself."""
     if not is_plain_struct(kind) or Float32 in field_types(kind).values():
         return False
-    return all(len(each.metadata["wire"]) < SHORT for each in fields(kind))
+    return all(len(field.metadata["wire"]) < SHORT for field in fields(kind))
 
 
-def _text(value: str) -> str | Raw:
-    return value if len(value) < SHORT and value.isascii() else _raw(value.encode("utf-8", "surrogateescape"))
+def _prepare_text(value: str) -> str | Raw:
+    return value if len(value) < SHORT and value.isascii() else _prepare_raw(value.encode("utf-8", "surrogateescape"))
 
 
-def _raw(value: bytes) -> Raw:
+def _prepare_raw(value: bytes) -> Raw:
     size = len(value)
     if size < SHORT:
         return Raw((0xA0 + size).to_bytes() + value)

@@ -45,8 +45,8 @@ def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
 
 def _walk(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
     if type(value) is list:
-        for each in value:
-            _walk(form, each, found, lost_only)
+        for element in value:
+            _walk(form, element, found, lost_only)
     elif type(value) is dict:
         known, nested = struct_shape(form)
         if not known.issuperset(value) and not (lost_only and issubclass(form, Open)):

@@ -60,13 +60,16 @@ def is_known(message: str) -> bool:
 @cache
 def message_fields(message: str) -> dict[str, tuple[int, str]]:
     """Return the (number, type) of each field, by name. Raises KeyError for an unknown message."""
-    return {name: (int(number), kind) for name, number, kind in (each.split(":") for each in _LINES[message].split())}
+    return {
+        name: (int(number), kind)
+        for name, number, kind in (field_spec.split(":") for field_spec in _LINES[message].split())
+    }
 
 
 @cache
 def enum_values(kind: str) -> dict[str, int]:
     """Return an enum's numbers by name, or an empty dict if the type is not an enum."""
-    return {name: int(number) for name, number in (each.split(":") for each in _ENUM_LINES.get(kind, "").split())}
+    return {name: int(number) for name, number in (member.split(":") for member in _ENUM_LINES.get(kind, "").split())}
 
 
 def encode(message: str, document: Mapping[str, Any]) -> bytes:
@@ -82,9 +85,9 @@ def _field(number: int, kind: str, value: Any) -> bytes:
         return write(number, value)
     match kind[0]:
         case "*":
-            return b"".join([_field(number, kind[1:], each) for each in value])
+            return b"".join([_field(number, kind[1:], item) for item in value])
         case "%":
-            entries = (_field(1, "string", key) + _field(2, kind[1:], each) for key, each in value.items())
+            entries = (_field(1, "string", key) + _field(2, kind[1:], item) for key, item in value.items())
             return b"".join(bytes_field(number, entry) for entry in entries)
         case "?":
             return bytes_field(number, _field(1, kind[1:], value))
@@ -139,7 +142,10 @@ class DeltaResponse(Record):
 
     def encode(self) -> bytes:
         """Encode the message without a length prefix."""
-        rows = [{"name": name, "version": each.version, "resource": each.body} for name, each in self.resources.items()]
+        rows = [
+            {"name": name, "version": resource.version, "resource": resource.body}
+            for name, resource in self.resources.items()
+        ]
         return encode(
             "envoy.service.discovery.v3.DeltaDiscoveryResponse",
             {"resources": rows, "type_url": self.type_url, "nonce": self.nonce, "removed_resources": [*self.removed]},

@@ -30,7 +30,9 @@ def parse_object(text: str) -> Document:
         raise ValueError("not a JSON object")
     level: list[Any] = [found]
     for _ in range(DEPTH_MAX):
-        inner = (item for each in level for item in (each.values() if isinstance(each, dict) else each))
+        inner = (
+            item for container in level for item in (container.values() if isinstance(container, dict) else container)
+        )
         level = [item for item in inner if isinstance(item, dict | list)]
     if level:
         raise ValueError(f"JSON is nested more than {DEPTH_MAX} levels deep")
@@ -59,7 +61,7 @@ def _message(message: str, given: Document, path: str) -> Document:
 
 def _value(kind: str, value: Any, path: str) -> Any:
     if kind[0] == "*":  # as Envoy does in its own files, one object counts as a list of one
-        return [_value(kind[1:], each, path) for each in (value if isinstance(value, list) else [value])]
+        return [_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
     if kind[0] != "%" and kind not in ("any", "struct") and not is_known(kind):
         if (found := _scalar(kind.removeprefix("?"), value)) is None:
             raise ValueError(f"invalid value for {path}")
@@ -67,14 +69,14 @@ def _value(kind: str, value: Any, path: str) -> Any:
     if not isinstance(value, dict):
         raise ValueError(f"{path} must be an object")
     if kind[0] == "%":
-        return {key: _value(kind[1:], each, path) for key, each in value.items()}
+        return {key: _value(kind[1:], item, path) for key, item in value.items()}
     if kind == "any":
         return _any(value, path)
     return value if kind == "struct" else _message(kind, value, f"{path}.")
 
 
 def _any(value: Document, path: str) -> Document:
-    url, rest = value.get("@type"), {key: each for key, each in value.items() if key != "@type"}
+    url, rest = value.get("@type"), {key: item for key, item in value.items() if key != "@type"}
     if not isinstance(url, str):
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]

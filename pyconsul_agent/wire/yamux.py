@@ -214,7 +214,7 @@ class Session:
         if stream is None or stream.finish_wanted:
             return
         if stream.must_syn and not stream.queued:
-            self._forget(stream)
+            self._remove_stream(stream)
             return
         stream.finish_wanted = True
         if not stream.queued:
@@ -228,15 +228,15 @@ class Session:
         stream = self._streams.get(number)
         if stream is None:
             return
-        self._forget(stream)
+        self._remove_stream(stream)
         if not stream.must_syn:
-            self._push(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
+            self._queue_control_frame(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
 
     def go_away(self) -> None:
         """Ask the peer not to open new streams. Any streams that it opens anyway are reset."""
         if not self._went_away:
             self._went_away = True
-            self._push(encode_header(FrameType.GO_AWAY, 0, 0, GoAwayCode.NORMAL))
+            self._queue_control_frame(encode_header(FrameType.GO_AWAY, 0, 0, GoAwayCode.NORMAL))
 
     def end(self, reason: str = "session shutdown") -> None:
         """End the session from this side."""
@@ -256,7 +256,7 @@ class Session:
 
     def receive(self, data: bytes, now: float) -> None:
         """Process bytes from the peer, which may be split anywhere."""
-        position = 0 if self._partial or self._payload_left else self._take_whole_data(data)
+        position = 0 if self._partial or self._payload_left else self._process_data_frames(data)
         view, size = memoryview(data), len(data)
         while position < size and self._ended is None:
             if self._payload_left:
@@ -331,7 +331,7 @@ class Session:
             if self._pings.outstanding is not None:
                 self.end("keepalive timeout")
                 return
-            self._push(self._pings.ping(now))
+            self._queue_control_frame(self._pings.ping(now))
         if self._opening and now >= next(iter(self._opening.values())):
             self.end("stream open timeout")
             return
@@ -344,7 +344,7 @@ class Session:
 
     # --- output ---------------------------------------------------------------------------------------------------
 
-    def _push(self, frame: bytes) -> None:
+    def _queue_control_frame(self, frame: bytes) -> None:
         if self._ended is not None:
             return
         if len(self._control) >= CONTROL_FRAMES_MAX:
@@ -374,7 +374,7 @@ class Session:
         if must_finish:
             stream.finish_sent = True
             if stream.peer_finished:
-                self._forget(stream)
+                self._remove_stream(stream)
             else:
                 self._closing[stream.id] = now + CLOSE_TIMEOUT_S
 
@@ -397,7 +397,7 @@ class Session:
         if not stream.queued:
             self._events.append(StreamDrained(stream.id))
 
-    def _forget(self, stream: _Stream) -> None:
+    def _remove_stream(self, stream: _Stream) -> None:
         number = stream.id
         del self._streams[number]
         self._unread -= stream.unread
@@ -411,7 +411,7 @@ class Session:
 
     # --- input ----------------------------------------------------------------------------------------------------
 
-    def _take_whole_data(self, data: bytes) -> int:
+    def _process_data_frames(self, data: bytes) -> int:
         """Process the leading complete, data-only frames, which carry nearly all RPCs. Return the offset after them."""
         position, size = 0, len(data)
         while (begin := position + HEADER.size) < size:
@@ -419,13 +419,13 @@ class Session:
             stream = self._streams.get(number)
             if version != VERSION or kind != _DATA or flags or stream is None or stream.peer_finished:
                 break
-            if not 0 < length <= size - begin or not self._admits(stream, length):
+            if not 0 < length <= size - begin or not self._charge_window(stream, length):
                 break
             position = begin + length
             self._events.append(StreamData(number, data[begin:position]))
         return position
 
-    def _admits(self, stream: _Stream, length: int) -> bool:
+    def _charge_window(self, stream: _Stream, length: int) -> bool:
         """Charge a data frame to the receive window and the unread byte limit.
 
         End the session if either is exceeded.
@@ -466,7 +466,7 @@ class Session:
             if flags & ACK and self._opening.pop(number, None) is not None:
                 self._events.append(StreamAcked(number))
             if flags & RST:
-                self._forget(stream)
+                self._remove_stream(stream)
                 self._events.append(StreamReset(number))
                 stream = None
         if self._ended is not None:
@@ -483,7 +483,7 @@ class Session:
         if number == 0 or number in self._streams:
             self.end("duplicate stream" if number else "stream 0 cannot be opened")
         elif self._is_client or self._went_away or self._backlog >= ACCEPT_BACKLOG:
-            self._push(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
+            self._queue_control_frame(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
         else:
             self._streams[number] = _Stream(number, accepted=False)
             self._backlog += 1
@@ -502,7 +502,7 @@ class Session:
 
     def _on_data(self, stream: _Stream | None, length: int, finishes: bool) -> None:
         """Handle a data frame's header. The window is checked here, without waiting for the announced payload."""
-        if stream is not None and not self._admits(stream, length):
+        if stream is not None and not self._charge_window(stream, length):
             return
         self._payload_stream, self._payload_left, self._payload_finishes = stream, length, finishes
         if not length and finishes and stream is not None:
@@ -522,4 +522,4 @@ class Session:
         stream.peer_finished = True
         self._events.append(StreamFinished(stream.id))
         if stream.finish_sent:
-            self._forget(stream)
+            self._remove_stream(stream)

@@ -37,11 +37,11 @@ _WORD_AROUND_MAX = 20
 
 def decode_text(data: bytes, doubts: list[str] | None = None) -> str:
     """Decode a file's text, or raise DecodeError. A legacy code page is accepted only if `doubts` is given."""
-    text = _characters(data, doubts)
+    text = _decode_text(data, doubts)
     return text if "\n" in text else text.replace("\r", "\n")  # otherwise a comment would run to the end of the file
 
 
-def _characters(data: bytes, doubts: list[str] | None) -> str:
+def _decode_text(data: bytes, doubts: list[str] | None) -> str:
     for mark, encoding in BYTE_ORDER_MARKS.items():
         if data.startswith(mark):
             return _decoded(data[len(mark) :], encoding)
@@ -72,14 +72,14 @@ def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
         raise DecodeError(where) from None
     if _CONTROL.search(text):
         raise DecodeError(f"{where}; this is not a text file")
-    word = quote(_word(text, at))
+    word = quote(_word_at(text, at))
     if doubts is None:
         raise DecodeError(f"{where}, perhaps {word} in {CODE_PAGE}; save the text as UTF-8")
     doubts.append(f"{where}, interpreted as {word} in {CODE_PAGE}; save the file as UTF-8")
     return text
 
 
-def _word(text: str, at: int) -> str:
+def _word_at(text: str, at: int) -> str:
     """Return the word around an offset."""
     before = re.search(r"[^\s\"']*\Z", text[max(0, at - _WORD_AROUND_MAX) : at])
     after = re.match(r"[^\s\"']*", text[at : at + _WORD_AROUND_MAX])
@@ -103,7 +103,7 @@ def read(text: str, language: str, doubts: list[str]) -> Any:
     repeated: list[str] = []
     if detect_language(text, language) == "hcl":
         block = hcl.parse(text)
-        repeated += _assigned_again(block)
+        repeated += _duplicate_keys(block)
         value = hcl.to_plain_values(block)
     else:
         value = _json(text, repeated)
@@ -111,12 +111,12 @@ def read(text: str, language: str, doubts: list[str]) -> Any:
     return value
 
 
-def _assigned_again(block: hcl.Block) -> Iterator[str]:
+def _duplicate_keys(block: hcl.Block) -> Iterator[str]:
     """Yield the keys that are assigned more than once. Repeated blocks do not count, since they form a list."""
     seen: set[str] = set()
     for item in block.items:
         if isinstance(item.value, hcl.Block):
-            yield from _assigned_again(item.value)
+            yield from _duplicate_keys(item.value)
         elif item.keys[0] in seen:
             yield item.keys[0]
         else:
@@ -133,22 +133,22 @@ def _json(text: str, repeated: list[str]) -> Any:
         return made
 
     try:
-        return _first_readable(text, pairs)
+        return _parse_lenient_json(text, pairs)
     except Truncated:
         raise DecodeError("unexpected end of JSON input") from None
     except Malformed as error:
-        raise DecodeError(_placed(text, error.at, str(error))) from None
+        raise DecodeError(_with_position(text, error.at, str(error))) from None
 
 
-def _first_readable(text: str, pairs: Any) -> Any:
+def _parse_lenient_json(text: str, pairs: Any) -> Any:
     """Parse strict JSON, or else retry without comments and trailing commas. Raises Malformed."""
     try:
-        return _only(text, pairs)
+        return _parse_single_value(text, pairs)
     except Malformed:
-        return _only(_SURPLUS_COMMA.sub(_blank, _COMMENT.sub(_blank, text)), pairs)
+        return _parse_single_value(_SURPLUS_COMMA.sub(_blank_out, _COMMENT.sub(_blank_out, text)), pairs)
 
 
-def _only(text: str, pairs: Any) -> Any:
+def _parse_single_value(text: str, pairs: Any) -> Any:
     value, end = scan(text, pairs)
     rest = text[end:].lstrip(" \t\r\n")
     if rest:
@@ -156,12 +156,12 @@ def _only(text: str, pairs: Any) -> Any:
     return value
 
 
-def _blank(match: re.Match[str]) -> str:
+def _blank_out(match: re.Match[str]) -> str:
     """Keep a quoted string, and replace any other match with spaces to preserve positions."""
     return match.group(1) or re.sub(r"[^\n]", " ", match.group())
 
 
-def _placed(text: str, at: int | None, reason: str) -> str:
+def _with_position(text: str, at: int | None, reason: str) -> str:
     """Add the position to an error message, and the Unicode name of a look-alike character at that position."""
     if at is None:
         return reason

@@ -84,9 +84,11 @@ def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
 def _object_pieces(value: Any) -> Iterator[bytes]:
     if isinstance(value, HoldsRows):
         holder: Any = value
-        large = [each for each in fields(holder) if _has_parts(getattr(holder, each.name))]
-        value = Ordered(render(replace(holder, **{each.name: (0,) for each in large})))
-        value.update({each.metadata.get("json", each.metadata["wire"]): getattr(holder, each.name) for each in large})
+        large = [field for field in fields(holder) if _has_parts(getattr(holder, field.name))]
+        value = Ordered(render(replace(holder, **{field.name: (0,) for field in large})))
+        value.update(
+            {field.metadata.get("json", field.metadata["wire"]): getattr(holder, field.name) for field in large}
+        )
     keys = list(value) if type(value) is Ordered else sorted(value, key=_sort_key)
     if len(keys) > LARGE_ROW_COUNT:
         for at in range(0, len(keys), SLICE_ROWS):
@@ -143,7 +145,7 @@ def _render_bytes(value: bytes) -> str:
 def _render_list(value: Sequence[Any]) -> list[Any]:
     for item in value:
         if type(item) is not str or not item.isascii():
-            return [_RENDERERS[type(each)](each) for each in value]
+            return [_RENDERERS[type(item)](item) for item in value]
     return list(value)  # tags, typically
 
 

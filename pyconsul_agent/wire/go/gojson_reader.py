@@ -42,28 +42,28 @@ def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None)
     start = len(text) - len(text.lstrip(" \t\r\n"))
     try:
         value, end = (_decoder(pairs) if pairs else _DECODER).raw_decode(text, start)
-        return (_whole(value) if "\\u" in text else value), end
+        return (_replace_surrogates(value) if "\\u" in text else value), end
     except Malformed:
         raise
     except (ValueError, RecursionError):
         SyntaxErrorFinder(text).explain()
 
 
-def _whole(value: Any) -> Any:
+def _replace_surrogates(value: Any) -> Any:
     """Replace lone surrogates, which escapes can produce, with U+FFFD, as Go does."""
     if isinstance(value, str):
-        return value if value.isascii() else _HALF.sub("\ufffd", value)
+        return value if value.isascii() else _SURROGATE.sub("\ufffd", value)
     if isinstance(value, list):
-        return [_whole(item) for item in value]
+        return [_replace_surrogates(item) for item in value]
     if isinstance(value, dict):
-        return {_whole(name): _whole(item) for name, item in value.items()}
+        return {_replace_surrogates(name): _replace_surrogates(item) for name, item in value.items()}
     return value
 
 
-_HALF = patterns.pattern("[\ud800-\udfff]")
+_SURROGATE = patterns.pattern("[\ud800-\udfff]")
 
 
-def _no_constant(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise ValueError(name)
 
 
@@ -99,7 +99,7 @@ def _parse_float(text: str) -> float:
 
 def _decoder(pairs: Callable[[list[tuple[str, Any]]], Any] | None = None) -> json.JSONDecoder:
     return json.JSONDecoder(
-        object_pairs_hook=pairs, parse_constant=_no_constant, parse_int=_parse_integer, parse_float=_parse_float
+        object_pairs_hook=pairs, parse_constant=_reject_constant, parse_int=_parse_integer, parse_float=_parse_float
     )
 
 
@@ -115,125 +115,125 @@ class SyntaxErrorFinder:
     """Scans malformed JSON to reproduce the error message of Go's scanner."""
 
     def __init__(self, text: str) -> None:
-        self._text = text
-        self._at = 0
+        self._decode_text = text
+        self._position = 0
 
     def explain(self) -> NoReturn:
         """Scan the input and raise Malformed with Go's message for the first syntax error."""
         try:
             self._skip()
-            if self._at >= len(self._text):
+            if self._position >= len(self._decode_text):
                 raise Truncated("EOF")
-            self._value(0)
+            self._scan_value(0)
             raise Truncated("unexpected EOF")
         except Truncated as error:
-            raise Truncated(str(error), self._at) from None
+            raise Truncated(str(error), self._position) from None
         except ValueError as error:
-            raise Malformed(str(error), self._at) from None
+            raise Malformed(str(error), self._position) from None
 
     def _skip(self) -> None:
-        while self._at < len(self._text) and self._text[self._at] in " \t\r\n":
-            self._at += 1
+        while self._position < len(self._decode_text) and self._decode_text[self._position] in " \t\r\n":
+            self._position += 1
 
     def _peek(self) -> str:
         self._skip()
-        if self._at >= len(self._text):
+        if self._position >= len(self._decode_text):
             raise Truncated("unexpected EOF")
-        return self._text[self._at]
+        return self._decode_text[self._position]
 
-    def _bad(self, context: str) -> NoReturn:
-        character = self._text[self._at]
+    def _raise_invalid(self, context: str) -> NoReturn:
+        character = self._decode_text[self._position]
         raise ValueError(f"invalid character {quote_character(character)} {context}")
 
-    def _value(self, depth: int) -> None:
+    def _scan_value(self, depth: int) -> None:
         if depth > DEPTH_MAX:
             raise ValueError("exceeded max depth")
         character = self._peek()
         if character == "{":
-            self._object(depth)
+            self._scan_object(depth)
         elif character == "[":
-            self._array(depth)
+            self._scan_array(depth)
         elif character == '"':
-            self._string()
+            self._scan_string()
         elif character == "-" or character.isdigit():
-            self._number()
+            self._scan_number()
         elif character in "tfn":
-            self._literal({"t": "true", "f": "false", "n": "null"}[character])
+            self._scan_literal({"t": "true", "f": "false", "n": "null"}[character])
         else:
-            self._bad("looking for beginning of value")
+            self._raise_invalid("looking for beginning of value")
 
-    def _object(self, depth: int) -> None:
-        self._at += 1
+    def _scan_object(self, depth: int) -> None:
+        self._position += 1
         first = True
         while True:
             character = self._peek()
             if character == "}" and first:
-                self._at += 1
+                self._position += 1
                 return
             if character != '"':
-                self._bad("looking for beginning of object key string")
-            self._string()
+                self._raise_invalid("looking for beginning of object key string")
+            self._scan_string()
             if self._peek() != ":":
-                self._bad("after object key")
-            self._at += 1
-            self._value(depth + 1)
+                self._raise_invalid("after object key")
+            self._position += 1
+            self._scan_value(depth + 1)
             character = self._peek()
             if character == "}":
-                self._at += 1
+                self._position += 1
                 return
             if character != ",":
-                self._bad("after object key:value pair")
-            self._at += 1
+                self._raise_invalid("after object key:value pair")
+            self._position += 1
             first = False
 
-    def _array(self, depth: int) -> None:
-        self._at += 1
+    def _scan_array(self, depth: int) -> None:
+        self._position += 1
         if self._peek() == "]":
-            self._at += 1
+            self._position += 1
             return
         while True:
-            self._value(depth + 1)
+            self._scan_value(depth + 1)
             character = self._peek()
             if character == "]":
-                self._at += 1
+                self._position += 1
                 return
             if character != ",":
-                self._bad("after array element")
-            self._at += 1
+                self._raise_invalid("after array element")
+            self._position += 1
 
-    def _string(self) -> None:
-        self._at += 1
-        while self._at < len(self._text):
-            character = self._text[self._at]
+    def _scan_string(self) -> None:
+        self._position += 1
+        while self._position < len(self._decode_text):
+            character = self._decode_text[self._position]
             if character == '"':
-                self._at += 1
+                self._position += 1
                 return
             if ord(character) < 0x20:
-                self._bad("in string literal")
+                self._raise_invalid("in string literal")
             if character == "\\":
-                self._at += 1
-                if self._at < len(self._text) and self._text[self._at] not in '"\\/bfnrtu':
-                    self._bad("in string escape code")
-            self._at += 1
+                self._position += 1
+                if self._position < len(self._decode_text) and self._decode_text[self._position] not in '"\\/bfnrtu':
+                    self._raise_invalid("in string escape code")
+            self._position += 1
         raise Truncated("unexpected EOF")
 
-    def _number(self) -> None:
-        if self._text[self._at] == "-":
-            self._at += 1
-            if self._at >= len(self._text):
+    def _scan_number(self) -> None:
+        if self._decode_text[self._position] == "-":
+            self._position += 1
+            if self._position >= len(self._decode_text):
                 raise Truncated("unexpected EOF")
-            if not self._text[self._at].isdigit():
-                self._bad("in numeric literal")
-        while self._at < len(self._text) and self._text[self._at] in "0123456789+-.eE":
-            self._at += 1
+            if not self._decode_text[self._position].isdigit():
+                self._raise_invalid("in numeric literal")
+        while self._position < len(self._decode_text) and self._decode_text[self._position] in "0123456789+-.eE":
+            self._position += 1
 
-    def _literal(self, word: str) -> None:
+    def _scan_literal(self, word: str) -> None:
         for position, wanted in enumerate(word):
-            if self._at >= len(self._text):
+            if self._position >= len(self._decode_text):
                 raise Truncated("unexpected EOF")
-            if self._text[self._at] != wanted:
-                self._bad(f"in literal {word} (expecting '{word[position]}')")
-            self._at += 1
+            if self._decode_text[self._position] != wanted:
+                self._raise_invalid(f"in literal {word} (expecting '{word[position]}')")
+            self._position += 1
 
 
 # --- into structs ---------------------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ def decode(form: type[T], value: Any, *, lenient: bool = False, snake: bool = Tr
 
     Raises ValueError with Go's message.
     """
-    made: T = _struct(form, _RULES[lenient, snake], value, "")
+    made: T = _decode_struct(form, _RULES[lenient, snake], value, "")
     return made
 
 
@@ -295,7 +295,7 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
         if field.metadata.get("json_hidden"):
             continue
         go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
-        if convert is _duration and issubclass(form, CheckType):
+        if convert is _decode_duration and issubclass(form, CheckType):
             convert = _check_duration
         elif form is Expectation and field.name == "status":
             convert = partial(_status_codes, convert)
@@ -314,7 +314,7 @@ def _status_codes(convert: Convert, value: Any, path: str) -> Any:
         raise ValueError("Expect.Status takes a status code or a list of them, such as [200, 401]") from None
 
 
-def _struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
+def _decode_struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
     if value is None:
         return form()
     if not isinstance(value, dict):
@@ -325,7 +325,7 @@ def _struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
     for name, item in value.items():
         field = fields.get(name.lower())
         if field is None:
-            if not _passed_over(form, name.lower(), rules):
+            if not _is_ignored_field(form, name.lower(), rules):
                 raise UnknownField(name)
         elif item is not None:
             attribute, go_name, convert, is_snake = field
@@ -343,7 +343,7 @@ class UnknownField(ValueError):
         self.name = name
 
 
-def _passed_over(form: Any, name: str, rules: _Rules) -> bool:
+def _is_ignored_field(form: Any, name: str, rules: _Rules) -> bool:
     """Return whether Consul ignores this unknown field. It decodes some structs separately and less strictly."""
     if rules.lenient or form is HealthCheckDefinition or (form is ServiceConnect and rules.snake):
         return True
@@ -358,15 +358,15 @@ def _converter(hint: Any, rules: _Rules) -> Convert:
     if (simple := _SIMPLE.get(hint)) is not None:
         return simple
     if is_record(hint):
-        return partial(_struct, hint, rules)
+        return partial(_decode_struct, hint, rules)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (types.UnionType, typing.Union):
-        inner = next(each for each in arguments if each is not type(None))
-        return _base64 if inner is bytes else _converter(inner, rules)
+        inner = next(argument for argument in arguments if argument is not type(None))
+        return _decode_base64 if inner is bytes else _converter(inner, rules)
     if origin is tuple:
         return partial(_list, _item_converter(arguments[0], rules), _GO_TYPES.get(arguments[0], "struct"))
     if origin is not None and issubclass(origin, Mapping):
-        return partial(_map, _item_converter(arguments[1], rules), _GO_TYPES.get(arguments[1], "struct"))
+        return partial(_decode_map, _item_converter(arguments[1], rules), _GO_TYPES.get(arguments[1], "struct"))
     return lambda value, path: value
 
 
@@ -386,13 +386,13 @@ def _list(convert: Convert, go_type: str, value: Any, path: str) -> tuple[Any, .
     return tuple([convert(item, path) for item in value])
 
 
-def _map(convert: Convert, go_type: str, value: Any, path: str) -> dict[str, Any]:
+def _decode_map(convert: Convert, go_type: str, value: Any, path: str) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise type_mismatch_error(value, path, f"map[string]{go_type}")
     return {key: convert(item, path) for key, item in value.items()}
 
 
-def _duration(value: Any, path: str) -> Duration:
+def _decode_duration(value: Any, path: str) -> Duration:
     """Convert text or nanoseconds to a duration. Other types count as unset."""
     if isinstance(value, str):
         return parse_duration(value)
@@ -403,20 +403,20 @@ def _duration(value: Any, path: str) -> Duration:
 
 def _check_duration(value: Any, path: str) -> Duration:
     # compat: Consul rejects an empty string, but `Agent.service(check={...})` sends one
-    return _duration(value or 0, path)
+    return _decode_duration(value or 0, path)
 
 
-def _text(value: Any, path: str) -> str:
+def _decode_text(value: Any, path: str) -> str:
     if isinstance(value, str):
         return value
     raise type_mismatch_error(value, path, "string")
 
 
-def _key(value: Any, path: str) -> bytes:
-    return _text(value, path).encode("utf-8", "surrogateescape")
+def _decode_key(value: Any, path: str) -> bytes:
+    return _decode_text(value, path).encode("utf-8", "surrogateescape")
 
 
-def _integer(value: Any, path: str) -> int:
+def _decode_integer(value: Any, path: str) -> int:
     if isinstance(value, int) and not isinstance(value, bool):
         if -(1 << 63) <= value < 1 << 64:
             return value
@@ -426,38 +426,38 @@ def _integer(value: Any, path: str) -> int:
     raise type_mismatch_error(value, path, "int")
 
 
-def _bool(value: Any, path: str) -> bool:
+def _decode_bool(value: Any, path: str) -> bool:
     if isinstance(value, bool):
         return value
     raise type_mismatch_error(value, path, "bool")
 
 
-def _float(value: Any, path: str) -> float:
+def _decode_float(value: Any, path: str) -> float:
     if isinstance(value, int | float) and not isinstance(value, bool):
         return float(value)
     raise type_mismatch_error(value, path, "float64")
 
 
-def _base64(value: Any, path: str) -> bytes:
+def _decode_base64(value: Any, path: str) -> bytes:
     """Convert base64 text or a list of numbers to bytes."""
     if not isinstance(value, list):
-        return from_base64(_text(value, path))
+        return from_base64(_decode_text(value, path))
     for item in value:
         if item is not None and (type(item) is not int or not 0 <= item <= 0xFF):
             raise type_mismatch_error(item, path, "uint8")
     return bytes([item or 0 for item in value])
 
 
-def _time(value: Any, path: str) -> GoTime:
-    return parse_time(_text(value, path))
+def _decode_time(value: Any, path: str) -> GoTime:
+    return parse_time(_decode_text(value, path))
 
 
 _SIMPLE: dict[Any, Convert] = {
-    Duration: _duration,
-    GoTime: _time,
-    str: _text,
-    bytes: _key,
-    int: _integer,
-    bool: _bool,
-    float: _float,
+    Duration: _decode_duration,
+    GoTime: _decode_time,
+    str: _decode_text,
+    bytes: _decode_key,
+    int: _decode_integer,
+    bool: _decode_bool,
+    float: _decode_float,
 }

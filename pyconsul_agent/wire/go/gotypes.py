@@ -73,7 +73,7 @@ def parse_duration(text: str) -> Duration:
         part = _PART.match(text, at)
         assert part is not None
         whole, fraction, unit = part.group(1), part.group(2) or "", part.group(3)
-        count = _count(whole)
+        count = _parse_digits(whole)
         if not (whole or fraction) or count > DURATION_MAX:
             raise ValueError(f"time: invalid duration {quote(text)}")
         if not unit:
@@ -83,14 +83,14 @@ def parse_duration(text: str) -> Duration:
             raise ValueError(f"time: unknown unit {quote(unit)} in duration {quote(text)}")
         total += count * scale
         if fraction:
-            total += _part_of(scale, fraction)
+            total += _parse_fraction(scale, fraction)
         if total > DURATION_MAX:
             raise ValueError(f"time: invalid duration {quote(text)}")
         at = part.end()
     return cast("Duration", -total if text[0] == "-" else total)
 
 
-def _count(digits: str) -> int:
+def _parse_digits(digits: str) -> int:
     """Parse digits. For an overlong number, return an arbitrary out-of-range value."""
     if len(digits) <= INTEGER_CHARACTERS_MAX:
         return int(digits or "0")
@@ -98,7 +98,7 @@ def _count(digits: str) -> int:
     return int(digits or "0") if len(digits) <= INTEGER_CHARACTERS_MAX else DURATION_MAX + 1
 
 
-def _part_of(scale: int, digits: str) -> int:
+def _parse_fraction(scale: int, digits: str) -> int:
     """Convert a decimal fraction of a unit. Like Go, use floating point and only the digits that fit into 63 bits."""
     value, divisor = 0, 1.0
     for digit in digits:
@@ -172,7 +172,9 @@ def from_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text.encode("ascii", "replace"), validate=True)
     except binascii.Error:
-        wrong = next((at for at, character in enumerate(text) if character not in _BASE64), len(text) // 4 * 4)
+        wrong = next(
+            (position for position, character in enumerate(text) if character not in _BASE64), len(text) // 4 * 4
+        )
         raise ValueError(f"illegal base64 data at input byte {wrong}") from None
 
 

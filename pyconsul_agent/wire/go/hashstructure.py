@@ -34,20 +34,20 @@ def _fnv(data: bytes) -> int:
 
 
 @lru_cache(maxsize=4096)
-def _chained(first: int, second: int) -> int:
+def _hash_ordered(first: int, second: int) -> int:
     return _fnv(struct.pack("<QQ", first, second))
 
 
 @cache
-def _name(name: str) -> int:
+def _hash_name(name: str) -> int:
     return _fnv(name.encode())
 
 
 def hash_struct(name: str, /, **fields: int) -> int:
     """Return the hash of a struct, given its name and the hashes of its fields."""
-    value = _name(name)
+    value = _hash_name(name)
     for field, item in fields.items():
-        value ^= _chained(_name(field), item)
+        value ^= _hash_ordered(_hash_name(field), item)
     return value
 
 
@@ -64,16 +64,16 @@ def hash_value(value: Any, bits: int = 64) -> int:
     total = 0
     if isinstance(value, Mapping):
         for key, item in value.items():
-            total ^= _chained(hash_value(key), hash_value(item))
+            total ^= _hash_ordered(hash_value(key), hash_value(item))
     elif isinstance(value, tuple | list | bytes):
         for item in value:
-            total = _chained(total, hash_value(item, 8 if isinstance(value, bytes) else bits))
+            total = _hash_ordered(total, hash_value(item, 8 if isinstance(value, bytes) else bits))
     else:
-        total = _name("Time") if isinstance(value, GoTime) else _of_fields(value)
+        total = _hash_name("Time") if isinstance(value, GoTime) else _hash_fields(value)
     return total
 
 
-def _of_fields(value: Any) -> int:
+def _hash_fields(value: Any) -> int:
     form: Any = type(value)
     name = form.__name__
     found = {}
@@ -92,11 +92,11 @@ def _of_fields(value: Any) -> int:
 def _fields(form: Any) -> list[tuple[str, str, int, bool]]:
     return [
         (
-            each.name,
-            each.metadata["wire"],
-            32 if each.type == "Float32" else each.metadata.get("bits", 64),
-            str(each.type).startswith(("tuple", "Mapping", "bytes")),
+            field.name,
+            field.metadata["wire"],
+            32 if field.type == "Float32" else field.metadata.get("bits", 64),
+            str(field.type).startswith(("tuple", "Mapping", "bytes")),
         )
-        for each in fields(form)
-        if each.metadata["wire"] not in IGNORED_FIELDS
+        for field in fields(form)
+        if field.metadata["wire"] not in IGNORED_FIELDS
     ]

@@ -186,8 +186,8 @@ class _Decoder:
             return None if value is None else self.convert(inner, value, path, depth)
         if origin is tuple:
             return tuple(
-                self.convert(arguments[0], item, f"{path}[{place}]", depth + 1)
-                for place, item in enumerate(self._rules.listed(value, path))
+                self.convert(arguments[0], item, f"{path}[{position}]", depth + 1)
+                for position, item in enumerate(self._rules.listed(value, path))
             )
         if hint is Any:
             return self._rules.opaque(value, depth)
@@ -216,7 +216,7 @@ def _weak_list(value: Any, path: str) -> list[Any]:
 
 def _merged(value: Any) -> Any:
     if isinstance(value, list) and all(isinstance(item, dict) for item in value):
-        return {key: item for each in value for key, item in each.items()}
+        return {key: item for block in value for key, item in block.items()}
     return value
 
 
@@ -242,7 +242,7 @@ def _unconvertible(value: Any, path: str, wanted: str) -> _Problems:
     return _Problems(f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'")
 
 
-def _text(value: Any, path: str) -> str:
+def _decode_text(value: Any, path: str) -> str:
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
@@ -260,7 +260,7 @@ def _out_of_range(path: str) -> Any:
     raise _Problems(f"cannot parse '{path}': value out of range")
 
 
-def _integer(value: Any, path: str) -> int:
+def _decode_integer(value: Any, path: str) -> int:
     if isinstance(value, bool):
         return int(value)
     if isinstance(value, str):
@@ -277,7 +277,7 @@ def _integer(value: Any, path: str) -> int:
     return int(value)
 
 
-def _float(value: Any, path: str) -> float:
+def _decode_float(value: Any, path: str) -> float:
     if isinstance(value, str):
         try:
             return float(value)
@@ -293,7 +293,7 @@ def _float(value: Any, path: str) -> float:
         return cast(float, _out_of_range(path))
 
 
-def _bool(value: Any, path: str) -> bool:
+def _decode_bool(value: Any, path: str) -> bool:
     if isinstance(value, int | float):
         return bool(value)
     if isinstance(value, str):
@@ -304,16 +304,16 @@ def _bool(value: Any, path: str) -> bool:
     raise _unconvertible(value, path, "bool")
 
 
-def _duration(value: Any, path: str) -> Duration:
+def _decode_duration(value: Any, path: str) -> Duration:
     if isinstance(value, str):
         try:
             return parse_duration(value)
         except ValueError as error:
             raise _Problems(f"error decoding '{path}': {error}") from None
-    return Duration(_integer(value, path))
+    return Duration(_decode_integer(value, path))
 
 
-def _time(value: Any, path: str) -> GoTime:
+def _decode_time(value: Any, path: str) -> GoTime:
     if not isinstance(value, str):
         raise _unconvertible(value, path, "time.Time")
     try:
@@ -322,8 +322,8 @@ def _time(value: Any, path: str) -> GoTime:
         raise _Problems(f"error decoding '{path}': {error}") from None
 
 
-def _bytes(value: Any, path: str) -> bytes:
-    return _text(value, path).encode("utf-8", "surrogateescape")
+def _decode_bytes(value: Any, path: str) -> bytes:
+    return _decode_text(value, path).encode("utf-8", "surrogateescape")
 
 
 ZEROS: Mapping[Any, Any] = {
@@ -341,14 +341,14 @@ _WEAK = _Rules(
     fields=_go_fields,
     fold=_folded,
     scalars={
-        str: _text,
-        int: _integer,
-        float: _float,
-        Float32: _float,
-        bool: _bool,
-        Duration: _duration,
-        GoTime: _time,
-        bytes: _bytes,
+        str: _decode_text,
+        int: _decode_integer,
+        float: _decode_float,
+        Float32: _decode_float,
+        bool: _decode_bool,
+        Duration: _decode_duration,
+        GoTime: _decode_time,
+        bytes: _decode_bytes,
     },
     listed=_weak_list,
     mapped=_merged,

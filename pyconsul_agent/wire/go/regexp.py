@@ -85,7 +85,7 @@ def compile_regexp(text: str, *, groups: bool = False) -> Regexp:
     if len(text) > CHARACTERS_MAX:
         raise BadRegexp(f"longer than {CHARACTERS_MAX} characters")
     size, width = _measure(text)
-    return (_small if size <= SMALL_SIZE_MAX else _large)(text, size, width, groups)
+    return (_compile_small if size <= SMALL_SIZE_MAX else _compile_large)(text, size, width, groups)
 
 
 @lru_cache(SMALL_KEPT_MAX)
@@ -136,15 +136,15 @@ def _compile(text: str, size: int, width: int, groups: bool) -> Regexp:
     try:
         return Regexp(re2.compile(text.encode(), options), size, width)
     except re2.error as error:
-        raise BadRegexp(_in_go_words(error.args[0].decode(errors="replace"), text)) from None
+        raise BadRegexp(_go_error_message(error.args[0].decode(errors="replace"), text)) from None
     finally:
         re2.purge()  # the library's cache limits entries, not bytes
 
 
-_small = lru_cache(SMALL_KEPT_MAX)(_compile)
-_large = lru_cache(LARGE_KEPT_MAX)(_compile)
+_compile_small = lru_cache(SMALL_KEPT_MAX)(_compile)
+_compile_large = lru_cache(LARGE_KEPT_MAX)(_compile)
 
-_GO_WORDS = {
+_GO_MESSAGES = {
     "missing ]": "missing closing ]",
     "missing )": "missing closing )",
     "trailing \\": "trailing backslash at end of expression",
@@ -156,11 +156,11 @@ _GO_WORDS = {
 }
 
 
-def _in_go_words(message: str, text: str) -> str:
+def _go_error_message(message: str, text: str) -> str:
     if message.startswith("pattern too large"):
         return _too_large(text)
     problem, _, where = message.partition(": ")
-    return f"error parsing regexp: {_GO_WORDS.get(problem, problem)}: `{where}`"
+    return f"error parsing regexp: {_GO_MESSAGES.get(problem, problem)}: `{where}`"
 
 
 def _too_large(text: str) -> str:
