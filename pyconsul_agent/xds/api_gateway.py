@@ -55,7 +55,7 @@ def group_by_port(gateway: APIGateway) -> list[Port]:
         by_number.setdefault(listener.port, []).append(listener)
     ports = []
     for number, sharing in by_number.items():
-        routes = {route.name: route for each in sharing for route in gateway.routes[each.name]}
+        routes = {route.name: route for listener in sharing for route in gateway.routes[listener.name]}
         ports.append(Port(number, sharing, sorted(routes.values(), key=lambda route: route.create_index)))
     return ports
 
@@ -77,7 +77,7 @@ def route_upstreams(gateway: APIGateway) -> list[Upstream]:
     for name, of_service in given.items():
         limits = {}
         for key in LIMITS:
-            values = [value for each in of_service if (value := getattr(each, key))]
+            values = [value for service in of_service if (value := getattr(service, key))]
             if value := min(values, default=getattr(gateway.entry.defaults, key, None)):
                 limits[key] = value
         upstreams.append(Upstream(destination_name=name, config={"limits": limits}))
@@ -89,8 +89,8 @@ def route_table(snapshot: ProxySnapshot, port: Port, report: Callable[[str], Non
 
     A port without routes gets an empty table. Its listener is removed, but open connections still use the table.
     """
-    routes = [each for each in port.routes if isinstance(each, HTTPRouteConfigEntry)]
-    chains = {each.upstream.destination_name: each.chain for each in snapshot.upstreams}
+    routes = [route for route in port.routes if isinstance(route, HTTPRouteConfigEntry)]
+    chains = {resolved.upstream.destination_name: resolved.chain for resolved in snapshot.upstreams}
     hosts = api_routes.virtual_hosts(port.listeners[0], routes, chains, report)
     # Behind a forwarded port, `Host` has a port that the gateway cannot know. A host name with a port needs it, though.
     ignores_port = not any(":" in host["name"] for host in hosts)
@@ -131,7 +131,7 @@ def _require_known_fields(snapshot: ProxySnapshot, port: Port) -> None:
 
 
 def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
-    sizes = [each.max_request_headers_kb for each in port.listeners if each.max_request_headers_kb]
+    sizes = [listener.max_request_headers_kb for listener in port.listeners if listener.max_request_headers_kb]
     if not all(0 < size <= HEADERS_KB_MAX for size in sizes):
         raise ValueError(f"MaxRequestHeadersKB must be between 1 and {HEADERS_KB_MAX}")
     config = {
@@ -164,7 +164,9 @@ def _certificates(snapshot: ProxySnapshot, port: Port) -> list[Certificate] | No
     """Return the port's certificates, or None while one is being looked up. The port never opens without them."""
     assert snapshot.api_gateway is not None
     known = snapshot.api_gateway.certificates
-    references = dict.fromkeys(each for listener in port.listeners for each in listener.tls.certificates or ())
+    references = dict.fromkeys(
+        reference for listener in port.listeners for reference in listener.tls.certificates or ()
+    )
     for reference in references:
         if reference not in known and not snapshot.is_complete:
             return None
@@ -172,7 +174,7 @@ def _certificates(snapshot: ProxySnapshot, port: Port) -> list[Certificate] | No
             raise ValueError(f"{reference.kind} {reference.name} is not available")
         if known[reference].private_key == HIDDEN_KEY:
             raise ValueError(f"the gateway's token is not allowed to read the private key of {reference.name}")
-    return [known[each] for each in references]
+    return [known[reference] for reference in references]
 
 
 def _secret(certificate: Certificate, review: int) -> Document:
@@ -194,8 +196,8 @@ def _secret(certificate: Certificate, review: int) -> Document:
 
 def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Document]) -> Document | None:
     """Return the port's TLS socket. As in Consul, TLS settings without a certificate use the gateway's mesh leaf."""
-    config, *others = (_tls_config(each) for each in port.listeners)
-    if any(each != config for each in others):
+    config, *others = (_tls_config(listener) for listener in port.listeners)
+    if any(other_config != config for other_config in others):
         raise ValueError("listeners on the same port must agree on TLS use, TLS versions and cipher suites")
     if not config.enabled:
         return None

@@ -82,15 +82,15 @@ def _matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_Matche
     unknown = unserved_features(replace(route, rules=None))
     problems = [f"{part} cannot be honored, so the route is closed" for part in unknown]
     matchers = []
-    for place, rule in enumerate(route.rules or ()):
+    for position, rule in enumerate(route.rules or ()):
         causes = list(envoy_routes.rule_problems(rule))
         causes += [
             f"{part} cannot be honored" for part in unserved_features(replace(route, rules=(rule,))) if not unknown
         ]
-        problems += [f"Rule[{place}] is closed: {cause}" for cause in causes]
+        problems += [f"Rule[{position}] is closed: {cause}" for cause in causes]
         usable = {} if unknown or causes else chains
         matchers += [
-            _Matcher(match, _rows(rule, match, usable, problems.append))
+            _Matcher(match, _routes_for_match(rule, match, usable, problems.append))
             for match in rule.matches or (ANY_REQUEST,)
             if not any(envoy_routes.match_problems(match))
         ]
@@ -101,14 +101,14 @@ def rule_problems(rule: HTTPRouteRule, chains: Chains) -> list[str]:
     """Return the reasons why a gateway responds with 503 to requests for these services, instead of routing them."""
     problems: list[str] = []
     for match in rule.matches or (ANY_REQUEST,):
-        _rows(rule, match, chains, problems.append)
+        _routes_for_match(rule, match, chains, problems.append)
     return list(dict.fromkeys(problems))
 
 
-def _rows(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report) -> list[Document]:
+def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report) -> list[Document]:
     """Build the routes for one match. Every request that matches is handled by them, even if only with a 503."""
     condition = _match(match)
-    services = [each for each in rule.services or () if each.weight > 0] or rule.services or ()
+    services = [service for service in rule.services or () if service.weight > 0] or rule.services or ()
     shares = []
     for service in services:
         rows = [{"match": condition, **UNAVAILABLE}]
@@ -138,10 +138,10 @@ def _match(match: HTTPMatch) -> Document:
         found = {"path": path.value}
     elif path.match == "regex":
         found = {"safe_regex": {"regex": path.value}}
-    headers = [_condition(each) for each in match.headers or ()]
+    headers = [_condition(header) for header in match.headers or ()]
     if match.method:
         headers.append({"name": ":method", "string_match": elements.string_matcher(regex=match.method)})
-    return {**found, "headers": headers, "query_parameters": [_condition(each) for each in match.query or ()]}
+    return {**found, "headers": headers, "query_parameters": [_condition(condition) for condition in match.query or ()]}
 
 
 def _condition(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
@@ -175,11 +175,11 @@ def _filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestinati
 
 
 def _modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
-    filters = [each for given in lists for each in given or ()]
+    filters = [modifier for given in lists for modifier in given or ()]
     return HTTPHeaderModifiers(
-        add={name.lower(): value for each in filters for name, value in (each.add or {}).items()},
-        set={name.lower(): value for each in filters for name, value in (each.set or {}).items()},
-        remove=tuple(name.lower() for each in filters for name in each.remove or ()),
+        add={name.lower(): value for modifier in filters for name, value in (modifier.add or {}).items()},
+        set={name.lower(): value for modifier in filters for name, value in (modifier.set or {}).items()},
+        remove=tuple(name.lower() for modifier in filters for name in modifier.remove or ()),
     )
 
 
@@ -197,11 +197,11 @@ def _as_weighted_clusters(shares: Sequence[tuple[int, list[Document]]]) -> list[
         name, split = action.pop("cluster", None), action.pop("weighted_clusters", None)
         rests.append({"match": row["match"], "route": action})
         targets = split["clusters"] if split else [{"name": name, "weight": 1}]
-        inner_total = sum(each["weight"] for each in targets)
+        inner_total = sum(target["weight"] for target in targets)
         for target in targets:
             share = round(WEIGHT_SUM * weight * target["weight"] / (total * inner_total))
             clusters.append({"name": target["name"], "weight": max(share, 1), **header_fields(row, target)})
-    if any(each != rests[0] for each in rests):
+    if any(rest != rests[0] for rest in rests):
         return None
     return [{**rests[0], "route": {**rests[0]["route"], "weighted_clusters": {"clusters": clusters}}}]
 

@@ -68,9 +68,9 @@ def build_bootstrap(given: Bootstrap, settings: Settings, environ: Mapping[str, 
     settings.refuse(BOOTSTRAP_TEMPLATE)
     clusters, listeners = _admin_paths(given, settings)
     extra = _objects(settings, "envoy_extra_static_clusters_json")
-    taken = [each.get("name") for each in extra if isinstance(each, dict)]
+    taken = [cluster.get("name") for cluster in extra if isinstance(cluster, dict)]
     static = {
-        "clusters": [_agent_cluster(given), *(each for each in clusters if each["name"] not in taken), *extra],
+        "clusters": [_agent_cluster(given), *(cluster for cluster in clusters if cluster["name"] not in taken), *extra],
         "listeners": [*listeners, *_objects(settings, "envoy_extra_static_listeners_json")],
     }
     tags = {

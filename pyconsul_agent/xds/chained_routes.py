@@ -68,11 +68,11 @@ def header_fields(first: Document, second: Document) -> Document:
         add, remove = f"{side}_headers_to_add", f"{side}_headers_to_remove"
         removed = {name.lower() for name in second.get(remove, ())}
         removed |= {
-            each["header"]["key"].lower()
-            for each in second.get(add, ())
-            if each["append_action"] == "OVERWRITE_IF_EXISTS_OR_ADD"
+            header["header"]["key"].lower()
+            for header in second.get(add, ())
+            if header["append_action"] == "OVERWRITE_IF_EXISTS_OR_ADD"
         }
-        kept = [each for each in first.get(add, ()) if each["header"]["key"].lower() not in removed]
+        kept = [header for header in first.get(add, ()) if header["header"]["key"].lower() not in removed]
         found[add] = [*kept, *second.get(add, ())]
         found[remove] = [*first.get(remove, ()), *second.get(remove, ())]
     return found

@@ -47,7 +47,7 @@ def is_default(chain: CompiledDiscoveryChain) -> bool:
 
 def with_cluster_name(chain: CompiledDiscoveryChain, name: str) -> CompiledDiscoveryChain:
     """Return a copy of a default chain whose cluster has this name."""
-    targets = {key: replace(each, name=name) for key, each in (chain.targets or {}).items()}
+    targets = {key: replace(target, name=name) for key, target in (chain.targets or {}).items()}
     return replace(chain, targets=targets, customization_hash="")
 
 
@@ -60,7 +60,7 @@ def _targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[Di
     """Return the resolver's own target, followed by its failover targets."""
     assert node.resolver is not None
     failover = node.resolver.failover.targets if node.resolver.failover else None
-    return [(chain.targets or {})[each] for each in (node.resolver.target, *(failover or ()))]
+    return [(chain.targets or {})[target_id] for target_id in (node.resolver.target, *(failover or ()))]
 
 
 def gateway_datacenter(target: DiscoveryTarget, here: str) -> str:
@@ -92,15 +92,15 @@ def resolver_resources(
     groups = {name: targets}
     is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, here) for target in targets)
     if len(targets) > 1 and is_separate:
-        groups = {f"failover-target~{place}~{name}": [each] for place, each in enumerate(targets)}
-    endpoints = {target.id: _of(resolved, target, here, report) for target in targets}
+        groups = {f"failover-target~{position}~{name}": [target] for position, target in enumerate(targets)}
+    endpoints = {target.id: _target_endpoints(resolved, target, here, report) for target in targets}
     parts = []
     for member, group in groups.items():
         built = {
             "name": member,
             **_cluster(snapshot, resolved, node),
             "outlier_detection": _outlier_detection(resolved, group[0], endpoints, here),
-            "transport_socket": _socket(snapshot, resolved, group) if has_tls else None,
+            "transport_socket": _transport_socket(snapshot, resolved, group) if has_tls else None,
         }
         rows = [{"priority": priority, "lb_endpoints": endpoints[target.id]} for priority, target in enumerate(group)]
         policy = {"overprovisioning_factor": OVERPROVISIONING} if len(targets) > 1 else None
@@ -126,10 +126,12 @@ def with_endpoints(cluster: Document, assignment: Document) -> list[Part]:
     return [(CLUSTERS, {**cluster, **by_dns, "load_assignment": assignment})]
 
 
-def _socket(snapshot: ProxySnapshot, resolved: ResolvedUpstream, targets: Sequence[DiscoveryTarget]) -> Document:
+def _transport_socket(
+    snapshot: ProxySnapshot, resolved: ResolvedUpstream, targets: Sequence[DiscoveryTarget]
+) -> Document:
     first = targets[0]
     if not first.peer:
-        uris = [Identity(snapshot.roots.trust_domain, each.datacenter, each.service).uri for each in targets]
+        uris = [Identity(snapshot.roots.trust_domain, target.datacenter, target.service).uri for target in targets]
         return tls.outbound_socket(snapshot, uris, first.sni)
     trust = resolved.trusts.get(first.peer.lower())
     meta = peers.imported_meta(resolved.instances.get(first.id, ()), trust)
@@ -194,7 +196,7 @@ def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
         return target.id in resolved.instances and has_gateways
 
     def is_served(own: DiscoveryTarget, *others: DiscoveryTarget) -> bool:
-        rows = _of(resolved, own, here, lambda _: None)  # `resolver_resources` reports what is left out
+        rows = _target_endpoints(resolved, own, here, lambda _: None)  # `resolver_resources` reports what is left out
         return _is_any_healthy(rows) or all(map(is_known, (own, *others)))
 
     chain = resolved.chain
@@ -205,7 +207,7 @@ def _is_any_healthy(rows: Iterable[Document]) -> bool:
     return any(row["health_status"] == "HEALTHY" for row in rows)
 
 
-def _of(resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: Report) -> list[Document]:
+def _target_endpoints(resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: Report) -> list[Document]:
     """Return the endpoints of a target. A gateway counts as healthy only while an instance behind it is healthy."""
     instances, via = resolved.instances.get(target.id, ()), gateway_datacenter(target, here)
     if target.peer and peers.imported_meta(instances, resolved.trusts.get(target.peer.lower())) is None:

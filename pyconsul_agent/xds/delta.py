@@ -68,7 +68,7 @@ class Delta:
         self._wanted, self._is_complete = resources, is_complete
         for kind, subscription in self._subscriptions.items():
             if subscription.errors:
-                offered = {each.version for each in resources.get(kind, {}).values()}
+                offered = {resource.version for resource in resources.get(kind, {}).values()}
                 subscription.errors = {key: text for key, text in subscription.errors.items() if key in offered}
 
     def rejections(self) -> dict[str, str]:
@@ -106,10 +106,10 @@ class Delta:
             subscription.unacknowledged = None
             if request.error is None:
                 subscription.suspects -= sent.resources.keys()
-                for each in sent.resources.values():
-                    subscription.errors.pop(each.version, None)
+                for resource in sent.resources.values():
+                    subscription.errors.pop(resource.version, None)
                 if kind == LISTENERS:
-                    subscription.rules |= {name: each.rules for name, each in sent.resources.items()}
+                    subscription.rules |= {name: resource.rules for name, resource in sent.resources.items()}
             else:
                 subscription.suspects |= sent.resources.keys()
                 subscription.versions |= dict.fromkeys(sent.resources, UNKNOWN)
@@ -136,7 +136,9 @@ class Delta:
         return due
 
     def _is_idle(self, *kinds: str) -> bool:
-        return all(each.unacknowledged is None for kind, each in self._subscriptions.items() if kind in kinds)
+        return all(
+            subscription.unacknowledged is None for kind, subscription in self._subscriptions.items() if kind in kinds
+        )
 
     def _has_suspects(self, kind: str) -> bool:
         return kind in self._subscriptions and bool(self._subscriptions[kind].suspects)
@@ -156,7 +158,7 @@ class Delta:
         for name in removed:
             del subscription.versions[name]
             subscription.rules.pop(name, None)
-        subscription.versions |= {name: each.version for name, each in changed.items()}
+        subscription.versions |= {name: resource.version for name, resource in changed.items()}
         self._resend_dependents(kind, changed)
         self._nonce += 1
         subscription.is_answered = True

@@ -35,13 +35,13 @@ def filter_chain(
     service = snapshot.service
     if destination.protocol in HTTP:
         config = {**listeners.routes_by_ads(service, routes), **normalization_fields(snapshot)}
-        if destination.peers is not None or _shows_client(snapshot, destination):
+        if destination.peers is not None or _forwards_client_cert(snapshot, destination):
             config |= CLIENT_CERTIFICATE
         tokens = jwt.discovered_filter(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
-        nobody = _http_guard(rbac.rules((), default_allow=False, is_http=True))
+        nobody = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
         filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, nobody])]
     else:
-        filters = [_tcp_guard(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
+        filters = [_tcp_rbac_filter(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
     return {"filters": filters, "transport_socket": tls.inbound_socket(snapshot, destination)}
 
 
@@ -60,7 +60,7 @@ def normalization_fields(snapshot: ProxySnapshot) -> Document:
     return config
 
 
-def _shows_client(snapshot: ProxySnapshot, destination: Destination) -> bool:
+def _forwards_client_cert(snapshot: ProxySnapshot, destination: Destination) -> bool:
     """Return whether the application gets `x-forwarded-client-cert`."""
     http = snapshot.mesh.http
     return destination.protocol != "grpc" and not (http and http.sanitize_x_forwarded_client_cert)
@@ -74,7 +74,7 @@ def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str,
     rules = _rules(destination, is_http=True)
     check = typed_any("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
     route: Document = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
-    if not _shows_client(snapshot, destination):  # the peer RBAC rules have already read the header
+    if not _forwards_client_cert(snapshot, destination):  # the peer RBAC rules have already read the header
         route["request_headers_to_remove"] = [peer_rbac.CLIENT_HEADER]
     return elements.route_table(name, [route])
 
@@ -84,9 +84,17 @@ def intention_filters(listener: Document) -> list[Document]:
     found = []
     for chain in (*listener.get("filter_chains", ()), listener.get("default_filter_chain") or {}):
         outer = chain.get("filters", ())
-        inner = (each for one in outer for each in one.get("typed_config", {}).get("http_filters", ()))
+        inner = (
+            http_filter
+            for network_filter in outer
+            for http_filter in network_filter.get("typed_config", {}).get("http_filters", ())
+        )
         match = chain.get("filter_chain_match")
-        found += [{**each, "match": match} for each in (*outer, *inner) if each.get("name") in INTENTION_FILTER_NAMES]
+        found += [
+            {**envoy_filter, "match": match}
+            for envoy_filter in (*outer, *inner)
+            if envoy_filter.get("name") in INTENTION_FILTER_NAMES
+        ]
     return found
 
 
@@ -109,12 +117,12 @@ def _rules(destination: Destination, *, is_http: bool) -> Document:
     return peer_rbac.rules(destination, is_http=is_http, verifiers=verifiers)
 
 
-def _tcp_guard(destination: Destination) -> Document:
+def _tcp_rbac_filter(destination: Destination) -> Document:
     config = {"stat_prefix": "connect_authz", "rules": _rules(destination, is_http=False)}
     return elements.extension(TCP_RBAC, "envoy.extensions.filters.network.rbac.v3.RBAC", config)
 
 
-def _http_guard(rules: Document) -> Document:
+def _http_rbac_filter(rules: Document) -> Document:
     return elements.extension(HTTP_RBAC, "envoy.extensions.filters.http.rbac.v3.RBAC", {"rules": rules})
 
 
@@ -140,21 +148,21 @@ def public_listener(snapshot: ProxySnapshot, destination: Destination, cluster: 
     """Build the public listener, to which other services connect."""
     service, settings = snapshot.service, Settings(snapshot.service.proxy.config)
     if (custom := settings.resource("envoy_public_listener_json", LISTENERS)) is not None:
-        for each in (*custom.get("filter_chains", ()), custom.get("default_filter_chain")):
-            if each is not None:
-                _secure(snapshot, destination, each)
+        for custom_chain in (*custom.get("filter_chains", ()), custom.get("default_filter_chain")):
+            if custom_chain is not None:
+                _secure_chain(snapshot, destination, custom_chain)
         return custom
     chain = filter_chain(snapshot, destination, PUBLIC, cluster=cluster, routes=PUBLIC_ROUTES)
     if most := settings.number("max_inbound_connections"):
         message = "envoy.extensions.filters.network.connection_limit.v3.ConnectionLimit"
         limit = {"stat_prefix": "inbound_connection_limit", "max_connections": most}
         chain["filters"].insert(0, elements.extension("envoy.filters.network.connection_limit", message, limit))
-    at = _bound(service, settings.number("bind_port") or service.port)
+    at = _bind_address(service, settings.number("bind_port") or service.port)
     balance = settings.text("balance_inbound_connections")
     return listeners.listener(service, PUBLIC, at, "INBOUND", [chain], balance=balance)
 
 
-def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) -> None:
+def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Document) -> None:
     """Add mutual TLS and intentions to a user-defined filter chain.
 
     Intentions are enforced per request if the chain ends in an HTTP filter.
@@ -163,9 +171,9 @@ def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) 
     filters = chain.setdefault("filters", [])
     last = filters[-1].get("typed_config", {}) if filters else {}
     if destination.protocol not in HTTP or last.get("@type") != TYPE_PREFIX + elements.HTTP_PROXY:
-        filters.insert(0, _tcp_guard(destination))
+        filters.insert(0, _tcp_rbac_filter(destination))
         return
-    checks = [*_jwt_filters(destination), _http_guard(_rules(destination, is_http=True))]
+    checks = [*_jwt_filters(destination), _http_rbac_filter(_rules(destination, is_http=True))]
     settings = normalization_fields(snapshot)
     if options := settings.pop("common_http_protocol_options", None):
         last["common_http_protocol_options"] = last.get("common_http_protocol_options", {}) | options
@@ -199,7 +207,7 @@ def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[D
     name = f"exposed_path_filter_{letters}_{path.listener_port}"
     routes = elements.route_table(name, [{"match": {"path": path.path}, "route": {"cluster": cluster}}])
     chain: Document = {"filters": [listeners.http_filter(service, name, protocol, {"route_config": routes})]}
-    bound = _bound(service, path.listener_port)
+    bound = _bind_address(service, path.listener_port)
     if path.parsed_from_check:
         hosts = {snapshot.agent_address, bound["socket_address"]["address"]}
         sources = [(LOOPBACK, 8), (snapshot.agent_address, 128 if ":" in snapshot.agent_address else 32)]
@@ -210,7 +218,7 @@ def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[D
     return _static_cluster(cluster, at, protocol, Settings(service.proxy.config)), listener
 
 
-def _bound(service: NodeService, port: int) -> Document:
+def _bind_address(service: NodeService, port: int) -> Document:
     if not port:
         raise ValueError("the proxy has no port")
     host = Settings(service.proxy.config).text("bind_address") or service.address or listeners.ANY_ADDRESS

@@ -33,15 +33,15 @@ PASSIVE_CHECK_FIELDS = (
 
 def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstream | None:
     """Return a listener's service as an upstream, or None while the entry and the gateway's services disagree."""
-    given = next((each for each in entry.listeners or () if each.port == link.port), None)
+    given = next((listener for listener in entry.listeners or () if listener.port == link.port), None)
     if given is None or (service := _service(given, link.service.name)) is None:
         return None
     sources = (entry.defaults or IngressServiceConfig(), service)
-    checks = [each.passive_health_check for each in sources if each.passive_health_check]
+    checks = [source.passive_health_check for source in sources if source.passive_health_check]
     config: dict[str, Any] = {
-        "limits": {key: getattr(each, key) for each in sources for key in LIMITS if getattr(each, key)},
+        "limits": {key: getattr(source, key) for source in sources for key in LIMITS if getattr(source, key)},
         "passive_health_check": {
-            key: getattr(each, key) for each in checks for key in PASSIVE_CHECK_FIELDS if getattr(each, key)
+            key: getattr(check, key) for check in checks for key in PASSIVE_CHECK_FIELDS if getattr(check, key)
         },
     }
     name = link.service.name
@@ -49,14 +49,17 @@ def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstr
 
 
 def _service(given: IngressListener, name: str) -> IngressService | None:
-    by_name = {each.name.lower(): each for each in given.services or ()}
+    by_name = {service.name.lower(): service for service in given.services or ()}
     return by_name.get(name.lower()) or by_name.get(WILDCARD)
 
 
 def dns_names(entry: IngressGatewayConfigEntry, datacenter: str, domains: Sequence[str]) -> tuple[str, ...]:
     """Return the DNS names for the gateway's leaf certificate, or none if no listener presents it."""
     given = entry.listeners or ()
-    if not any(each is not None and each.enabled for each in (entry.tls, *(listener.tls for listener in given))):
+    if not any(
+        tls_config is not None and tls_config.enabled
+        for tls_config in (entry.tls, *(listener.tls for listener in given))
+    ):
         return ()
     own = [f"*.ingress.{infix}{domain.rstrip('.')}" for domain in domains for infix in ("", f"{datacenter}.")]
     hosts = (host for listener in given for service in listener.services or () for host in service.hosts or ())
@@ -101,7 +104,7 @@ def _http(
             continue
         if not service.hosts:
             raise ValueError(f"service {name} has a certificate but no hosts")
-        match = {"server_names": _unseen((each.partition(":")[0] for each in service.hosts), server_names)}
+        match = {"server_names": _claim_new_hosts((host.partition(":")[0] for host in service.hosts), server_names)}
         if not match["server_names"]:  # a chain without server names would match every connection
             continue
         tables.append({"name": f"{given.port}_{name}", "virtual_hosts": [host]})
@@ -127,15 +130,15 @@ def _domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[str]]:
     """
     seen: set[str] = set()
     every = [resolved.upstream for resolved in upstreams]
-    found = {each.destination_name: _unseen(each.ingress_hosts or (), seen) for each in every}
-    for each in every:
-        hosts = each.ingress_hosts or (f"{each.destination_name}.ingress.*",)
-        with_port = (f"{host}:{each.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD)
-        found[each.destination_name] += _unseen([*hosts, *with_port], seen)
+    found = {upstream.destination_name: _claim_new_hosts(upstream.ingress_hosts or (), seen) for upstream in every}
+    for upstream in every:
+        hosts = upstream.ingress_hosts or (f"{upstream.destination_name}.ingress.*",)
+        with_port = (f"{host}:{upstream.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD)
+        found[upstream.destination_name] += _claim_new_hosts([*hosts, *with_port], seen)
     return found
 
 
-def _unseen(hosts: Iterable[str], seen: set[str]) -> list[str]:
+def _claim_new_hosts(hosts: Iterable[str], seen: set[str]) -> list[str]:
     """Return the hosts that are not in `seen`, ignoring case, and add them to it."""
     fresh = []
     for host in hosts:
@@ -151,9 +154,9 @@ def _listener_tls(
     """Return a listener's TLS socket, using an SDS certificate or else the gateway's leaf, or None without TLS."""
     assert snapshot.ingress is not None
     configs = (given.tls or GatewayTLSConfig(), snapshot.ingress.tls)
-    sources = [each for each in (own, *(config.sds for config in configs)) if each is not None]
-    cluster = next((each.cluster_name for each in sources if each.cluster_name), "")
-    resource = next((each.cert_resource for each in sources if each.cert_resource), "")
+    sources = [sds for sds in (own, *(config.sds for config in configs)) if sds is not None]
+    cluster = next((source.cluster_name for source in sources if source.cluster_name), "")
+    resource = next((source.cert_resource for source in sources if source.cert_resource), "")
     if cluster and resource:
         server = {"envoy_grpc": {"cluster_name": cluster}, "timeout": SDS_TIMEOUT_NS}
         api = {"api_type": "GRPC", "transport_api_version": "V3", "grpc_services": [server]}

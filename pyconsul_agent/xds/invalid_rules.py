@@ -25,15 +25,15 @@ def sanitize_permissions(permissions: Iterable[IntentionPermission]) -> Iterator
         if permission.http is None or _problem(permission.http) is None:
             yield permission
         elif permission.action != "allow" or needs_jwt(permission):
-            yield IntentionPermission(action="deny", http=_widened(permission.http))
+            yield IntentionPermission(action="deny", http=_drop_invalid_conditions(permission.http))
 
 
 def intention_problems(intentions: Iterable[Intention]) -> Iterator[str]:
     """Yield a message for each permission that `sanitize_permissions` changes."""
     for intention in intentions:
-        for place, permission in enumerate(intention.permissions or ()):
+        for position, permission in enumerate(intention.permissions or ()):
             if permission.http is not None and (problem := _problem(permission.http)):
-                yield f"Permissions[{place}] of the source {intention.source_name} allows no requests: {problem}"
+                yield f"Permissions[{position}] of the source {intention.source_name} allows no requests: {problem}"
 
 
 def route_problem(route: DiscoveryRoute) -> str | None:
@@ -44,9 +44,9 @@ def route_problem(route: DiscoveryRoute) -> str | None:
 
 def router_problems(chain: CompiledDiscoveryChain) -> Iterator[str]:
     """Yield a message for each route of a chain's router that is skipped."""
-    for place, route in enumerate((chain.nodes or {})[chain.start_node].routes or ()):
+    for position, route in enumerate((chain.nodes or {})[chain.start_node].routes or ()):
         if problem := route_problem(route):
-            yield f"service-router {chain.service_name}: Routes[{place}] is skipped: {problem}"
+            yield f"service-router {chain.service_name}: Routes[{position}] is skipped: {problem}"
 
 
 def _problem(match: IntentionHTTPPermission | ServiceRouteHTTPMatch) -> str | None:
@@ -59,7 +59,7 @@ def _problem(match: IntentionHTTPPermission | ServiceRouteHTTPMatch) -> str | No
     return None
 
 
-def _widened(http: IntentionHTTPPermission) -> IntentionHTTPPermission:
+def _drop_invalid_conditions(http: IntentionHTTPPermission) -> IntentionHTTPPermission:
     """Drop the invalid conditions. Of an invalid path expression, the literal text at its start remains."""
     headers = tuple(header for header in http.header or () if not (header.regex and re2_syntax_error(header.regex)))
     if http.path_regex and re2_syntax_error(http.path_regex):

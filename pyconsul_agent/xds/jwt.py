@@ -93,7 +93,7 @@ def http_filter(name: str, usable: Verifiers) -> Document:
     ]
     requires = attempts[0] if len(attempts) == 1 else {"requires_all": {"requirements": attempts}}
     config = {
-        "providers": {provider: each.config for provider, each in usable.items()},
+        "providers": {provider: verifier.config for provider, verifier in usable.items()},
         "rules": [{"match": {"prefix": "/"}, "requires": requires}],
     }
     return elements.extension(name, MESSAGE, config)
@@ -104,7 +104,11 @@ def http_filter(name: str, usable: Verifiers) -> Document:
 
 def has_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
     """Return the RBAC permission that matches a token of any required provider. None if no token can match."""
-    options = [_token(each, usable, in_lists=False) for each in required.providers or () if _can_check(each, usable)]
+    options = [
+        _token(provider, usable, in_lists=False)
+        for provider in required.providers or ()
+        if _can_check(provider, usable)
+    ]
     if required.unknown or not options:
         return None
     return {"or_rules": {"rules": options}}
@@ -113,9 +117,9 @@ def has_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -
 def lacks_token_permission(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
     """Return the RBAC permission that matches requests without a required token, or None if that is undecidable."""
     providers = required.providers or ()
-    if required.unknown or not all(_can_check(each, usable) for each in providers):
+    if required.unknown or not all(_can_check(provider, usable) for provider in providers):
         return None
-    return {"not_rule": {"or_rules": {"rules": [_token(each, usable, in_lists=True) for each in providers]}}}
+    return {"not_rule": {"or_rules": {"rules": [_token(provider, usable, in_lists=True) for provider in providers]}}}
 
 
 def _can_check(provider: IntentionJWTProvider, usable: Verifiers) -> bool:
@@ -197,11 +201,11 @@ def _locations(entry: JWTProviderConfigEntry) -> Document:
     Envoy has a single `forward` setting for all headers. As in Consul, the last header's value is used.
     """
     locations = entry.locations or ()
-    headers = [each.header for each in locations if each.header is not None]
+    headers = [location.header for location in locations if location.header is not None]
     return {
-        "from_headers": [{"name": each.name, "value_prefix": each.value_prefix} for each in headers],
-        "from_params": [each.query_param.name for each in locations if each.query_param is not None],
-        "from_cookies": [each.cookie.name for each in locations if each.cookie is not None],
+        "from_headers": [{"name": header.name, "value_prefix": header.value_prefix} for header in headers],
+        "from_params": [location.query_param.name for location in locations if location.query_param is not None],
+        "from_cookies": [location.cookie.name for location in locations if location.cookie is not None],
         "forward": bool(headers) and headers[-1].forward,
     }
 

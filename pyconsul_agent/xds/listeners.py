@@ -34,7 +34,7 @@ def listener(
 ) -> Document:
     """Build a listener, appending its address to `name`. If a chain matches server names, add the TLS inspector."""
     place = at["pipe"]["path"] if "pipe" in at else "{address}:{port_value}".format(**at["socket_address"])
-    by_name = any("server_names" in each.get("filter_chain_match", ()) for each in chains)
+    by_name = any("server_names" in chain.get("filter_chain_match", ()) for chain in chains)
     return {
         "name": f"{name}:{place}",
         "address": at,
@@ -86,9 +86,9 @@ def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
     if not settings.flag("envoy_gateway_no_default_bind"):
         named.append(("default", service.address or ANY_ADDRESS, service.port))
     if settings.flag("envoy_gateway_bind_tagged_addresses"):
-        named += [(name, each.address, each.port) for name, each in (service.tagged_addresses or {}).items()]
-    for name, each in settings.blocks("envoy_gateway_bind_addresses").items():
-        named.append((name, each.text("address"), each.number("port") or 0))
+        named += [(name, address.address, address.port) for name, address in (service.tagged_addresses or {}).items()]
+    for name, block in settings.blocks("envoy_gateway_bind_addresses").items():
+        named.append((name, block.text("address"), block.number("port") or 0))
     if not named:
         raise ValueError("envoy_gateway_no_default_bind leaves the gateway without an address")
     first = {(host, port): name for name, host, port in sorted(named, reverse=True)}

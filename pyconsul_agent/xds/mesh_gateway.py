@@ -41,11 +41,11 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
     }
     used = {node.resolver.target for node in nodes.values() if node.resolver}
     targets = {
-        key: replace(each, name=EXPORTED_PREFIX + each.name)
-        for key, each in (chain.targets or {}).items()
+        key: replace(target, name=EXPORTED_PREFIX + target.name)
+        for key, target in (chain.targets or {}).items()
         if key in used
     }
-    if any(each.peer or each.datacenter != chain.datacenter for each in targets.values()):
+    if any(target.peer or target.datacenter != chain.datacenter for target in targets.values()):
         raise ValueError("the service's discovery chain has a target outside this datacenter")
     return replace(chain, nodes=nodes, targets=targets)
 
@@ -97,7 +97,9 @@ class MeshGateway:
         for domain in self._routes.peer_domains:
             self._forwards[f"*.external.{domain}"] = _Forward(None, "mesh_gateway_remote_peered", "mesh_gateway_local")
         for name, servers in self._routes.peering_servers.items():
-            rows = ({"endpoint": {"address": elements.address(*each, by_name=True)}} for each in servers.addresses)
+            rows = (
+                {"endpoint": {"address": elements.address(*address, by_name=True)}} for address in servers.addresses
+            )
             yield from self._cluster(name, list(rows), is_remote=servers.is_remote)
             kind, suffix = "mesh_gateway_local_peering_server", f".{self._snapshot.datacenter}"
             if servers.is_remote:
@@ -116,7 +118,7 @@ class MeshGateway:
                 only_passing = rule is not None and rule.only_passing
                 rows = clusters.lb_endpoints(service.instances[chosen], self._report, only_passing=only_passing)
                 more: Document = {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
-                more |= clusters.load_balancing_fields(_for_connections(resolver.load_balancer))
+                more |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
                 yield from self._cluster(name, list(rows), is_remote=False, more=more)
 
     def _cluster(self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None) -> list[Part]:
@@ -131,7 +133,7 @@ class MeshGateway:
         }
         return clusters.with_endpoints(cluster, {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]})
 
-    def _passing_chain(self, server_name: str, forward: _Forward, listener: str) -> Document:
+    def _passthrough_chain(self, server_name: str, forward: _Forward, listener: str) -> Document:
         """Build the filter chain that passes one server name through.
 
         compat: Consul selects a cluster by any SNI, which also exposes those in Envoy's bootstrap, such as the agent's.
@@ -157,7 +159,7 @@ class MeshGateway:
             config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}
             forward = listeners.http_filter(snapshot.service, stat_prefix, chain.protocol, config)
             # These clusters present the gateway's certificate, so no client may reach one by requesting its name.
-            self._chains |= {each["name"].lower(): {} for kind, each in parts if kind == CLUSTERS}
+            self._chains |= {document["name"].lower(): {} for kind, document in parts if kind == CLUSTERS}
         else:
             cluster = clusters.cluster_name(chain, (chain.nodes or {})[chain.start_node])
             forward = listeners.tcp_filter(snapshot.service, stat_prefix, cluster)
@@ -169,7 +171,7 @@ class MeshGateway:
 
     def listener(self, place: tuple[str, str, int]) -> Document:
         """Return the listener at one address. It closes a connection that asks for an unknown name."""
-        passed = {name: self._passing_chain(name, forward, place[0]) for name, forward in self._forwards.items()}
+        passed = {name: self._passthrough_chain(name, forward, place[0]) for name, forward in self._forwards.items()}
         chains = [
             {**chain, "filter_chain_match": {"server_names": [name]}}
             for name, chain in sorted((passed | self._chains).items())
@@ -178,6 +180,6 @@ class MeshGateway:
         return {**terminating.listener(self._snapshot, place, chains), "traffic_direction": None}
 
 
-def _for_connections(balancer: LoadBalancer | None) -> LoadBalancer:
+def _tcp_policy(balancer: LoadBalancer | None) -> LoadBalancer:
     """Return the policy for connections that are passed through. Hashing needs requests, which are encrypted."""
     return balancer if balancer is not None and balancer.policy in ("least_request", "random") else LoadBalancer()

@@ -123,16 +123,16 @@ def _match(match: ServiceRouteHTTPMatch) -> Document:
     if match.case_insensitive:
         path["case_sensitive"] = False
     parameters = []
-    for each in match.query_param or ():
-        text = elements.string_matcher(exact=each.exact, regex=each.regex)
-        parameters.append({"name": each.name, "string_match": text, "present_match": None if text else True})
+    for condition in match.query_param or ():
+        text = elements.string_matcher(exact=condition.exact, regex=condition.regex)
+        parameters.append({"name": condition.name, "string_match": text, "present_match": None if text else True})
     return {**path, "headers": elements.header_matchers(match), "query_parameters": parameters}
 
 
 def hash_policies(balancer: LoadBalancer | None) -> list[Document]:
     """Return a route's hash policies."""
     policies = balancer.hash_policies if balancer else None
-    return [{**source, "terminal": each.terminal} for each in policies or () if (source := _hash_source(each))]
+    return [{**source, "terminal": policy.terminal} for policy in policies or () if (source := _hash_source(policy))]
 
 
 def _forwarding(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Document:

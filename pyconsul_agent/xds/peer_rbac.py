@@ -52,51 +52,53 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
     if is_http:
         # This applies even without peers: a gateway's connection outlives the listener that accepted it, and gets the
         # new routes.
-        found = _restricted(found, [IS_SERVICE])
+        found = _restrict_policies(found, [IS_SERVICE])
     elif callers is not None:
-        found = _restricted(found, _only_of(callers.own, callers))
+        found = _restrict_policies(found, _origin_conditions(callers.own, callers))
     for trust in callers.trusts if callers is not None else ():
         assert callers is not None
         # Peers that share a trust domain are indistinguishable, so a denial for any of them takes precedence.
-        own = [each for each in callers.intentions if each.source_peer.lower() in trust.peers]
+        own = [intention for intention in callers.intentions if intention.source_peer.lower() in trust.peers]
         own.sort(key=lambda each: each.action != "deny")
         if is_http:
-            of_peer = _restricted(policies(own, _forwarded), _through_gateway(trust, callers))
+            of_peer = _restrict_policies(policies(own, _match_forwarded), _gateway_conditions(trust, callers))
         else:
-            of_peer = _restricted(policies(own), _only_of(trust, callers))
+            of_peer = _restrict_policies(policies(own), _origin_conditions(trust, callers))
         found |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in of_peer.items()}
     return {"action": "ALLOW", "policies": found}
 
 
-def _restricted(policies: Document, conditions: list[Document]) -> Document:
+def _restrict_policies(policies: Document, conditions: list[Document]) -> Document:
     return {
-        name: {**each, "principals": [{"and_ids": {"ids": [*conditions, {"or_ids": {"ids": each["principals"]}}]}}]}
-        for name, each in policies.items()
+        name: {**policy, "principals": [{"and_ids": {"ids": [*conditions, {"or_ids": {"ids": policy["principals"]}}]}}]}
+        for name, policy in policies.items()
     }
 
 
-def _only_of(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
-    others = [_named("prefix", each.prefix) for each in (callers.own, *callers.trusts) if each is not origin]
-    return [_named("prefix", origin.service_prefix), {"not_id": {"or_ids": {"ids": others}}}]
+def _origin_conditions(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
+    others = [
+        _match_principal("prefix", trust.prefix) for trust in (callers.own, *callers.trusts) if trust is not origin
+    ]
+    return [_match_principal("prefix", origin.service_prefix), {"not_id": {"or_ids": {"ids": others}}}]
 
 
-def _through_gateway(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
+def _gateway_conditions(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
     return [
-        _named("exact", callers.gateway),
+        _match_principal("exact", callers.gateway),
         {"not_id": IS_SERVICE},  # a service may have asked for the gateway's URI as a DNS name
-        _in_header({"safe_regex": {"regex": TWO_ENTRIES}}),
-        _in_header({"contains": f";URI={origin.service_prefix}"}),
+        _match_header({"safe_regex": {"regex": TWO_ENTRIES}}),
+        _match_header({"contains": f";URI={origin.service_prefix}"}),
     ]
 
 
-def _forwarded(service: str) -> Document:
+def _match_forwarded(service: str) -> Document:
     """Match the calling service in the first `x-forwarded-client-cert` entry."""
-    return _in_header({"contains": f"{rbac.uri_suffix(service)},By=spiffe://"})
+    return _match_header({"contains": f"{rbac.uri_suffix(service)},By=spiffe://"})
 
 
-def _named(how: str, text: str) -> Document:
+def _match_principal(how: str, text: str) -> Document:
     return {"authenticated": {"principal_name": {how: text}}}
 
 
-def _in_header(matcher: Document) -> Document:
+def _match_header(matcher: Document) -> Document:
     return {"header": {"name": CLIENT_HEADER, "string_match": matcher}}

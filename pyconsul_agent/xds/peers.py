@@ -37,8 +37,8 @@ def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, P
     usable: dict[str, PeerTrust] = {}
     refused: dict[str, str] = {}
     for domain, group in by_domain.items():
-        names = tuple(sorted(each.peer_name.lower() for each in group))
-        roots = set.intersection(*({pem.strip() for pem in each.root_pems or ()} for each in group))
+        names = tuple(sorted(trust.peer_name.lower() for trust in group))
+        roots = set.intersection(*({pem.strip() for pem in trust.root_pems or ()} for trust in group))
         partition = group[0].exported_partition or "default"
         if domain == own_domain.lower():
             cause = "the peer has the same trust domain as this cluster"
@@ -58,8 +58,8 @@ def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None
 
     These values come from the peer, so names outside its trust domain are dropped.
     """
-    given = (each.service.connect.peer_meta for each in instances if each.service is not None)
-    meta = next((each for each in given if each is not None), None)
+    given = (instance.service.connect.peer_meta for instance in instances if instance.service is not None)
+    meta = next((peer_meta for peer_meta in given if peer_meta is not None), None)
     if meta is None or trust is None or not meta.sni:
         return None
     name = meta.sni[0].lower()

@@ -53,7 +53,7 @@ def rules(
     policies: Document = {}
     allowed: list[Document] = []
     decided: dict[str, Document] = {}
-    for intention in (*_in_order(intentions, default_allow), default):
+    for intention in (*_sort_by_precedence(intentions, default_allow), default):
         source = intention.source_name
         if source in decided:
             continue
@@ -63,7 +63,7 @@ def rules(
             principal = {"not_id": {"or_ids": {"ids": list(decided.values())}}} if decided else ANY
         if not intention.permissions and not needs_jwt(intention):
             allowed += [principal] if intention.action == "allow" else []
-        elif is_http and (permitted := _requests(intention, default_allow, verifiers or {})):
+        elif is_http and (permitted := _granted_permissions(intention, default_allow, verifiers or {})):
             name = f"consul-intentions-layer7-{len(policies)}"
             policies[name] = {"principals": [principal], "permissions": permitted}
         if source == WILDCARD:
@@ -73,7 +73,7 @@ def rules(
     return {"action": "ALLOW", "policies": policies}
 
 
-def _in_order(intentions: Sequence[Intention], default_allow: bool) -> list[Intention]:
+def _sort_by_precedence(intentions: Sequence[Intention], default_allow: bool) -> list[Intention]:
     """Sort intentions so that the first one that matches a caller decides.
 
     compat: if the default is to allow, Consul's Envoy enforces a denial for `api => *` although `* => web` has a higher
@@ -88,13 +88,13 @@ def _in_order(intentions: Sequence[Intention], default_allow: bool) -> list[Inte
     return sorted(intentions, key=lambda each: (not overrides_wildcard_source(each), -each.precedence))
 
 
-def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:
+def _granted_permissions(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:
     """Return the permissions that an intention grants its source.
 
     The intention's JWT requirement applies to all of them.
     """
     if intention.permissions:
-        permitted = _permitted(list(sanitize_permissions(intention.permissions)), default_allow, verifiers)
+        permitted = _permission_rules(list(sanitize_permissions(intention.permissions)), default_allow, verifiers)
     else:
         permitted = [ANY] if intention.action == "allow" else []
     if intention.jwt is None or not needs_jwt(intention):
@@ -105,7 +105,7 @@ def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifier
     return [{"and_rules": {"rules": [token, {"or_rules": {"rules": permitted}}]}}]
 
 
-def _permitted(
+def _permission_rules(
     permissions: Sequence[IntentionPermission], default_allow: bool, verifiers: jwt.Verifiers
 ) -> list[Document]:
     """Build the rules for a permission list: the first permission that matches applies, or else the default.
@@ -115,14 +115,14 @@ def _permitted(
     """
     permitted: list[Document] = []
     not_decided: list[Document] = []
-    for each in (*permissions, IntentionPermission(action="allow" if default_allow else "deny")):
-        conditions = _conditions(each, is_exact=True)
-        if each.action == "allow" and not needs_jwt(each):
+    for permission in (*permissions, IntentionPermission(action="allow" if default_allow else "deny")):
+        conditions = _conditions(permission, is_exact=True)
+        if permission.action == "allow" and not needs_jwt(permission):
             permitted.append({"and_rules": {"rules": conditions + not_decided}})
             continue
-        if (token := _allowing_token(each, default_allow, verifiers)) is not None:
+        if (token := _allowing_token(permission, default_allow, verifiers)) is not None:
             permitted.append({"and_rules": {"rules": [*conditions, token, *not_decided]}})
-        not_decided.append({"not_rule": {"and_rules": {"rules": _conditions(each, is_exact=False)}}})
+        not_decided.append({"not_rule": {"and_rules": {"rules": _conditions(permission, is_exact=False)}}})
     return permitted
 
 
@@ -138,8 +138,8 @@ def _allowing_token(permission: IntentionPermission, default_allow: bool, verifi
 def _conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:
     """Return the HTTP conditions. Unless `is_exact`, they also match paths that may be equivalent to the given path."""
     http = permission.http or IntentionHTTPPermission()
-    found: list[Document] = [{"header": each} for each in header_matchers(http)]
+    found: list[Document] = [{"header": matcher} for matcher in header_matchers(http)]
     if path := string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex):
         paths = [path] if is_exact else [path, *AMBIGUOUS_PATHS]
-        found.append({"or_rules": {"rules": [{"url_path": {"path": each}} for each in paths]}})
+        found.append({"or_rules": {"rules": [{"url_path": {"path": path}} for path in paths]}})
     return found or [ANY]

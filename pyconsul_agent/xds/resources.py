@@ -58,11 +58,11 @@ class ProxyResources:
         self.problems = list(snapshot.problems)
         self.absent: set[str] = set()
         self._snapshot = snapshot
-        for each in snapshot.service.proxy.envoy_extensions or ():
-            effect = "it is required, so all traffic is denied" if each.required else "the extension is ignored"
-            self.problems.append(f"{Unsupported.EXTENSION.refusal(each.name)}: {effect}")
-        if any(each.required for each in snapshot.service.proxy.envoy_extensions or ()):
-            closed = [_closed(each) for each in snapshot.destinations]
+        for extension in snapshot.service.proxy.envoy_extensions or ():
+            effect = "it is required, so all traffic is denied" if extension.required else "the extension is ignored"
+            self.problems.append(f"{Unsupported.EXTENSION.refusal(extension.name)}: {effect}")
+        if any(extension.required for extension in snapshot.service.proxy.envoy_extensions or ()):
+            closed = [_deny_all(destination) for destination in snapshot.destinations]
             strict = replace(snapshot.service, proxy=replace(snapshot.service.proxy, mutual_tls_mode=""))
             self._snapshot = replace(
                 snapshot, service=strict, transparent=None, destinations=closed, upstreams=(), mesh_routes=MeshRoutes()
@@ -86,9 +86,9 @@ class ProxyResources:
     def _add_jwt_filter(self, destination: Destination) -> None:
         verifiers, problems = inbound.jwt_verifiers(destination)
         self.problems += [f"service {destination.name}: {problem}" for problem in problems]
-        for each in verifiers.values():
-            if each.cluster is not None:
-                self._add(CLUSTERS, each.cluster)
+        for verifier in verifiers.values():
+            if verifier.cluster is not None:
+                self._add(CLUSTERS, verifier.cluster)
         # If Envoy rejects the new keys, it must not keep the old ones.
         name = jwt.resource_name(destination.name)
         self._add(FILTERS, jwt.http_filter(name, verifiers), _resource(FILTERS, jwt.http_filter(name, {})))
@@ -100,10 +100,14 @@ class ProxyResources:
             local = inbound.local_cluster(proxy)
             self._add(CLUSTERS, local)
             if destination.protocol in HTTP:
-                self._guard(ROUTES, partial(inbound.public_routes, snapshot, cluster=local["name"]), destination)
-            self._guard(LISTENERS, partial(inbound.public_listener, snapshot, cluster=local["name"]), destination)
+                self._add_with_fallback(
+                    ROUTES, partial(inbound.public_routes, snapshot, cluster=local["name"]), destination
+                )
+            self._add_with_fallback(
+                LISTENERS, partial(inbound.public_listener, snapshot, cluster=local["name"]), destination
+            )
             if transparent.is_permissive(snapshot.service):
-                self._admit_plain(destination, local["name"])
+                self._make_permissive(destination, local["name"])
         for path in (*(proxy.expose.paths or ()), *snapshot.exposed_checks):
             with self._part(f"exposed path {path.path}"):
                 cluster, listener = inbound.exposed_path_resources(snapshot, path)
@@ -117,7 +121,7 @@ class ProxyResources:
             with self._part(f"upstream {outbound.upstream_id(resolved.upstream)}"):
                 self._add_upstream(resolved)
 
-    def _admit_plain(self, destination: Destination, cluster: str) -> None:
+    def _make_permissive(self, destination: Destination, cluster: str) -> None:
         """Replace the public listener with its permissive form. Its fallback still denies all traffic."""
         with self._part("permissive mutual TLS"):
             strict = inbound.public_listener(self._snapshot, destination, cluster)
@@ -133,9 +137,9 @@ class ProxyResources:
         builder = transparent.OutboundListener(snapshot, self._add, self.problems.append)
         builder.add_upstreams(forwarded)
         builder.add_direct()
-        for each in found.egresses:
-            with self._part(f"destination {each.name}"):
-                builder.add_egress(each)
+        for egress in found.egresses:
+            with self._part(f"destination {egress.name}"):
+                builder.add_egress(egress)
         listener = builder.finish(passes_through=found.passes_through)
         # All upstreams share this listener. While some are being looked up, Envoy keeps the one that it has.
         if listener is not None and snapshot.is_complete:
@@ -200,7 +204,7 @@ class ProxyResources:
     def _add_ingress(self) -> None:
         snapshot = self._snapshot
         for given in (snapshot.ingress.listeners if snapshot.ingress else None) or ():
-            upstreams = [each for each in snapshot.upstreams if each.upstream.local_bind_port == given.port]
+            upstreams = [resolved for resolved in snapshot.upstreams if resolved.upstream.local_bind_port == given.port]
             if not upstreams:
                 continue
             with self._part(f"listener on port {given.port}"):
@@ -241,7 +245,7 @@ class ProxyResources:
                 with self._part(f"service {destination.name}"):
                     self._add_external(destination, way)
                     chains.append(terminating.filter_chain(snapshot, destination, way))
-                    closed.append(terminating.filter_chain(snapshot, _closed(destination), way))
+                    closed.append(terminating.filter_chain(snapshot, _deny_all(destination), way))
         for place in listeners.gateway_addresses(snapshot.service):
             with self._part(f"listener {place[0]}"):
                 fallback = _resource(LISTENERS, terminating.listener(snapshot, place, closed))
@@ -253,14 +257,14 @@ class ProxyResources:
         if endpoints is not None:
             self._add(ENDPOINTS, endpoints)
         if destination.protocol in HTTP:
-            self._guard(ROUTES, partial(terminating.routes, self._snapshot, way=way), destination)
+            self._add_with_fallback(ROUTES, partial(terminating.routes, self._snapshot, way=way), destination)
 
-    def _guard(self, kind: str, build: Callable[[Destination], Document], destination: Destination) -> None:
+    def _add_with_fallback(self, kind: str, build: Callable[[Destination], Document], destination: Destination) -> None:
         """Add a resource with a deny-all fallback.
 
         If Envoy rejects an update, it would otherwise keep the old intentions.
         """
-        self._add(kind, build(destination), _resource(kind, build(_closed(destination))))
+        self._add(kind, build(destination), _resource(kind, build(_deny_all(destination))))
 
     def _add(self, kind: str, document: Document, fallback: Resource | None = None) -> None:
         if kind == ROUTES and self._snapshot.mesh.validate_clusters:
@@ -277,7 +281,7 @@ class ProxyResources:
             self.problems.append(f"{name}: {error}")
 
 
-def _closed(destination: Destination) -> Destination:
+def _deny_all(destination: Destination) -> Destination:
     return replace(destination, intentions=(), default_allow=False, peers=None)
 
 

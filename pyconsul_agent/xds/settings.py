@@ -32,7 +32,7 @@ class Settings:
     def texts(self, key: str) -> list[str]:
         """Return a list of strings. A single string counts as a list of one."""
         found = self._values.get(_folded(key))
-        return [str(each) for each in found] if isinstance(found, list | tuple) else [self.text(key)] if found else []
+        return [str(item) for item in found] if isinstance(found, list | tuple) else [self.text(key)] if found else []
 
     def number(self, key: str, most: int = NUMBER_MAX) -> int | None:
         """Return an integer, which may be given as a string, or None if it is not set."""
@@ -72,7 +72,7 @@ class Settings:
     def blocks(self, key: str) -> dict[str, Settings]:
         """Return nested maps by name."""
         named = _mapping(key, self._values.get(_folded(key)))
-        return {name: Settings(_mapping(key, each)) for name, each in named.items()}
+        return {name: Settings(_mapping(key, block)) for name, block in named.items()}
 
     def message(self, key: str, message: str) -> Document | None:
         """Parse a setting's JSON as an Envoy message."""
@@ -102,9 +102,9 @@ class Settings:
 def _mapping(key: str, found: Any) -> Mapping[str, Any]:
     """Return a setting as one map. HCL represents blocks as a list of maps, which are merged."""
     parts = found if isinstance(found, list | tuple) else [found or {}]
-    if not all(isinstance(each, Mapping) for each in parts):
+    if not all(isinstance(part, Mapping) for part in parts):
         raise ValueError(f"{key} must be an object")
-    return {name: item for each in parts for name, item in each.items()}
+    return {name: item for part in parts for name, item in part.items()}
 
 
 def _folded(key: str) -> str:

@@ -98,12 +98,12 @@ def cluster_and_endpoints(
         if elements.is_ip(way.address):
             return {**cluster, "type": "STATIC", "load_assignment": elements.one_endpoint(name, at)}, None
         row = {"endpoint": {"address": at}, "health_status": "HEALTHY"}
-        return {**cluster, **_by_dns(name, [row], settings, report)}, None
+        return {**cluster, **_dns_cluster_fields(name, [row], settings, report)}, None
     rows = _endpoints(external, way.subset, report)
     if all(elements.is_ip(_host(row)) for row in rows):
         assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
         return {**cluster, **clusters.eds_fields(settings)}, assignment
-    return {**cluster, **_by_dns(name, rows, settings, report)}, None
+    return {**cluster, **_dns_cluster_fields(name, rows, settings, report)}, None
 
 
 def _endpoints(external: ExternalService, subset: str, report: Callable[[str], None]) -> list[Document]:
@@ -118,7 +118,9 @@ def _host(row: Document) -> str:
     return str(row["endpoint"]["address"]["socket_address"]["address"])
 
 
-def _by_dns(name: str, rows: Sequence[Document], settings: Settings, report: Callable[[str], None]) -> Document:
+def _dns_cluster_fields(
+    name: str, rows: Sequence[Document], settings: Settings, report: Callable[[str], None]
+) -> Document:
     """Return the fields of a DNS cluster.
 
     Logical DNS allows only one host, so as in Consul the first healthy instance with a host name is used.

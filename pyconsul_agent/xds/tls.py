@@ -27,17 +27,17 @@ OWN_LEAF, OWN_ROOTS = "leaf", "roots"
 
 def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> Document:
     """Return the TLS parameters, each from the first config that sets it. The minimum version defaults to 1.2."""
-    given = [each for each in configs if each is not None]
-    lowest = next((each.tls_min_version for each in given if each.tls_min_version), "")
-    highest = next((each.tls_max_version for each in given if each.tls_max_version), "")
-    ciphers = next((each.cipher_suites for each in given if each.cipher_suites), ())
+    given = [config for config in configs if config is not None]
+    lowest = next((config.tls_min_version for config in given if config.tls_min_version), "")
+    highest = next((config.tls_max_version for config in given if config.tls_max_version), "")
+    ciphers = next((config.cipher_suites for config in given if config.cipher_suites), ())
     if unknown := {lowest, highest}.difference(VERSIONS, [""]) | set(ciphers).difference(CIPHER_SUITES):
         raise ValueError(f"unknown TLS version or cipher suite {min(unknown)}")
     return {
         "tls_minimum_protocol_version": lowest or "TLSv1_2",
         # As a client, Envoy's maximum defaults to 1.2, which would conflict with a higher minimum.
         "tls_maximum_protocol_version": highest or (lowest if lowest == "TLSv1_3" else None),
-        "cipher_suites": [CIPHER_SUITES[each] for each in ciphers],
+        "cipher_suites": [CIPHER_SUITES[cipher] for cipher in ciphers],
     }
 
 
@@ -48,7 +48,7 @@ def application_protocols(protocol: str) -> list[str]:
 
 def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
     """Yield every secret that the proxy's transport sockets may refer to. Envoy receives only those that it uses."""
-    own = _own(snapshot)
+    own = _local_trust(snapshot)
     yield {"name": OWN_ROOTS, "validation_context": {"trusted_ca": _pem(*own.roots)}}
     if snapshot.leaf is not None:
         yield _leaf_secret(OWN_LEAF, snapshot.leaf)
@@ -67,7 +67,7 @@ def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
 
 def certificate_fields(snapshot: ProxySnapshot, *names: str) -> Document:
     """Return the field of a TLS context that presents the certificates in these secrets."""
-    return {"tls_certificate_sds_secret_configs": [_reference(snapshot, name) for name in names]}
+    return {"tls_certificate_sds_secret_configs": [_secret_reference(snapshot, name) for name in names]}
 
 
 def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Document:
@@ -76,7 +76,7 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
     Over TCP, a peer's services present their own certificates. Over HTTP, they connect through the local mesh gateway,
     which presents its certificate.
     """
-    own, callers = _own(snapshot), destination.peers
+    own, callers = _local_trust(snapshot), destination.peers
     services = [{"prefix": own.service_prefix}]
     if callers is None:
         validation = _validation(snapshot, OWN_ROOTS, services)
@@ -84,12 +84,12 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
         validation = _validation(snapshot, OWN_ROOTS, [*services, {"exact": callers.gateway}])
     else:
         validation = _by_trust_domain(snapshot, [own, *callers.trusts])
-    return _server(snapshot, _leaf_name(destination), validation, destination.protocol)
+    return _server_socket(snapshot, _leaf_name(destination), validation, destination.protocol)
 
 
 def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
     """Return the transport socket with which a mesh gateway admits the services of one peer."""
-    return _server(snapshot, OWN_LEAF, _by_trust_domain(snapshot, [trust]), protocol)
+    return _server_socket(snapshot, OWN_LEAF, _by_trust_domain(snapshot, [trust]), protocol)
 
 
 def outbound_socket(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
@@ -97,20 +97,20 @@ def outbound_socket(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trus
     roots = OWN_ROOTS if trust is None else _peer_roots_name(trust)
     validation = _validation(snapshot, roots, [{"exact": uri} for uri in uris])
     config = snapshot.mesh.tls.outgoing if snapshot.mesh.tls else None
-    return elements.client_tls(_mutual(snapshot, OWN_LEAF, validation, config), sni)
+    return elements.client_tls(_mutual_context(snapshot, OWN_LEAF, validation, config), sni)
 
 
-def _own(snapshot: ProxySnapshot) -> PeerTrust:
+def _local_trust(snapshot: ProxySnapshot) -> PeerTrust:
     return PeerTrust((), snapshot.roots.trust_domain, tuple(root.root_cert for root in snapshot.roots.roots or ()))
 
 
-def _server(snapshot: ProxySnapshot, leaf: str, validation: Document, protocol: str) -> Document:
-    context = _mutual(snapshot, leaf, validation, snapshot.mesh.tls.incoming if snapshot.mesh.tls else None)
+def _server_socket(snapshot: ProxySnapshot, leaf: str, validation: Document, protocol: str) -> Document:
+    context = _mutual_context(snapshot, leaf, validation, snapshot.mesh.tls.incoming if snapshot.mesh.tls else None)
     context["alpn_protocols"] = application_protocols(protocol)
     return elements.server_tls(context, is_mutual=True)
 
 
-def _mutual(
+def _mutual_context(
     snapshot: ProxySnapshot, leaf: str, validation: Document, config: MeshDirectionalTLSConfig | None
 ) -> Document:
     return {
@@ -126,7 +126,7 @@ def _validation(snapshot: ProxySnapshot, roots: str, matchers: Sequence[Document
     names = [{"san_type": "URI", "matcher": matcher} for matcher in matchers]
     return {
         "default_validation_context": {"match_typed_subject_alt_names": names},
-        "validation_context_sds_secret_config": _reference(snapshot, roots),
+        "validation_context_sds_secret_config": _secret_reference(snapshot, roots),
     }
 
 
@@ -138,7 +138,7 @@ def _by_trust_domain(snapshot: ProxySnapshot, trusts: Sequence[PeerTrust]) -> Do
 # --- secrets --------------------------------------------------------------------------------------------------
 
 
-def _reference(snapshot: ProxySnapshot, name: str) -> Document:
+def _secret_reference(snapshot: ProxySnapshot, name: str) -> Document:
     return {"name": name, "sds_config": elements.ads_config_source(Settings(snapshot.service.proxy.config))}
 
 

@@ -60,11 +60,13 @@ class OutboundListener:
 
         Addresses from the servers' table come first, because any registration can have any tagged address.
         """
-        names = [outbound.upstream_id(each.resolved.upstream) for each, _ in upstreams]
-        assigned = [self._claim(name, _assigned_ips(each)) for name, (each, _) in zip(names, upstreams, strict=True)]
+        names = [outbound.upstream_id(upstream.resolved.upstream) for upstream, _ in upstreams]
+        assigned = [
+            self._claim_ips(name, _assigned_ips(upstream)) for name, (upstream, _) in zip(names, upstreams, strict=True)
+        ]
         for name, own, (inferred, forward) in zip(names, assigned, upstreams, strict=True):
             tagged = _tagged_ips(inferred)
-            if addresses := own | self._claim(name, tagged):
+            if addresses := own | self._claim_ips(name, tagged):
                 self._by_address.append(_chain_for(addresses, [forward]))
             elif not tagged and _needs_virtual_ip(inferred):
                 self._report(
@@ -85,7 +87,7 @@ class OutboundListener:
         for address, (_, target) in newest.items():
             by_service.setdefault(target.service, []).append(address)
         for service, own in sorted(by_service.items()):
-            if addresses := self._claim(service, own):
+            if addresses := self._claim_ips(service, own):
                 cluster = self._direct_cluster(newest[own[0]][1])
                 self._add(CLUSTERS, cluster)
                 prefix = stat_names.service_prefix(self._snapshot, service, self._snapshot.datacenter)
@@ -96,7 +98,7 @@ class OutboundListener:
         """Match a destination: for TCP by IP address or TLS server name, and for HTTP by the `Host` header."""
         port = given.destination.port
         for name, address in egress.addresses(self._snapshot, given.name, given.destination, self._report).items():
-            if not self._is_claimed_by(f"{given.name} (destination)", _normalized(address) or address, port):
+            if not self._is_claimed_by(f"{given.name} (destination)", _normalize_ip(address) or address, port):
                 continue
             self._add(CLUSTERS, egress.cluster(self._snapshot, given, name))
             self._add(ENDPOINTS, egress.endpoints(given, name, self._report))
@@ -119,23 +121,23 @@ class OutboundListener:
         if passes_through and (LOOPBACK, 0) not in self._owners:
             # compat: a connection to the listener's own address would loop back to the listener forever.
             by_address.append(_chain_for([LOOPBACK], []))
-        ports = sorted({each["filter_chain_match"]["destination_port"] for each in by_port})
-        chains = [*by_address, *by_port, *(_on_port(each, port) for port in ports for each in by_address)]
+        ports = sorted({chain["filter_chain_match"]["destination_port"] for chain in by_port})
+        chains = [*by_address, *by_port, *(_on_port(chain, port) for port in ports for chain in by_address)]
         if not chains:
             return None
         port = self._service.proxy.transparent_proxy.outbound_listener_port or OUTBOUND_PORT
         listener = listeners.listener(self._service, OUTBOUND, elements.address(LOOPBACK, port), "OUTBOUND", chains)
-        listener |= _inspection(by_port)
+        listener |= _inspector_fields(by_port)
         if passes_through:
             self._add(CLUSTERS, _to_dialed_address(PASS_THROUGH, elements.CONNECT_TIMEOUT_NS))
             forward = listeners.tcp_filter(self._service, f"upstream.{PASS_THROUGH}", PASS_THROUGH)
             listener["default_filter_chain"] = {"filters": [forward]}
         return listener
 
-    def _claim(self, name: str, addresses: Iterable[str]) -> set[str]:
+    def _claim_ips(self, name: str, addresses: Iterable[str]) -> set[str]:
         """Return the IP addresses that no other upstream has claimed."""
-        valid = sorted({_normalized(each) for each in addresses} - {""})
-        return {each for each in valid if self._is_claimed_by(name, each, 0)}
+        valid = sorted({_normalize_ip(address) for address in addresses} - {""})
+        return {address for address in valid if self._is_claimed_by(name, address, 0)}
 
     def _is_claimed_by(self, name: str, address: str, port: int) -> bool:
         owner = self._owners.get((address, 0)) or self._owners.setdefault((address, port), name)
@@ -158,7 +160,7 @@ class OutboundListener:
         return {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
 
 
-def _normalized(address: str) -> str:
+def _normalize_ip(address: str) -> str:
     """Return an IP address in its canonical form, or an empty string for anything that Envoy cannot match."""
     if not elements.is_ip(address) or "%" in address:
         return ""
@@ -166,7 +168,7 @@ def _normalized(address: str) -> str:
 
 
 def _ranges(addresses: Iterable[str]) -> list[Document]:
-    return [{"address_prefix": each, "prefix_len": 128 if ":" in each else 32} for each in sorted(addresses)]
+    return [{"address_prefix": address, "prefix_len": 128 if ":" in address else 32} for address in sorted(addresses)]
 
 
 def _chain_for(addresses: Iterable[str], filters: list[Document]) -> Document:
@@ -186,12 +188,12 @@ def _to_dialed_address(name: str, connect_timeout_ns: int) -> Document:
     }
 
 
-def _inspection(chains: Iterable[Document]) -> Document:
+def _inspector_fields(chains: Iterable[Document]) -> Document:
     """Return the listener's fields that recover the dialed address, and the server name where a chain needs it.
 
     compat: Consul waits for a TLS handshake on every port, which stalls protocols in which the server speaks first.
     """
-    matches = (each["filter_chain_match"] for each in chains)
+    matches = (chain["filter_chain_match"] for chain in chains)
     ports = sorted({match["destination_port"] for match in matches if "server_names" in match})
     if not ports:
         return {"listener_filters": [ORIGINAL_DESTINATION]}
@@ -223,7 +225,7 @@ def _tagged_ips(inferred: InferredUpstream) -> set[str]:
         tags = [] if is_gateway else [PLATFORM_TAG]
         if not inferred.resolved.chain.auto_virtual_ips:
             tags.append(f"{VIRTUAL_TAG}:{inferred.resolved.upstream.destination_name}" if is_gateway else VIRTUAL_TAG)
-        found |= {each.address for tag, each in (service.tagged_addresses or {}).items() if tag in tags}
+        found |= {address.address for tag, address in (service.tagged_addresses or {}).items() if tag in tags}
     return found
 
 
@@ -231,7 +233,9 @@ def _needs_virtual_ip(inferred: InferredUpstream) -> bool:
     """Return whether the service has an instance in the mesh that cannot be dialed directly."""
     services = (row.service for row in inferred.instances if row.service is not None)
     return any(
-        not each.proxy.transparent_proxy.dialed_directly for each in services if each.kind != TERMINATING_GATEWAY
+        not service.proxy.transparent_proxy.dialed_directly
+        for service in services
+        if service.kind != TERMINATING_GATEWAY
     )
 
 
@@ -242,14 +246,18 @@ def _local_targets(snapshot: ProxySnapshot) -> Iterator[tuple[DiscoveryTarget, S
     """
     assert snapshot.transparent is not None
     inferred = snapshot.transparent.upstreams
-    listed = [each for each in snapshot.upstreams if each.upstream.destination_name in snapshot.transparent.allowed]
-    for resolved in (*(each.resolved for each in inferred), *listed):
+    listed = [
+        resolved
+        for resolved in snapshot.upstreams
+        if resolved.upstream.destination_name in snapshot.transparent.allowed
+    ]
+    for resolved in (*(upstream.resolved for upstream in inferred), *listed):
         for target in (resolved.chain.targets or {}).values():
             if not (target.peer or target.external) and target.datacenter == snapshot.datacenter:
                 yield target, resolved.instances.get(target.id, ())
-    for each in inferred:
-        if not each.resolved.upstream.destination_peer:
-            yield DiscoveryTarget(service=each.resolved.upstream.destination_name), each.instances
+    for upstream in inferred:
+        if not upstream.resolved.upstream.destination_peer:
+            yield DiscoveryTarget(service=upstream.resolved.upstream.destination_name), upstream.instances
 
 
 def _direct_instances(snapshot: ProxySnapshot) -> Iterator[tuple[str, int, DiscoveryTarget]]:
@@ -293,5 +301,8 @@ def plain_chains(listener: Document) -> list[Document]:
     return [
         chain
         for chain in listener.get("filter_chains", ())
-        if any(each.get("typed_config", {}).get("stat_prefix") == PERMISSIVE for each in chain.get("filters", ()))
+        if any(
+            envoy_filter.get("typed_config", {}).get("stat_prefix") == PERMISSIVE
+            for envoy_filter in chain.get("filters", ())
+        )
     ]
