@@ -240,7 +240,7 @@ _HOMES = {name: module for module, names in _NAMES.items() for name in names.spl
 """The module that defines each public name. Names are imported on first use, so that the CLI starts quickly."""
 
 
-def _imported(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
@@ -255,7 +255,7 @@ def _imported(name: str) -> Any:
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name
-    __getattr__ = _imported
+    __getattr__ = _import_name
 
 
 def __dir__() -> list[str]:

@@ -105,8 +105,8 @@ def parse_version(text: str) -> Release | None:
     >>> parse_version("1.10.11:abcdef")
     (1, 10, 11)
     """
-    found = _VERSION_NUMBER.search(text)
-    return None if found is None else (int(found[1]), int(found[2]), int(found[3]))
+    match = _VERSION_NUMBER.search(text)
+    return None if match is None else (int(match[1]), int(match[2]), int(match[3]))
 
 
 def is_pyconsul(tags: Mapping[str, str]) -> bool:

@@ -46,7 +46,7 @@ VERSION = "pyconsul_version"
 FIXTURES = ("consul", "consul_cluster", "consul_session")
 LOG_LINES = 40
 REQUESTS = 20
-_LENT: set[int] = set()
+_RUNNING_IDS: set[int] = set()
 """The `id()` of each agent and cluster that the fixtures are currently running."""
 
 
@@ -100,7 +100,7 @@ def _aliases(config: pytest.Config) -> set[str]:
     return {name for name in names if name.startswith("--consul-")}
 
 
-def _spelled(config: pytest.Config, name: str) -> str:
+def _option_flag(config: pytest.Config, name: str) -> str:
     """Return an option's flag in this project: `--consul-NAME` if available, or else `--pyconsul-NAME`."""
     return f"--consul-{name}" if f"--consul-{name}" in _aliases(config) else f"--pyconsul-{name}"
 
@@ -132,7 +132,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if version and version not in PRESENTABLE_VERSIONS:
         raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE_VERSIONS)}")
     if config.getoption(VERSION) and config.getoption(URL):
-        raise pytest.UsageError(f"{_spelled(config, 'version')} cannot be combined with {_spelled(config, 'url')}")
+        raise pytest.UsageError(
+            f"{_option_flag(config, 'version')} cannot be combined with {_option_flag(config, 'url')}"
+        )
 
 
 def _configures_pytest(path: Path) -> bool:
@@ -146,10 +148,10 @@ def _configures_pytest(path: Path) -> bool:
 def pytest_report_header(config: pytest.Config) -> str:
     """Report which Consul version the tests run against, since results can differ between versions."""
     if config.getoption(URL):
-        return f"pyconsul: the fixtures use the running Consul at {_spelled(config, 'url')}"
+        return f"pyconsul: the fixtures use the running Consul at {_option_flag(config, 'url')}"
     if version := _version(config):
         return f"pyconsul: the fixtures present Consul {version}"
-    option = _spelled(config, "version")
+    option = _option_flag(config, "version")
     return f"pyconsul: the fixtures present Consul {CONSUL_VERSION} with later additions (see {option})"
 
 
@@ -170,7 +172,7 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
 @pytest.fixture
 def consul(request: pytest.FixtureRequest) -> Iterator[sync.Agent]:
     """Start a fresh agent for this test. Async tests get a `pyconsul_agent.Agent`, and others a `sync.Agent`."""
-    yield from _agent(request.config, _marked(request, "consul"))
+    yield from _agent(request.config, _marker_arguments(request, "consul"))
 
 
 @pytest.fixture(scope="session")
@@ -185,8 +187,10 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
     from pyconsul_agent.sync import Cluster
 
     if request.config.getoption(URL):
-        pytest.skip(f"{_spelled(request.config, 'url')}: this test needs its own cluster")
-    yield from _lent(Cluster(**{**_defaults(request.config), **_marked(request, "consul_cluster")}))
+        pytest.skip(f"{_option_flag(request.config, 'url')}: this test needs its own cluster")
+    yield from _run_for_fixture(
+        Cluster(**{**_defaults(request.config), **_marker_arguments(request, "consul_cluster")})
+    )
 
 
 @pytest.fixture
@@ -212,7 +216,7 @@ def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
     started = request.node.funcargs[name] = request.getfixturevalue(name)  # stored for the failure report
     if name == "consul":
         return started
-    if not _ours({name: started}):  # the project's own fixture of that name
+    if not _plugin_fixtures({name: started}):  # the project's own fixture of that name
         return request.getfixturevalue("consul")
     if name == "consul_session":
         return started
@@ -223,7 +227,7 @@ def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test whose `consul` marker would not apply to any of the fixtures it uses."""
     arguments = getattr(item, "funcargs", None) or {}
-    ours = _ours(arguments)
+    ours = _plugin_fixtures(arguments)
     if ours and "consul" not in arguments and any(marker.kwargs for marker in item.iter_markers("consul")):
         pytest.fail(f"@pytest.mark.consul configures the fixture `consul`, not `{next(iter(ours))}`", pytrace=False)
 
@@ -233,28 +237,28 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
 
     url = config.getoption(URL)
     if url and keys:
-        pytest.skip(f"{_spelled(config, 'url')}: this test needs an agent with a custom configuration")
+        pytest.skip(f"{_option_flag(config, 'url')}: this test needs an agent with a custom configuration")
     if url:
         from pyconsul_agent.embed.running_agent import RunningAgent
 
         agent = Agent.of(RunningAgent(url, os.environ))
     else:
         agent = Agent(**{**_defaults(config), **keys})
-    yield from _lent(agent)
+    yield from _run_for_fixture(agent)
 
 
-def _lent(started: Any) -> Iterator[Any]:
+def _run_for_fixture(started: Any) -> Iterator[Any]:
     """Run an agent or cluster for the lifetime of a fixture."""
     with started:
-        lent = {id(each) for each in (started, *getattr(started, "agents", ()))}
-        _LENT.update(lent)
+        lent = {id(lent) for lent in (started, *getattr(started, "agents", ()))}
+        _RUNNING_IDS.update(lent)
         try:
             yield started
         finally:
-            _LENT.difference_update(lent)
+            _RUNNING_IDS.difference_update(lent)
 
 
-def _marked(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
+def _marker_arguments(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
     """Merge the keyword arguments of a test's markers. The closest marker takes precedence."""
     found: dict[str, Any] = {}
     for marker in reversed(list(request.node.iter_markers(name))):
@@ -267,22 +271,22 @@ def _marked(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
 # --- async or blocking fixtures ---------------------------------------------------------------------------------------
 
 
-def _ours(arguments: dict[str, Any]) -> dict[str, Any]:
+def _plugin_fixtures(arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments that are agents or clusters from this plugin's fixtures."""
     module = sys.modules.get("pyconsul_agent.embed.blocking")
     kinds = (module.Agent, module.Cluster) if module else ()
     return {name: arguments[name] for name in FIXTURES if isinstance(arguments.get(name), kinds)}
 
 
-def _awaited(arguments: dict[str, Any], function: Any) -> dict[str, Any]:
+def _async_arguments(arguments: dict[str, Any], function: Any) -> dict[str, Any]:
     """Return the async versions of the agents and clusters among an async function's arguments.
 
     Objects passed on by a project's own fixtures are included only if the function awaits them.
     """
-    passed_on = {name: value for name, value in arguments.items() if id(value) in _LENT and name not in FIXTURES}
+    passed_on = {name: value for name, value in arguments.items() if id(value) in _RUNNING_IDS and name not in FIXTURES}
     if passed_on:
         passed_on = {name: passed_on[name] for name in passed_on.keys() & _names_awaited_in(function)}
-    return {name: value.awaited for name, value in {**passed_on, **_ours(arguments)}.items()}
+    return {name: value.awaited for name, value in {**passed_on, **_plugin_fixtures(arguments)}.items()}
 
 
 def _names_awaited_in(function: Any) -> set[str]:
@@ -320,26 +324,26 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.Fix
         yield
         return
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fixturedef, "func", _with_awaited(function))
+        patch.setattr(fixturedef, "func", _with_async_agents(function))
         yield
 
 
-def _with_awaited(function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_async_agents(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a fixture function so that it receives async agents. The wrapper is the same kind of function."""
     if inspect.ismethod(function):  # pytest binds it anew for each test
-        return MethodType(_with_awaited(function.__func__), function.__self__)
+        return MethodType(_with_async_agents(function.__func__), function.__self__)
     if inspect.isasyncgenfunction(function):
 
         @functools.wraps(function)
         async def generate(*arguments: Any, **named: Any) -> Any:
-            async for value in function(*arguments, **{**named, **_awaited(named, function)}):
+            async for value in function(*arguments, **{**named, **_async_arguments(named, function)}):
                 yield value
 
         return generate
 
     @functools.wraps(function)
     async def call(*arguments: Any, **named: Any) -> Any:
-        return await function(*arguments, **{**named, **_awaited(named, function)})
+        return await function(*arguments, **{**named, **_async_arguments(named, function)})
 
     return call
 
@@ -349,7 +353,7 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     """Pass the async versions of agents and clusters to an async test."""
     arguments = getattr(item, "funcargs", None) or {}
     function = getattr(item, "obj", None)
-    awaited = _awaited(arguments, function) if _is_async(function) else {}
+    awaited = _async_arguments(arguments, function) if _is_async(function) else {}
     given = {name: arguments[name] for name in awaited}
     arguments.update(awaited)
     yield
@@ -377,12 +381,12 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     loaded = sys.modules.get("pyconsul_agent.embed.running_agent")
     if loaded and call.excinfo and isinstance(call.excinfo.value, loaded.NotOurs):
         report.outcome = "skipped"
-        reason = f"{_spelled(item.config, 'url')}: {call.excinfo.value}"
+        reason = f"{_option_flag(item.config, 'url')}: {call.excinfo.value}"
         report.longrepr = (str(item.path), (item.location[1] or 0) + 1, reason)
         return
-    for name, started in _ours(getattr(item, "funcargs", None) or {}).items():
+    for name, started in _plugin_fixtures(getattr(item, "funcargs", None) or {}).items():
         try:
-            report.sections.extend(_told(name, started, _spelled(item.config, "seed")))
+            report.sections.extend(_report_sections(name, started, _option_flag(item.config, "seed")))
         except (
             Exception,
             pytest.fail.Exception,
@@ -391,7 +395,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
             report.sections.append((f"{name}: the report is incomplete", repr(error)))
 
 
-def _told(fixture: str, started: sync.Agent | sync.Cluster, seed_option: str) -> Iterator[tuple[str, str]]:
+def _report_sections(fixture: str, started: sync.Agent | sync.Cluster, seed_option: str) -> Iterator[tuple[str, str]]:
     from pyconsul_agent.embed.failure_report import catalog
     from pyconsul_agent.embed.running_agent import RunningAgent
     from pyconsul_agent.env.loop_thread import run_blocking

@@ -14,13 +14,13 @@ class TokenBucket:
     A negative or infinite rate means no limit, and a rate of 0 allows only the initial burst.
     """
 
-    __slots__ = ("_burst", "_filled", "_rate", "_tokens")
+    __slots__ = ("_burst", "_rate", "_refilled_at", "_tokens")
 
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self._rate = rate
         self._burst = max(burst, 0)
         self._tokens = float(self._burst)
-        self._filled = now
+        self._refilled_at = now
 
     @property
     def unlimited(self) -> bool:
@@ -36,7 +36,7 @@ class TokenBucket:
         """Consume one token. Return False if none is available."""
         if not 0 <= self._rate < inf:
             return True
-        self._fill(now)
+        self._refill(now)
         if self._tokens < 1.0 - ROUNDING:
             return False
         self._tokens = max(0.0, self._tokens - 1.0)
@@ -45,7 +45,7 @@ class TokenBucket:
     def spend(self, tokens: float, now: float) -> None:
         """Consume tokens for work that is already done, even if that overdraws the bucket."""
         if not self.unlimited:
-            self._fill(now)
+            self._refill(now)
             self._tokens -= tokens
 
     def refund(self, tokens: float) -> None:
@@ -63,11 +63,11 @@ class TokenBucket:
         if self.unlimited:
             self._tokens = float(max(burst, 0))
         else:
-            self._fill(now)
+            self._refill(now)
             self._tokens = min(self._tokens, float(max(burst, 0)))
-        self._rate, self._burst, self._filled = rate, max(burst, 0), now
+        self._rate, self._burst, self._refilled_at = rate, max(burst, 0), now
 
-    def _fill(self, now: float) -> None:
-        elapsed = max(0.0, now - self._filled)
+    def _refill(self, now: float) -> None:
+        elapsed = max(0.0, now - self._refilled_at)
         self._tokens = min(float(self._burst), self._tokens + elapsed * self._rate)
-        self._filled = max(self._filled, now)
+        self._refilled_at = max(self._refilled_at, now)

@@ -78,12 +78,12 @@ class _RecordType(msgspec.StructMeta):
         return super().__new__(cls, name, bases, body, **options)
 
 
-def _shown(record: object) -> str:
+def _record_repr(record: object) -> str:
     parts = []
-    for each in fields(record):
-        item = getattr(record, each.name)
-        is_hidden = (not each.repr or each.name in SECRET_FIELDS) and item
-        parts.append(f"{each.name}=<hidden>" if is_hidden else f"{each.name}={item!r}")
+    for spec in fields(record):
+        item = getattr(record, spec.name)
+        is_hidden = (not spec.repr or spec.name in SECRET_FIELDS) and item
+        parts.append(f"{spec.name}=<hidden>" if is_hidden else f"{spec.name}={item!r}")
     return f"{type(record).__name__}({', '.join(parts)})"
 
 
@@ -91,14 +91,14 @@ def _shown(record: object) -> str:
 class Record(msgspec.Struct, metaclass=_RecordType, frozen=True):
     """A frozen record. Subclasses take msgspec's options: `kw_only=True`, and `eq=False` to compare by identity."""
 
-    __repr__ = _shown
+    __repr__ = _record_repr
 
 
 @dataclass_transform(field_specifiers=(field,))
 class MutableRecord(msgspec.Struct, metaclass=_RecordType):
     """A record whose fields can be reassigned, intended for state that has a single owner."""
 
-    __repr__ = _shown
+    __repr__ = _record_repr
 
 
 def fields(record: Any) -> tuple[Field, ...]:

@@ -54,7 +54,7 @@ They are imported on first use, so that the client does not load the agent, whic
 """
 
 
-def _imported(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module, own_name = _HOMES[name]
@@ -64,7 +64,7 @@ def _imported(name: str) -> Any:
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name
-    __getattr__ = _imported
+    __getattr__ = _import_name
 
 
 def __dir__() -> list[str]:

@@ -352,7 +352,7 @@ ROWS_WITH_MESH_FIELDS = frozenset(row.name for row in fields(Presented) if row.m
 
 def introduced_in(row: str) -> tuple[int, ...]:
     """Return the Consul release that introduced a `Presented` feature."""
-    return next(tuple(each.metadata["since"]) for each in fields(Presented) if each.name == row)
+    return next(tuple(spec.metadata["since"]) for spec in fields(Presented) if spec.name == row)
 
 
 def first_version_with(row: str) -> str:
