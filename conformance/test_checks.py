@@ -28,7 +28,7 @@ class Answers(socketserver.StreamRequestHandler):
         self.wfile.write(ANSWERS[number][1])
 
 
-def test_odd_answers_get_the_same_verdict(start: Start, real_116: tuple[str, ...]) -> None:
+def test_check_status_matches_consul_for_unusual_responses(start: Start, real_116: tuple[str, ...]) -> None:
     """What passes with Consul 1.16.4 passes with us, with the same output."""
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Answers) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -55,7 +55,7 @@ def test_odd_answers_get_the_same_verdict(start: Start, real_116: tuple[str, ...
             assert ours[0] == ("passing" if case in TAKEN else "critical"), f"{case}: Consul refuses it"
 
 
-def test_our_client_runs_external_checks_for_a_real_server(start: Start, real: tuple[str, ...]) -> None:
+def test_client_runs_external_checks_for_consul_server(start: Start, real: tuple[str, ...]) -> None:
     """Our client agent runs external checks for a server of Consul, and refuses what that would drop."""
     server = start(real, "real", "127.0.1.1", "-server", "-bootstrap", "-hcl=disable_update_check=true")
     flags = ("-retry-join=127.0.1.1", "-retry-interval=1s", "-hcl=external_checks { enabled = true }")

@@ -79,7 +79,7 @@ def join(start: Callable[..., Agent], net: str) -> None:
     wait_for(lambda: member_status(client, "server") == "alive", "the example joins the server")
 
 
-def test_instances_and_tasks_are_found_and_joined(start, net, monkeypatch):
+def test_cloud_auto_join_finds_instances_and_tasks(start, net, monkeypatch):
     python = environment(ROOT / ".venv-moto", ROOT / "requirements/moto.txt")
     for name in [name for name in os.environ if name.startswith(("AWS_", "ECS_"))]:
         monkeypatch.delenv(name)

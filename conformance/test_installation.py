@@ -163,7 +163,7 @@ def clone(tmp_path):
     return tmp_path / "clone"
 
 
-def test_the_wheel_serves_projects_with_either_client_library_and_without_dependencies(clone, tmp_path):
+def test_wheel_works_with_either_client_and_without_dependencies(clone, tmp_path):
     wheel = built(tmp_path, clone)
     frameworks = [word for name in WEB for word in (clone / "examples" / name / "requirements.txt").read_text().split()]
     for interpreter, client, packages, applications in (
@@ -177,7 +177,7 @@ def test_the_wheel_serves_projects_with_either_client_library_and_without_depend
 
 
 @pytest.mark.parametrize("variant", ["newest", *(in_full(name, id=name) for name in ("floors", "not-linux"))])
-def test_the_package_works_with_its_extras(variant, clone, tmp_path):
+def test_package_works_with_extras(variant, clone, tmp_path):
     """On conda-forge's newest Python from wheels alone; with the oldest versions that pyproject.toml allows; without
     the calls that only Linux has, with 127.0.0.1 alone and 256 descriptors.
     """

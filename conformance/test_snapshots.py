@@ -101,7 +101,7 @@ def without(value: Any, *names: str) -> Any:
 # --- archives ------------------------------------------------------------------------------------------------------
 
 
-def test_each_make_restores_the_archives_of_the_other(start: Start, real: Program) -> None:
+def test_consul_and_pyconsul_restore_each_others_snapshots(start: Start, real: Program) -> None:
     """One cluster of each make; archives go both ways, over HTTP and by both command lines."""
     ours = start(OURS, "ours", OUR_ADDRESS, "-bootstrap-expect=1", *SERVER)
     theirs = start(real, "real", REAL_ADDRESS, "-bootstrap-expect=1", *SERVER, QUICK_ELECTION)
@@ -264,11 +264,11 @@ def _same(first: Agent, second: Agent) -> bool:
     return bool(rows[0]) and rows[0] == rows[1]
 
 
-def test_a_real_follower_takes_our_snapshot(real: Program) -> None:
+def test_consul_follower_installs_pyconsul_snapshot(real: Program) -> None:
     """Ours leads, a real one gets the snapshot."""
     quorum((OURS, "ours", OUR_ADDRESS), (real, "real", REAL_ADDRESS), voters=2)
 
 
-def test_our_follower_takes_a_real_snapshot(real: Program) -> None:
+def test_pyconsul_follower_installs_consul_snapshot(real: Program) -> None:
     """A real one leads, ours gets the snapshot as a nonvoter."""
     quorum((real, "real", REAL_ADDRESS), (OURS, "ours", OUR_ADDRESS), voters=1)

@@ -18,5 +18,5 @@ def reader():
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_page_does_what_it_says(page, reader):
+def test_tutorial_runs_as_documented(page, reader):
     assert follow(page, *reader) > 0

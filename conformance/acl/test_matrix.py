@@ -19,7 +19,7 @@ def answers(policy):
 
 
 @pytest.mark.parametrize(("policy", "title"), REQUESTS)
-def test_a_request_is_answered_as_recorded_for_each_token(policy, title):
+def test_responses_match_recording_for_each_token(policy, title):
     def by_token(rows):
         return {token: answer for (each, token), answer in rows.items() if each == title}
 

@@ -75,7 +75,7 @@ def client_at(server: Agent, client: Agent) -> None:
     wait_for(lambda: status(client, secret, "GET", "agent/self") == 403, "the client after its TTL")
 
 
-def test_each_make_is_a_client_agent_of_the_other(start: Start, net: str, real: Program) -> None:
+def test_consul_and_pyconsul_work_as_clients_of_each_other(start: Start, net: str, real: Program) -> None:
     """A server of each make with a client agent of the other; then each server gets the other make's commands."""
     alone = ("-server", "-bootstrap", QUICK_ELECTION, DEFAULT_DENY, *FLAGS)
     ours, theirs = start(OURS, "our-server", f"{net}.1", *alone), start(real, "real-server", f"{net}.2", *alone)
@@ -106,7 +106,7 @@ def agree(servers: list[Agent], secret: str, name: str) -> None:
         assert found == [404, 403], f"{server.name} has the same objects and enforces those of {name}"
 
 
-def test_each_make_leads_a_mixed_quorum(start: Start, net: str, real: Program) -> None:
+def test_consul_and_pyconsul_each_lead_mixed_quorum(start: Start, net: str, real: Program) -> None:
     """One real server and two of ours; each make leads once, and the other gets what it writes."""
     flags = ("-server", f"-retry-join={net}.11", DEFAULT_DENY, *FLAGS)
     # Only one is told how many to expect, so only that one can stand first.

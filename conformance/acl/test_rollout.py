@@ -150,7 +150,7 @@ def follow(folder: Path, application: Application) -> None:
     assert [a.name for a in everybody for secret in secrets if secret in a.log()] == [], "no log has a secret"
 
 
-def test_acls_are_switched_on_without_a_refused_request(start: Start) -> None:
+def test_enabling_acls_denies_no_request(start: Start) -> None:
     """Start the cluster without ACLs, and the application."""
     with claimed_net(NET) as net, tempfile.TemporaryDirectory() as folder:
         flags = (f"-retry-join={net}.1", f"-retry-join={net}.2", "-retry-interval=1s", f"-hcl={SETTINGS}")

@@ -52,7 +52,7 @@ def site(start, net, tmp_path):
         yield Site(start, net, tmp_path, stack)
 
 
-def test_no_web_server_exits_and_no_request_fails(site):
+def test_web_servers_survive_outages_without_failed_requests(site):
     def get(server):
         return call(
             site.agent.ip, ports[server], "GET", server.path, headers={"Host": "localhost"}, timeout_s=PATIENCE_S
@@ -116,7 +116,7 @@ class Tick(NamedTuple):
     token: int
 
 
-def test_three_schedulers_never_tick_at_once_and_replace_their_leader_in_time(site):
+def test_schedulers_never_overlap_and_fail_over_in_time(site):
     def start_scheduler():
         names.append(f"scheduler-{len(names)}")
         process = site.run(names[-1], "recipes", "with_apscheduler.py")

@@ -27,11 +27,11 @@ def output_of(*arguments, cwd=ROOT):
     return done.stdout
 
 
-def test_the_recipes_follow_a_failover():
+def test_recipes_survive_failover():
     program("redis-server")
     plugins = ("-p", "pyconsul_agent.pytest_plugin", "-p", "no:cacheprovider")
     assert re.search(r"\b4 passed", output_of("-m", "pytest", *plugins, cwd=ROOT / "examples" / "recipes"))
 
 
-def test_pyright_reports_nothing_in_the_examples():
+def test_examples_pass_pyright():
     assert "0 errors, 0 warnings" in output_of("-m", "pyright", "--pythonpath", recipes_python(), "examples")

@@ -198,7 +198,7 @@ class Scenario:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_application_recovers_from_random_faults(seed, start, net, tmp_path):
+def test_application_recovers_from_random_faults(seed, start, net, tmp_path):
     with ExitStack() as stack:
         scenario = Scenario(seed, start, net, tmp_path, stack)
         scenario.run()

@@ -64,7 +64,7 @@ def client(agent, admin, tmp_path, monkeypatch):
         yield client
 
 
-def test_an_election_survives_the_end_of_its_session_and_hands_over(client, admin):
+def test_election_survives_session_loss_and_hands_over(client, admin):
     tokens = queue.SimpleQueue()
     first = client.election("jobs", "a", ttl=60, on_elected=lambda: tokens.put(first.fencing_token))
     with first:
@@ -82,7 +82,7 @@ def test_an_election_survives_the_end_of_its_session_and_hands_over(client, admi
     assert (client.leader("jobs"), admin.sessions.all()) == (None, [])
 
 
-def test_a_lock_excludes_others_and_reports_its_loss(client, admin):
+def test_lock_is_exclusive_and_reports_loss(client, admin):
     with client.lock("locks/a", interrupt=False) as first, pytest.raises(LockTimeout):
         client.lock("locks/a", timeout=0, interrupt=False).acquire()
     with pytest.raises(LockLost), client.lock("locks/a", interrupt=False) as second:
@@ -115,7 +115,7 @@ def test_settings_and_elections_notice_a_restore(client, admin):
         wait_for(lambda: election.fencing_token > before, "a term with a higher token")
 
 
-def test_a_web_service_moves_to_a_new_token_and_is_picked_without_consul(agent, client, admin, tmp_path):
+def test_web_service_survives_token_change_and_consul_outage(agent, client, admin, tmp_path):
     with pytest.raises(NoInstance):
         client.pick("web")
     service = WebService("web", address="10.0.0.1", port=80)
@@ -133,7 +133,7 @@ def test_a_web_service_moves_to_a_new_token_and_is_picked_without_consul(agent, 
         assert client.pick("web") == ("10.0.0.1", 80)
 
 
-async def test_the_same_calls_work_with_asyncio(client):
+async def test_async_client_supports_same_calls(client):
     changes = asyncio.Queue()
     async with asyncio.timeout(PATIENCE_S), Consul() as consul:
         async with (

@@ -76,7 +76,7 @@ class Line:
         assert all(map(run.said, texts)), (step, (run.process.returncode, run.output.read_text()))
 
 
-def test_the_real_command_line_drives_our_agents(start: Start, real: tuple[str, ...]) -> None:
+def test_consul_cli_works_with_pyconsul_agents(start: Start, real: tuple[str, ...]) -> None:
     """The real command line against our HTTP API."""
     more = (f"-encrypt={KEY}", "-retry-join=127.0.1.2", "-retry-interval=1s", "-hcl=disable_remote_exec=false")
     servers = [

@@ -35,5 +35,5 @@ def setup(request):
 
 
 @pytest.mark.parametrize(("setup", "run"), RUNS, indirect=["setup"], scope="module")
-def test_a_command_says_what_was_recorded(setup, run):
+def test_command_output_matches_recording(setup, run):
     assert problems_of(run, setup) == []

@@ -47,18 +47,18 @@ INSTALLS = {
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("name", INSTALLS)
-def test_a_client_can_be_installed(name):
+def test_client_library_installs(name):
     """Before the clusters run, whose sessions and checks would expire beside a compiler."""
     assert os.path.exists(str(INSTALLS[name]()).partition(":")[0])
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", CLIENTS)
-def test_a_client_works(name):
+def test_client_library_passes_basic_checks(name):
     CLIENTS[name](Scenario(name, False, OURS))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", LONG)
-def test_a_client_works_in_full(name):
+def test_client_library_passes_full_checks(name):
     LONG[name](Scenario(name, True, OURS))

@@ -41,7 +41,7 @@ def remove_containers(label: str) -> None:
         call("docker", "rm", "-fv", *left)
 
 
-def test_the_suite_passes(image, tmp_path):
+def test_py_consul_suite_passes(image, tmp_path):
     python, label = python_client(NAME), f"{NAME}-{uuid.uuid4().hex[:12]}"
     call("tar", "-xf", source_archive(python), "--strip-components=1", "-C", tmp_path)
     shutil.copy(HERE / "py_consul_plugin.py", tmp_path)

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.docker
 
 
 @pytest.mark.parametrize(("minutes", "seed"), [pytest.param(1, 1, id="short"), in_full(20, fresh(1)[0])])
-def test_the_cluster_comes_through(image, minutes, seed, tmp_path):
+def test_container_cluster_survives_random_faults(image, minutes, seed, tmp_path):
     at = Containers(image, "pyconsul-chaos", "172.28.5", "127.28.5", servers=3, clients=2)
     chaos = Chaos(at, seed, print)
     try:

@@ -117,18 +117,18 @@ ROUNDS = [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(
 
 @pytest.mark.parametrize("round_", ROUNDS)
 @pytest.mark.parametrize("name", SECTIONS)
-def test_the_commands_of_a_section_make_a_cluster(name, round_):
+def test_documented_commands_start_cluster(name, round_):
     assert section_holds(*SECTIONS[name]) == ""
 
 
 @pytest.mark.parametrize("round_", ROUNDS)
-def test_the_compose_file_makes_a_cluster(round_):
+def test_compose_file_starts_cluster(round_):
     with composed("compose.yml"):
         assert catalog("client1")
 
 
 @pytest.mark.long
-def test_the_secure_compose_file_starts_after_the_plain_one_and_its_login_link_works():
+def test_secure_compose_starts_after_plain_one_with_working_login():
     with composed("compose.yml") as plain:
         run([*plain, "down"])
         with composed("compose.secure.yml"):
@@ -144,7 +144,7 @@ def holds_on(servers: list[str], value: str) -> bool:
 
 
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_the_secured_cluster_replicates_a_write_within_thirty_seconds(restarts):
+def test_secure_cluster_replicates_write_within_30s(restarts):
     script = commands_of(*SECURED)
     with containers_of(script) as names:
         servers, began = names[:3], time.monotonic()

@@ -46,7 +46,7 @@ def start_container(official):
     docker("rm", "-fv", *started, check=False)
 
 
-def test_without_arguments_a_development_agent_runs_with_the_official_user_paths_and_tools(start_container):
+def test_default_start_runs_dev_agent_like_official_image(start_container):
     container = start_container()
     script = """
         curl -fs -X PUT -d blue localhost:8500/v1/kv/color >/dev/null
@@ -62,7 +62,7 @@ def test_without_arguments_a_development_agent_runs_with_the_official_user_paths
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another group")
 @pytest.mark.parametrize(("user", "path"), [("1234", "/consul/data"), ("0", "/srv/consul")])
-def test_a_server_starts_on_a_volume_that_only_a_supplementary_group_may_write(user, path, start_container, tmp_path):
+def test_server_starts_on_group_writable_volume(user, path, start_container, tmp_path):
     os.chown(tmp_path, 0, 2000)
     tmp_path.chmod(0o2770)
     flags = [f"--user={user}", "--group-add=2000", f"--volume={tmp_path}:{path}"]

@@ -74,7 +74,7 @@ def inside(*words):
 
 
 @pytest.mark.parametrize(("flags", "words", "uid", "code"), AGENTS)
-def test_an_agent_leads_answers_and_ends(flags, words, uid, code, run):
+def test_agent_becomes_leader_responds_and_exits(flags, words, uid, code, run):
     assert run(f"-d --name {NAME} {flags}", words)[0] == 0
     wait_for(lambda: "cluster leadership acquired" in docker("logs", NAME), "it leads")
     assert inside("pyconsul", "healthcheck").returncode == 0
@@ -85,7 +85,7 @@ def test_an_agent_leads_answers_and_ends(flags, words, uid, code, run):
 
 
 @pytest.mark.parametrize(("flags", "words", "text", "code"), COMMANDS)
-def test_a_command_says_and_ends(flags, words, text, code, run):
+def test_command_prints_output_and_exits(flags, words, text, code, run):
     if NAME in words:
         run(f"-d --name {NAME} --entrypoint python3", "-m http.server -d /config 80")
         probe = "import socket; socket.create_connection(('127.0.0.1', 80))"
@@ -94,7 +94,7 @@ def test_a_command_says_and_ends(flags, words, text, code, run):
     assert (ended, text in output) == (code, True), output
 
 
-def test_another_container_is_registered_until_it_ends(run):
+def test_other_container_is_registered_until_it_exits(run):
     def is_listed():
         return "shop" in inside("pyconsul", "catalog", "services").stdout.split()
 

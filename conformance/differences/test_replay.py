@@ -11,7 +11,7 @@ from conformance.differences.simulated import simulated
 
 
 @pytest.mark.parametrize("name", sequences.names())
-def test_a_sequence_is_answered_as_recorded(name):
+def test_sequence_responses_match_recording(name):
     """The answers to its writes, and to its reads after every write."""
     recording, saved = sequences.RECORDINGS / f"{name}.json", sequences.load(name)
     assert recording.exists(), f"no recording: run `python -m conformance.differences.record {name}`"

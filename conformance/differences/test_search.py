@@ -20,12 +20,12 @@ def register(**members):
 
 
 @pytest.mark.parametrize("exception", EXCEPTIONS, ids=lambda each: each.line[:40])
-def test_an_exception_quotes_one_line_of_the_manual(exception):
+def test_known_difference_quotes_manual(exception):
     """It ends when its line does."""
     assert (ROOT / "docs" / exception.page).read_text().count(exception.line) == 1
 
 
-def test_an_exception_covers_neither_another_request_nor_another_difference():
+def test_known_difference_matches_only_its_own_case():
     """A lower index, or the refusal of a registration with a service, is still reported."""
     refusal, read = Difference("status", "403 for 200 Permission denied", "", True), read_of("/v1/catalog/nodes")
     assert explanation(refusal, [register()])
@@ -35,7 +35,7 @@ def test_an_exception_covers_neither_another_request_nor_another_difference():
     assert not explanation(Difference("state", ".Address", "a", "b", read), [register(), register(Node="N1")])
 
 
-def test_the_exception_for_the_topology_covers_only_the_services_that_its_line_names():
+def test_topology_exception_covers_only_listed_services():
     """A native caller lacks its upstreams; another caller may not."""
     read = replace(read_of("/v1/internal/ui/service-topology/web?kind="), route="internal/ui/service-topology")
     [found] = compare(Reply(200, {"Upstreams": []}), Reply(200, {"Upstreams": [{"Name": "db"}]}), read)
@@ -44,7 +44,7 @@ def test_the_exception_for_the_topology_covers_only_the_services_that_its_line_n
         assert bool(explanation(replace(found, instances=[native]), [register()])) is is_covered
 
 
-def test_the_exception_for_wildcards_does_not_cover_a_registered_service_of_the_mesh():
+def test_wildcard_exception_excludes_registered_mesh_services():
     """Only its proxy, or only its instance, is not enough for an ingress gateway's `*`."""
     entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Services": [{"Name": "*"}]}]}
     read = replace(read_of("/v1/health/ingress/web"), route="health/ingress")
@@ -56,7 +56,7 @@ def test_the_exception_for_wildcards_does_not_cover_a_registered_service_of_the_
         assert bool(explanation(replace(found, instances=instances), steps)) is is_covered
 
 
-def test_the_exception_for_the_services_of_a_node_covers_no_leak():
+def test_node_services_exception_does_not_hide_leaks():
     """An instance that we show must be one that the token may read by its name."""
     read, row = replace(read_of("/v1/catalog/node/n1"), route="@catalog/node"), {"Node": "n1", "ID": "s1"}
     [found] = compare(Reply(200, {"Services": {"s1": row}}), Reply(200, {"Services": {}}), read)
@@ -64,7 +64,7 @@ def test_the_exception_for_the_services_of_a_node_covers_no_leak():
     assert not explanation(found, [register()])
 
 
-def test_the_exception_for_intentions_covers_only_a_caller_with_an_intention_to_all():
+def test_intention_exception_requires_wildcard_destination():
     """Any other verdict that differs would expose a service, or take it down."""
     read = replace(read_of("ENVOY:web-sidecar-proxy"), route="ENVOY:{p}")
     to_all, from_all = (
@@ -79,28 +79,28 @@ def test_the_exception_for_intentions_covers_only_a_caller_with_an_intention_to_
     assert not explanation(opened, [to_all, from_all])
 
 
-def test_shrinking_leaves_the_steps_and_members_that_matter():
+def test_shrinking_keeps_relevant_steps_and_fields():
     """Here a tag in one step, and the last step."""
     steps = [register(), register(Service={"Tags": ["a", "b"], "Port": 1}, ID="x"), register(), register(ID="y")]
     assert shrink(steps, lambda fewer: "'b'" in str(fewer)) == [register(Service={"Tags": ["b"]}), register()]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_seed_gives_the_same_steps_again_and_its_file_keeps_them(family):
+def test_seed_steps_are_reproducible_and_saved(family):
     """With their tokens and placeholders."""
     reads = [read_of("A:web.virtual"), read_of("/v1/kv/a", SECRETS[0])]
     text = sequences.Saved("about", True, Writer(7, family).sequence(), reads).text()
     assert sequences.parse(text) == sequences.Saved("about", True, Writer(7, family).sequence(), reads)
 
 
-def test_beside_1_10_no_later_member_is_written():
+def test_newer_fields_are_not_generated_for_1_10():
     """Our default version takes them, and 1.10.11 does not."""
     for later in (True, False):
         text = str([Writer(seed, family).sequence(later=later) for seed in range(30) for family in ("kv", "mesh")])
         assert {word in text for word in ("Locality", "get-or-empty", "Targets", "'Addresses'")} == {later}
 
 
-def test_rules_that_list_the_allowed_equal_those_that_list_the_denied():
+def test_allowlist_and_denylist_rules_are_equivalent():
     """Ours are of the first form, Consul's of either."""
     by_suffix = {"authenticated": {"principal_name": {"suffix": "/svc/web"}}}
     by_pattern = {"authenticated": {"principal_name": {"safe_regex": {"regex": "^spiffe://.*/svc/web$"}}}}

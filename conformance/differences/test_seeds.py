@@ -14,7 +14,7 @@ from conformance.differences.writes import Writer
 pytestmark = pytest.mark.long
 
 
-def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig, record_property):
+def test_random_sequence_matches_consul(layout, family, seed, pair_of, pytestconfig, record_property):
     """A failure lists its findings, each with the file of its sequence."""
     beside = pytestconfig.getoption("beside")
     later = beside == LATER
@@ -31,7 +31,7 @@ def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig,
 
 @pytest.mark.parametrize("name", [name for name in sequences.names() if sequences.load(name).mixed])
 @pytest.mark.parametrize("leader", LEADERS)
-def test_a_saved_sequence_splits_no_cluster(leader, name, pair_of, pytestconfig):
+def test_saved_sequence_causes_no_divergence(leader, name, pair_of, pytestconfig):
     """A recording cannot show how one make applies the log of the other."""
     saved = sequences.load(name)
     if pytestconfig.getoption("beside") != saved.beside:

@@ -16,7 +16,7 @@ CONFIGS = {
 
 
 @pytest.mark.parametrize("name", fuzz.RECORDED)
-def test_a_recorded_message_gets_the_recorded_reaction(name):
+def test_message_handling_matches_recording(name):
     assert run(fuzz.replay(name)) == []
 
 
@@ -24,7 +24,7 @@ def test_a_recorded_message_gets_the_recorded_reaction(name):
 @pytest.mark.parametrize(
     ("seed", "count"), [pytest.param(7, 40_000, marks=pytest.mark.heavy), in_full(fresh(1)[0], 500_000)]
 )
-def test_mutations_break_no_rule_and_hold_no_memory(seed, count, config, monkeypatch):
+def test_mutated_messages_keep_invariants_and_leak_no_memory(seed, count, config, monkeypatch):
     monkeypatch.setattr(server, "QUERY_DEADLINE_S", 5.0)
     run_ = fuzz.Run(seed, fuzz.filled(), CONFIGS[config], fuzz.recorded_queries())
     grown = run(fuzz.mutate(run_, count))

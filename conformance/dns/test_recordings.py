@@ -27,7 +27,7 @@ RECORDINGS = [
 
 @pytest.mark.parametrize("switch", [pytest.param("1", id="shortcuts"), in_full("0", id="general")])
 @pytest.mark.parametrize(("version", "name"), RECORDINGS)
-def test_processes_answer_as_recorded(version, name, switch, monkeypatch):
+def test_dns_responses_match_recording(version, name, switch, monkeypatch):
     monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)
     monkeypatch.setenv(shortcuts.ENV_VAR, switch)
     recorded = json.loads((FOLDERS[version] / f"{name}.json").read_text())

@@ -78,7 +78,7 @@ def agent(own_network: None, start: Start) -> Iterator[Agent]:
         yield agent
 
 
-def test_dig_reads_our_answers(agent: Agent) -> None:
+def test_dig_parses_responses(agent: Agent) -> None:
     """BIND's client reads what we write, over both transports."""
     addresses = [f"web.service.consul. 0 IN A 10.1.0.{n}" for n in (1, 2, 3)]
     assert dig("web.service.consul") == ("NOERROR", addresses), "dig: addresses of a service"
@@ -110,7 +110,7 @@ def test_dig_reads_our_answers(agent: Agent) -> None:
     assert several.stdout.split() == [f"10.1.0.{n}" for n in (1, 2, 3)], "dig: three questions on one connection"
 
 
-def test_the_c_library_resolves_names(agent: Agent, tmp_path: Path) -> None:
+def test_libc_resolves_names(agent: Agent, tmp_path: Path) -> None:
     """The C library, by /etc/resolv.conf."""
     conf = tmp_path / "resolv.conf"
     conf.write_text(f"nameserver {SERVER}\nsearch node.consul\noptions timeout:2 attempts:2\n")
@@ -328,7 +328,7 @@ def test_haproxy_follows_a_service(agent: Agent) -> None:
 # --- visibility -----------------------------------------------------------------------------------------------------
 
 
-def test_every_change_is_in_the_next_answer(agent: Agent) -> None:
+def test_changes_appear_in_next_response(agent: Agent) -> None:
     """Whatever was acknowledged over HTTP is in the next answer, on whichever way that is made."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.settimeout(5)

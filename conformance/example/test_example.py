@@ -11,10 +11,10 @@ CHECK = (sys.executable, ROOT / "scripts" / "cluster", "--check")
 
 
 @pytest.mark.process
-def test_every_step_holds_on_loopback():
+def test_example_passes_on_loopback():
     assert subprocess.run([*CHECK, "--python", sys.executable]).returncode == 0
 
 
 @pytest.mark.docker
-def test_every_step_holds_in_containers(image):
+def test_example_passes_in_containers(image):
     assert subprocess.run([*CHECK, "--docker", "--image", image, "--no-build"]).returncode == 0

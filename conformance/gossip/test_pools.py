@@ -22,22 +22,22 @@ pytestmark = pytest.mark.process
         in_full(wan, KEY, id="wan-encrypted"),
     ],
 )
-def test_both_makes_share_a_pool(pool, key, real, net):
+def test_consul_and_pyconsul_share_gossip_pool(pool, key, real, net):
     pool(real, net, key)
 
 
 @pytest.mark.parametrize("key", [None, bytes(range(32))], ids=["plain", "encrypted"])
-async def test_our_pools_and_serf_agents_share_a_pool(key, net):
+async def test_pyconsul_and_serf_share_gossip_pool(key, net):
     await serf(program("serf"), net, key)
 
 
-def test_both_makes_join_and_give_up_alike(real, net):
+def test_join_behavior_matches_consul(real, net):
     joining(real, net)
 
 
-def test_encryption_is_brought_into_a_running_cluster(real, net):
+def test_encryption_can_be_enabled_on_running_cluster(real, net):
     upgrade(real, net)
 
 
-def test_each_pair_of_verify_settings_acts_alike(real, net):
+def test_gossip_verify_settings_match_consul(real, net):
     verify_matrix(real, net)

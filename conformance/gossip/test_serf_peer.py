@@ -121,7 +121,7 @@ def status(pool: GossipPool) -> str:
 
 
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
-async def test_they_live_in_one_pool(key: bytes | None) -> None:
+async def test_gossip_interoperates_with_serf_agents(key: bytes | None) -> None:
     binary = program("serf")
     with tempfile.TemporaryDirectory() as folder:
         peer = await Peer.start(binary, folder, key)

@@ -148,7 +148,7 @@ def theirs(agent: Agent, text: bytes) -> list[str] | str:
 
 
 @pytest.mark.parametrize("seed", fresh(1))
-def test_expressions_select_and_fail_alike(seed, start, real, net):
+def test_filter_results_and_errors_match_consul(seed, start, real, net):
     agent = start(real, "real", f"{net}.1", "-server", "-bootstrap")
     wait_for(lambda: all(agent.send("/v1/catalog/register", each) is True for each in REGISTRATIONS), "a leader")
     shown, drawn = agent.get(SERVICE), Drawn(seed)

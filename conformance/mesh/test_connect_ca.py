@@ -26,7 +26,7 @@ NAMES = count()
 ROOTS = "/v1/connect/ca/roots"
 
 
-def test_the_ca_changes_hands_between_the_makes(start: Start, real: tuple[str, ...]) -> None:
+def test_ca_survives_handover_between_consul_and_pyconsul(start: Start, real: tuple[str, ...]) -> None:
     """Ours takes over a real CA and rotates it; a real server takes it back, and restores our archives.
 
     A secondary datacenter of ours is signed by the real leader; a real one by ours.

@@ -222,7 +222,7 @@ class Walk:
 
 
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
-def test_envoys_follow_the_mesh(short, start, net, tmp_path):
+def test_envoy_applies_mesh_changes(short, start, net, tmp_path):
     envoy = os.environ.get("ENVOY") or str(Path(python_client("envoy")).with_name("envoy"))
     with ExitStack() as stack:
         walk = Walk(Mesh(envoy, net, tmp_path, start, stack))

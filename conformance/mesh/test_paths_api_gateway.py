@@ -193,7 +193,7 @@ class Walk:
 
 
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
-def test_an_api_gateway_follows_intentions_routes_and_certificates(short, start, net, tmp_path):
+def test_api_gateway_applies_intentions_routes_and_certificates(short, start, net, tmp_path):
     envoy = os.environ.get("ENVOY") or str(Path(python_client("envoy")).with_name("envoy"))
     with ExitStack() as stack:
         walk = Walk(Mesh(envoy, net, tmp_path, start, stack))

@@ -233,7 +233,7 @@ def identity_of(site):
 
 
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
-def test_only_the_peer_that_an_intention_names_gets_through(short, site_of):
+def test_intention_admits_only_named_peer(short, site_of):
     peers = Peers(site_of, "ours", "ours")
     peers.table()
     peers.permissions()
@@ -266,7 +266,7 @@ def test_calls_between_peers_work_with_consul_at_either_end(office, shop, site_o
 
 
 @pytest.mark.long
-def test_a_peering_through_a_gateway_finds_each_new_leader(site_of):
+def test_peering_through_gateway_survives_leader_changes(site_of):
     office, shop = site_of("office", "ours", servers=3), site_of("shop", "ours")
     for site in (office, shop):
         site.entry("mesh", "mesh", Peering={"PeerThroughMeshGateways": True})

@@ -338,7 +338,7 @@ def walk(start, net, tmp_path) -> Iterator[Walk]:
 
 
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
-def test_envoys_check_tokens_and_headers(short, walk):
+def test_envoy_enforces_jwt_and_header_rules(short, walk):
     walk.open_connections()
     walk.table()
     walk.permissions()

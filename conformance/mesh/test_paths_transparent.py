@@ -169,7 +169,7 @@ def start_destinations(site: Site) -> dict[str, str]:
     }
 
 
-def test_each_path_of_a_transparent_sidecar_obeys_intentions(site):
+def test_transparent_sidecar_enforces_intentions_on_all_paths(site):
     site.entry("mesh", "", TransparentProxy={"MeshDestinationsOnly": True})
     paths = start_destinations(site)
     api = site.sidecar("api", API, Mode="transparent", TransparentProxy={"DialedDirectly": True})
@@ -215,7 +215,7 @@ def test_each_path_of_a_transparent_sidecar_obeys_intentions(site):
     site.assert_nothing_rejected()
 
 
-def test_a_failed_redirection_changes_no_rule(tmp_path):
+def test_failed_redirect_leaves_rules_unchanged(tmp_path):
     command = "pyconsul connect redirect-traffic -proxy-uid=1 -proxy-inbound-port=21000"
     with lan_in(tmp_path) as lan:
         machine = lan.add("web", WEB)
@@ -232,7 +232,7 @@ def test_a_failed_redirection_changes_no_rule(tmp_path):
         assert "--dport 53" not in after, "the rules of an earlier run go"
 
 
-def test_a_redirection_leaves_open_connections_alone(tmp_path):
+def test_redirect_preserves_open_connections(tmp_path):
     """One of them is Envoy's stream from the agent, whose next packet may be an inbound one."""
     with lan_in(tmp_path) as lan, ExitStack() as stack:
         hub, web = lan.add("hub", HUB), lan.add("web", WEB)
@@ -247,7 +247,7 @@ def test_a_redirection_leaves_open_connections_alone(tmp_path):
 
 
 @pytest.mark.long
-def test_a_service_of_a_peer_is_called_by_its_own_virtual_ip(site):
+def test_peer_service_is_reachable_by_virtual_ip(site):
     """Both clusters have `web` and `api`. The import is older than the first transparent proxy."""
     far = site.another("far", "10.0.0.21")
     far.sidecar("api", "10.0.0.22", "far api")

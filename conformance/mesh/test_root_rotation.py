@@ -13,7 +13,7 @@ SERVICES = 200
 
 
 @pytest.mark.long
-async def test_no_connection_is_refused(start, net):
+async def test_root_rotation_refuses_no_connection(start, net):
     raise_limit()
     flags = ("-hcl=connect{enabled=true}", f"-hcl=limits{{http_max_conns_per_client={5 * SERVICES}}}")
     agent = start(OURS, "ours", f"{net}.1", "-server", "-bootstrap", "-log-level=info", *flags)

@@ -132,7 +132,7 @@ def seconds_until_calls_resume(office, shop):
 
 
 @pytest.mark.long
-def test_restarts_and_new_certificates_fail_no_call_and_close_no_connection(lab):
+def test_traffic_survives_restarts_and_certificate_renewals(lab):
     sites = office, shop = [EnrolledSite(lab, name, WITH_SHORT_LEAVES) for name in ("office", "shop")]
     office.entry("service-defaults", "api", Protocol="http")
     office.peer_with(shop)

@@ -46,7 +46,7 @@ def address_of(agent, name):
     return dns.parse_message(reply).answers and socket.inet_ntoa(reply[-4:])
 
 
-def test_a_real_client_agent_is_a_member_until_a_rotation_and_again_with_renewed_files(start, net, real_116, tmp_path):
+def test_consul_client_needs_renewed_credentials_after_rotation(start, net, real_116, tmp_path):
     server, admin = found(start, net)
 
     def member(folder):
@@ -89,7 +89,7 @@ def test_consul_restores_a_snapshot_of_an_enrolled_cluster(start, net, real_116,
     assert "ann" in cluster(server, "credentials", "-list")
 
 
-def test_a_remote_user_reaches_https_with_its_files_until_it_is_removed(start, net, tmp_path):
+def test_user_credentials_grant_https_until_removed(start, net, tmp_path):
     server, _ = found(start, net, "-https-port=8501", "-hcl=tls { https { verify_incoming = true } }")
     cluster(server, "credentials", "ann", "-https", f"-out={tmp_path / 'ann'}")
 
@@ -104,7 +104,7 @@ def test_a_remote_user_reaches_https_with_its_files_until_it_is_removed(start, n
     server.assert_clean()
 
 
-def test_a_silent_leader_is_replaced_in_time(start, net):
+def test_unresponsive_leader_is_replaced_in_time(start, net):
     first, admin = found(start, net)
     joining = f"-join-token={cluster(first, 'token', '-server').strip()}", f"-retry-join={first.ip}"
     servers = [first, *(start(OURS, f"s{number}", f"{net}.{number}", *joining) for number in (2, 3))]

@@ -58,12 +58,12 @@ def presented_version(real: Program, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("minutes", [in_ci(0), in_full(10)])
-def test_a_real_client_gets_the_answers_of_real_servers(real: Program, net: str, minutes: float) -> None:
+def test_consul_client_gets_same_responses_as_from_consul_servers(real: Program, net: str, minutes: float) -> None:
     mixed_client.busy(real, minutes, net)
 
 
 @pytest.mark.process
-def test_a_real_client_joins_under_gossip_encryption(start: Start, real: Program, net: str) -> None:
+def test_consul_client_joins_with_gossip_encryption(start: Start, real: Program, net: str) -> None:
     """One of our servers, a real client."""
     ours = servers(start, OURS, [f"{net}.2"], "ours", f"-encrypt={KEY}")
     settle(ours)
@@ -74,7 +74,7 @@ def test_a_real_client_joins_under_gossip_encryption(start: Start, real: Program
 
 
 @pytest.mark.process
-def test_our_client_works_on_real_servers(start: Start, real: Program, net: str) -> None:
+def test_pyconsul_client_works_with_consul_servers(start: Start, real: Program, net: str) -> None:
     """Two real servers, our client."""
     theirs = servers(start, real, [f"{net}.10", f"{net}.11"], "real")
     settle(theirs)
@@ -86,7 +86,7 @@ def test_our_client_works_on_real_servers(start: Start, real: Program, net: str)
 
 
 @pytest.mark.process
-def test_our_server_outlives_a_real_leader(start: Start, real: Program, net: str) -> None:
+def test_pyconsul_server_survives_loss_of_consul_leader(start: Start, real: Program, net: str) -> None:
     """Two real servers, one of ours joins them as raft peer; then a real leader crashes."""
     theirs = servers(start, real, [f"{net}.20", f"{net}.21"], "real", PATIENT)
     settle(theirs)
@@ -100,7 +100,7 @@ def test_our_server_outlives_a_real_leader(start: Start, real: Program, net: str
 
 
 @pytest.mark.process
-def test_a_real_server_outlives_our_leader(start: Start, real: Program, net: str) -> None:
+def test_consul_server_survives_loss_of_pyconsul_leader(start: Start, real: Program, net: str) -> None:
     """Two of our servers, a real one joins them as raft peer; then our leader crashes."""
     ours = servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", PATIENT)
     settle(ours)
@@ -114,7 +114,7 @@ def test_a_real_server_outlives_our_leader(start: Start, real: Program, net: str
 
 
 @pytest.mark.process
-def test_a_real_server_survives_missing_services(start: Start, real: Program, net: str) -> None:
+def test_consul_server_survives_missing_services(start: Start, real: Program, net: str) -> None:
     """Consul before 1.9 crashes on system metadata, whether it was written before or after it joined."""
     ours = servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", QUICK)
     settle(ours)
@@ -246,7 +246,7 @@ class Writer:
 
 
 @pytest.mark.process
-def test_a_rolling_replacement_loses_no_write(start: Start, real: Program, net: str) -> None:
+def test_rolling_replacement_loses_no_write(start: Start, real: Program, net: str) -> None:
     """Three real servers become ours and real ones again, one by one, while somebody writes."""
     live = servers(start, real, [f"{net}.{number}" for number in (30, 31, 32)], "real", QUICK)
     settle(live)
@@ -287,7 +287,7 @@ def replaced(start: Any, live: list[Agent], program: Program, place: str, writer
 
 
 @pytest.mark.process
-def test_datacenters_of_both_makes_federate(real: Program, net: str) -> None:
+def test_consul_and_pyconsul_datacenters_federate(real: Program, net: str) -> None:
     """Our datacenter and a real one: calls, and members, both ways; each is the primary once."""
     for primary in ("dc1", "dc2"):
         with cluster() as start:

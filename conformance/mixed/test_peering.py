@@ -44,7 +44,7 @@ def hand_over(leader, follower):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_kind_of_server_leads_the_peerings_that_either_has_made(kind, start, net, programs):
+def test_peerings_work_under_consul_and_pyconsul_leaders(kind, start, net, programs):
     """The mixed cluster accepts, and dials, a cluster of each kind. Its follower gets the requests and the dialers."""
     leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
     follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *PRESENTING[OTHER[kind]])
@@ -78,7 +78,7 @@ def test_each_kind_of_server_leads_the_peerings_that_either_has_made(kind, start
 
 
 @pytest.mark.parametrize(("kind", "sets_port"), [("ours", False), ("consul", True), ("consul", False)])
-def test_a_dialer_learns_the_address_of_a_server_of_the_other_kind(kind, sets_port, start, net, programs):
+def test_dialer_learns_server_addresses_in_mixed_cluster(kind, sets_port, start, net, programs):
     """Without `ports.grpc_tls` at our server, a leader of Consul names it only when the next server joins."""
     leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
     dialer = founder(start, OURS, "dialer", f"{net}.11")
@@ -97,7 +97,7 @@ def test_a_dialer_learns_the_address_of_a_server_of_the_other_kind(kind, sets_po
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_client_agent_peers_and_reads_imports_under_servers_of_the_other_kind(kind, start, net, programs):
+def test_client_agent_peers_through_other_implementation(kind, start, net, programs):
     server = founder(start, programs[OTHER[kind]], "server", f"{net}.1")
     client = member(start, programs[kind], "client", f"{net}.2", server)
     far = founder(start, OURS, "far", f"{net}.11")
@@ -148,7 +148,7 @@ def test_a_client_agent_peers_and_reads_imports_under_servers_of_the_other_kind(
         agent.assert_clean()
 
 
-def test_our_server_takes_over_the_peerings_in_a_snapshot_of_consul(start, net, real_116):
+def test_peerings_resume_from_consul_snapshot(start, net, real_116):
     """It replaces Consul at the same address, as acceptor and as dialer."""
     old, far = founder(start, real_116, "old", f"{net}.1"), founder(start, real_116, "far", f"{net}.11")
     for server, service in ((old, "db"), (far, "api")):

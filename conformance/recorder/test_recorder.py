@@ -43,12 +43,12 @@ def consul(real_116, own_network):
         (["dns", "nothing"], "1.16.4", "no dns scenario matches nothing. The scenarios are: addr-names, "),
     ],
 )
-def test_a_wrong_version_or_scenario_is_refused_by_name(arguments, version, message):
+def test_unknown_version_or_scenario_is_rejected(arguments, version, message):
     with pytest.raises(Refused, match=message):
         select(parse([*arguments, "--consul", "consul"]), version)
 
 
-def test_a_script_is_refused_although_it_prints_a_consul_version(tmp_path):
+def test_script_posing_as_consul_is_rejected(tmp_path):
     script = tmp_path / "consul"
     script.write_text("#!/bin/sh\necho Consul v1.16.4\n")
     script.chmod(0o755)
@@ -56,7 +56,7 @@ def test_a_script_is_refused_although_it_prints_a_consul_version(tmp_path):
         find_consul(str(script))
 
 
-def test_a_scenario_with_cloud_auto_join_is_refused_before_consul_starts(tmp_path):
+def test_cloud_auto_join_scenario_is_rejected_before_start(tmp_path):
     (tmp_path / "cases").mkdir()
     (tmp_path / "cases/cloud.json").write_text('{"config": {"retry_join": ["provider=none"]}, "steps": []}')
     with pytest.raises(CannotRecord, match="cloud auto-join"):
@@ -83,7 +83,7 @@ def test_new_recordings_have_the_layout_of_the_stored_ones(name, width):
         ("1.10.11", "cli", ["version", "keygen", "validate", "tls"]),
     ],
 )
-def test_recording_again_changes_nothing(version, kind, names, own_network):
+def test_recording_is_idempotent(version, kind, names, own_network):
     variable = programs.CONSULS[version]
     if not os.environ.get(variable):
         raise programs.Missing(f"${variable} does not name the binary of Consul {version}")
@@ -108,7 +108,7 @@ def renew(consul, golden, kind, name, path):
 
 
 @pytest.mark.long
-def test_an_http_scenario_gets_a_transcript_like_the_stored_one(consul, tmp_path):
+def test_http_transcript_matches_stored_one(consul, tmp_path):
     name = "1.16/http/scenarios/kv/cas.json"
     copy(name, tmp_path / name)
     transcript = "1.16/http/transcripts/kv/cas.json"
@@ -120,7 +120,7 @@ def test_an_http_scenario_gets_a_transcript_like_the_stored_one(consul, tmp_path
 
 
 @pytest.mark.long
-def test_a_dns_case_gets_the_stored_results(consul, tmp_path):
+def test_dns_results_match_stored_ones(consul, tmp_path):
     name = "1.16/dns/cases/addr-names.json"
     path = copy(name, tmp_path / name)
     case = json.loads(path.read_text())
@@ -131,7 +131,7 @@ def test_a_dns_case_gets_the_stored_results(consul, tmp_path):
 
 
 @pytest.mark.long
-def test_new_command_lines_get_their_results_without_help_texts(consul, tmp_path):
+def test_cli_recordings_omit_help_text(consul, tmp_path):
     path = tmp_path / "1.16/cli/kv.json"
     path.parent.mkdir(parents=True)
     runs = [
@@ -148,7 +148,7 @@ def test_new_command_lines_get_their_results_without_help_texts(consul, tmp_path
 
 
 @pytest.mark.long
-def test_a_scenario_that_cannot_be_recorded_is_reported_and_the_others_run(consul, tmp_path):
+def test_failed_scenario_is_reported_and_others_continue(consul, tmp_path):
     for name in ("flags.json", "keygen.json"):
         copy(f"cli/{name}", tmp_path / "1.16/cli" / name)
     code, output = record(consul, "cli", "--golden", tmp_path)

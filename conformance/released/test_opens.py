@@ -224,10 +224,10 @@ def name_of(archive: Path) -> str:
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=name_of)
-def test_a_data_directory_opens_whole(archive):
+def test_released_data_directory_loads_completely(archive):
     assert differences(list(OURS), archive) == []
 
 
 @pytest.mark.parametrize("archive", list(filter(has_backups, ARCHIVES)), ids=name_of)
-def test_a_backup_founds_a_cluster_with_the_same_data(archive):
+def test_released_backup_restores_same_data(archive):
     assert differences(list(OURS), archive, from_backup=True) == []

@@ -39,12 +39,12 @@ def missing(page: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", sorted(HERE.glob("*/reference/*.md")), ids=lambda path: str(path.relative_to(HERE)))
-def test_no_route_flag_key_or_metric_is_gone(page):
+def test_released_routes_flags_keys_and_metrics_still_exist(page):
     assert missing(page) == []
 
 
 @pytest.mark.parametrize("listing", sorted(HERE.glob("*/python.json")), ids=lambda path: path.parent.name)
-def test_every_python_call_takes_the_same_arguments(listing):
+def test_released_python_signatures_are_compatible(listing):
     now, then = asyncio.run(offered()), json.loads(listing.read_text())
     assert then
     assert [name for name, old in then.items() if name not in now or not still_takes(old, now[name])] == []

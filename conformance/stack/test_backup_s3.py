@@ -47,7 +47,7 @@ def stored_names(store):
     return [line.split()[-1] for line in store.run("aws s3 ls s3://example-backups/consul/dc1/").splitlines()]
 
 
-def test_a_cluster_whose_machines_are_all_lost_is_restored_from_the_bucket(lan):
+def test_lost_cluster_is_restored_from_s3(lan):
     store, old = start_store(lan), lan.add("s1", "10.0.0.1")
     wait_for(lambda: store.run(f"curl -sS {ENDPOINT}"), "the store listens", every_s=1)
     store.run("aws s3 mb s3://example-backups; aws s3 cp s3.json s3://example-backups/consul/dc1/0-foreign.backup")

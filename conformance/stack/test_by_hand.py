@@ -47,7 +47,7 @@ def hand_out(tls, machines):
     assert all(is_written_through(machine) for machine in machines)
 
 
-def test_a_cluster_is_set_up_and_gets_new_certificates_a_new_ca_and_a_new_gossip_key(lan):
+def test_manual_setup_and_rotation_of_certificates_ca_and_gossip_key(lan):
     desk = lan.add("desk", "10.0.0.100")
     with whole("by-hand") as page:
         page.run("quickstart", desk)

@@ -22,7 +22,7 @@ def until_stopped_as_removed(machine):
     wait_for(lambda: machine.run("systemctl is-active pyconsul || echo stopped"), f"{machine} stops")
 
 
-def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobody_more(enrolled):
+def test_leaked_token_runbooks_undo_writes_and_block_joins(enrolled):
     server, client, token = enrolled.servers[0], enrolled.client, enrolled.application_token()
     with whole("security-incidents", "Before you start", "A leaked token") as page:
         page.run("export", server)
@@ -53,7 +53,7 @@ def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobo
         assert enrolled_names(page.run("cluster machines", server)) == ["c1", "early", "s1", "s2", "s3"]
 
 
-def test_a_stolen_client_and_a_stolen_server_are_shut_out_and_their_secrets_are_void(enrolled):
+def test_stolen_machines_are_locked_out_and_secrets_revoked(enrolled):
     program("openssl")
     (trusted, other, stolen), client = enrolled.servers, enrolled.client
     token, admin = enrolled.application_token(), enrolled.admin

@@ -131,7 +131,7 @@ def follow_daily_work_guide(cluster):
             page.run("-log-level debug", stop_after_s=STREAM_S)
 
 
-def test_everyday_guides_leave_vault_and_jobs_unharmed(lived_in):
+def test_routine_runbooks_do_not_disrupt_vault_or_nomad_jobs(lived_in):
     follow_settings_guide(lived_in)
     use_bulk_commands_on_all_keys(lived_in)
     follow_expiry_guide(lived_in)

@@ -75,7 +75,7 @@ def start_prometheus(cluster):
     return Prometheus(host)
 
 
-def test_prometheus_scrapes_over_https_through_a_new_ca_and_alerts_fire(enrolled):
+def test_prometheus_scrapes_and_alerts_across_ca_rotation(enrolled):
     seen, host = start_prometheus(enrolled), enrolled.client
     targets = {f"https://{server.address}:8501" for server in enrolled.servers}
     wait_for(lambda: seen.scraped().keys() == targets, "three targets", timeout_s=FIRES_S)
@@ -115,7 +115,7 @@ def logged(cluster, text):
     return sum(server.log().count(text) for server in cluster.servers)
 
 
-def test_counters_are_right_after_idling_and_a_rolling_restart_and_only_a_stopped_service_fires(enrolled):
+def test_idling_and_restarts_keep_counters_and_raise_no_false_alert(enrolled):
     seen, host = start_prometheus(enrolled), enrolled.client
     host.start("web", sys.executable, "-m", "http.server", "--bind=127.0.0.1", "8080")
     service = {"Name": "web", "Port": 8080, "Check": {"TCP": "127.0.0.1:8080", "Interval": "5s"}}

@@ -40,7 +40,7 @@ def follows_intentions(
     soon(lambda: call() == FAILED, "without an intention they fail")
 
 
-def test_a_job_with_a_transparent_proxy_calls_by_virtual_ip(lan):
+def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
     plugins = provide_programs(lan)
     cluster = EnrolledCluster(lan)
     host, walk = cluster.client, Walk(cluster, f"{plugins}:{STAND_INS}")
@@ -59,7 +59,7 @@ def test_a_job_with_a_transparent_proxy_calls_by_virtual_ip(lan):
     assert "left out" not in host.log()
 
 
-def test_a_peer_calls_a_job_through_its_mesh_gateway(lan):
+def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
     plugins = provide_programs(lan)
     office = EnrolledCluster(lan)
     server, host = office.servers[0], office.client

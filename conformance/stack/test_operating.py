@@ -21,7 +21,7 @@ def members(cluster):
     return {each["Name"] for each in cluster.api("GET /v1/agent/members") if each["Status"] == 1}
 
 
-def test_the_production_page_ends_with_an_application_that_alone_may_write_its_keys(enrolled):
+def test_production_guide_gives_application_exclusive_key_access(enrolled):
     program("dig")
     page, client = enrolled.production, enrolled.client
     assert "all is well" in page.run("troubleshoot", client)
@@ -37,7 +37,7 @@ def test_the_production_page_ends_with_an_application_that_alone_may_write_its_k
         client.run("curl -sS http://10.0.0.1:8500/v1/status/leader")
 
 
-def test_dnsmasq_gives_ordinary_programs_the_addresses_of_the_servers(enrolled):
+def test_dnsmasq_resolves_server_addresses(enrolled):
     program("dig")
     client = enrolled.client
     flags = ("--keep-in-foreground", "--conf-file=/dev/null", "--conf-dir=/etc/dnsmasq.d", "--no-resolv", "--user=root")
@@ -50,14 +50,14 @@ def test_dnsmasq_gives_ordinary_programs_the_addresses_of_the_servers(enrolled):
         assert len(re.findall(rf"^{server.address}\b", printed, re.MULTILINE)) == 2, printed
 
 
-def test_writes_go_on_through_a_rolling_restart(enrolled):
+def test_writes_continue_during_rolling_restart(enrolled):
     with whole("operations", "Rolling restart") as page, enrolled.writes(enrolled.application_token()) as answers:
         enrolled.restart_servers(page)
     assert len(failures(answers)) <= 3, "only the write that is on its way through each server when it stops"
     assert [server.log().count("Consul agent running") for server in enrolled.servers] == [2, 2, 2]
 
 
-def test_an_upgrade_judges_the_configuration_as_that_of_an_enrolled_agent(enrolled):
+def test_upgrade_validates_config_as_enrolled_agent(enrolled):
     """The new program is the old one. test_upgrade.py begins with the last release."""
     first, client = enrolled.servers[0], enrolled.client
     with whole("upgrade") as page:
@@ -73,7 +73,7 @@ def test_an_upgrade_judges_the_configuration_as_that_of_an_enrolled_agent(enroll
             page.run("validate", first)
 
 
-def test_the_leader_is_replaced_while_writes_go_on_and_a_client_that_names_only_it_can_restart(enrolled):
+def test_leader_replacement_keeps_writes_and_client_restarts_working(enrolled):
     old, staying, _ = enrolled.servers
     assert enrolled.leader() is old
     new, token, admin = enrolled.lan.add("s4", "10.0.0.4"), enrolled.application_token(), enrolled.admin
@@ -93,7 +93,7 @@ def test_the_leader_is_replaced_while_writes_go_on_and_a_client_that_names_only_
     enrolled.until_well()
 
 
-def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
+def test_last_server_recovers_data_and_accepts_new_servers(enrolled):
     (left, *lost), client, token = enrolled.servers, enrolled.client, enrolled.application_token()
     assert enrolled.leader() is left, "so it has every write"
     assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
@@ -111,7 +111,7 @@ def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
     assert client.call("PUT /v1/kv/web/color", b"green", token=token).status == 200
 
 
-def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_returns(enrolled):
+def test_backup_restores_cluster_on_new_server_and_client_rejoins(enrolled):
     lost, client, token = enrolled.servers, enrolled.client, enrolled.application_token()
     assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
     saves = wait_for(

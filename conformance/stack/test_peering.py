@@ -98,7 +98,7 @@ def delete(page, office, shop, client):
     wait_for(lambda: ":8503" not in office.run("ss -Hltn"), "the port is closed", every_s=1)
 
 
-def test_two_enrolled_clusters_are_peered_fail_over_outlast_an_outage_and_part(lan):
+def test_enrolled_peering_handles_failover_outage_and_deletion(lan):
     program("dig")
     cluster = EnrolledCluster(lan, with_client=False)
     shop, client = start_shop(cluster)

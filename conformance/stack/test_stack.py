@@ -12,7 +12,7 @@ from tests.support.waiting import wait_for
 
 
 @pytest.mark.parametrize(("version", "short"), [in_ci("", True), in_full("", False), in_full("1.22", False, id="1.22")])
-def test_a_job_is_served_through_rotation_and_failover(lan, version, short):
+def test_nomad_job_survives_rotation_and_failover(lan, version, short):
     plugins = provide_programs(lan)
     cluster = EnrolledCluster(lan, f'present_version = "{version}"' if version else "")
     walk = Walk(cluster, plugins)

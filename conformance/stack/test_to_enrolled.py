@@ -57,7 +57,7 @@ def fill(server):
 
 
 @pytest.mark.parametrize("unit", ["consul", "pyconsul"])
-def test_keys_tokens_and_the_mesh_root_survive_the_move(lan, request, unit):
+def test_migration_to_enrollment_keeps_keys_tokens_and_mesh_root(lan, request, unit):
     if unit == "consul":
         lan.provide("consul", *request.getfixturevalue("real_116"))
     page, stop = Recipe("to-enrolled"), {"--now consul": f"--now {unit}"}

@@ -110,7 +110,7 @@ class Application:
         wait_for(lambda: self.watched[-1:] == [step], f"the watcher sees {step}", timeout_s=WAKE_S)
 
 
-def test_an_upgrade_from_an_earlier_release_loses_no_write_lock_or_change(lan, released):
+def test_upgrade_loses_no_write_lock_or_change(lan, released):
     *servers, client = machines = cluster_of(lan, released)
     first, restart = servers[0], Recipe("operations", "Rolling restart")
     admin = first.path("management.token").read_text().strip()
@@ -192,7 +192,7 @@ def test_an_upgrade_from_an_earlier_release_loses_no_write_lock_or_change(lan, r
         assert re.search(rf"^pyconsul {VERSION}: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
 
 
-def test_an_earlier_release_reads_the_log_and_the_snapshots_of_this_one(lan, release, released):
+def test_older_release_reads_current_log_and_snapshots(lan, release, released):
     *servers, client = cluster_of(lan, ROOT)
     admin = client.path("management.token").read_text().strip()
     assert client.call("PUT /v1/kv/in-snapshot", b"1", token=admin).status == 200

@@ -20,7 +20,7 @@ SERVER, CLIENT = "127.25.22.1", "127.25.22.2"
 HTTPS_PORT = 8501
 
 
-def test_a_client_gets_its_certificate_from_the_other_make(real: tuple[str, ...]) -> None:
+def test_auto_encrypt_interoperates_with_consul(real: tuple[str, ...]) -> None:
     """Both ways."""
     _served(real, OURS)
     _served(OURS, real)

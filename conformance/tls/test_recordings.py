@@ -11,12 +11,12 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize("name", names())
-def test_our_agents_act_as_recorded(name, net):
+def test_tls_behavior_matches_recording(name, net):
     assert replay(name, f"{net}.1", shlex.join(OURS), shlex.join(OURS)) == []
 
 
 @pytest.mark.parametrize("leader", ["ours", "real"])
 @pytest.mark.parametrize("name", [name for name in names() if name.startswith("matrix/")])
-def test_so_do_clusters_of_both_makes(name, leader, net, real):
+def test_mixed_cluster_tls_behavior_matches_recording(name, leader, net, real):
     commands = map(shlex.join, (OURS, real) if leader == "ours" else (real, OURS))
     assert replay(name, f"{net}.1", *commands) == []

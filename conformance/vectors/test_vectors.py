@@ -19,17 +19,17 @@ CASES = [
 
 
 @pytest.mark.parametrize("case", [pytest.param(case, id=f"{area} {case.name}") for area, case in CASES])
-def test_ours_is_what_was_recorded(case):
+def test_output_matches_recorded_vectors(case):
     if not isinstance(case, Case):
         pytest.skip(f"there is no code for {case.message}")
     case.check()
 
 
-def test_no_area_lost_its_vectors():
+def test_every_area_has_vectors():
     counts = Counter(area for area, case in CASES if isinstance(case, Case))
     assert counts >= Counter(gossip=570, rpc=650, raft=1400, ipc=1)
 
 
-def test_a_mismatch_shows_both_sides_in_short():
+def test_mismatch_report_summarizes_both_values():
     with pytest.raises(Mismatch, match=r"text: ours is .* recorded is 62"):
         same(b"a" * 1000, b"b", "text")
