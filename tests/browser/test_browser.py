@@ -81,14 +81,14 @@ def variables(request, chromium, packages, tmp_path_factory):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("tool", SOURCES)
-def test_the_sources_pass(tool, packages):
+def test_ui_sources_pass_static_checks(tool, packages):
     name, *arguments = SOURCES[tool]
     assert subprocess.run([packages / "node_modules" / ".bin" / name, *arguments], cwd=ROOT).returncode == 0
 
 
 @pytest.mark.parametrize("file", sorted(path.name for path in TESTS.glob("*.test.mjs")))
 @pytest.mark.parametrize("variables", [in_ci(False), in_full(True)], indirect=True)
-def test_the_interface(variables, file):
+def test_ui_passes_browser_suite(variables, file):
     only = [f"--test-name-pattern={re.escape(os.environ['GREP'])}"] if "GREP" in os.environ else []
     command = [program("node"), "--test-reporter=spec", *only, "all.mjs"]
     assert subprocess.run(command, cwd=TESTS, env=os.environ | variables | {"ONLY": file}).returncode == 0

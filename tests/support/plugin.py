@@ -27,7 +27,7 @@ from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
 TIER_MARKERS = ("heavy", "process", "docker", "long")
 TOGETHER = re.compile(
-    r"cli/test_recordings.py::\w+\[\w+|test_the_interface\[\w+|test_(install|matrix|tutorials|vectors)\.py"
+    r"cli/test_recordings.py::\w+\[\w+|test_ui_passes_browser_suite\[\w+|test_(install|matrix|tutorials|vectors)\.py"
 )
 CONTAINERS = re.compile(r"conformance/containers/|_in_containers$|test_py_consul_suite.py")
 """The tests marked `docker`. They share the engine's names and networks, so one worker runs them all."""
