@@ -93,7 +93,7 @@ def backup(tmp_path):
     return str(path)
 
 
-def test_every_setting_reaches_the_store(tmp_path, backup):
+def test_all_settings_are_passed_to_s3(tmp_path, backup):
     authority = Authority(make_key=p256_key)
     (tmp_path / "ca.pem").write_text(authority.pem)
     (tmp_path / "store.pem").write_text("".join(authority.sign("127.0.0.1")))
@@ -126,7 +126,7 @@ def test_every_setting_reaches_the_store(tmp_path, backup):
         ("GET", 200, "", "the uploaded copy differs from the backup"),
     ],
 )
-def test_a_refusal_or_a_wrong_copy_is_one_line_without_secrets(backup, method, status, code, line):
+def test_upload_errors_are_one_line_without_secrets(backup, method, status, code, line):
     body = f"<Error><Code>{code}</Code><Message>HUSH1\nHUSH2</Message></Error>".encode()
     variables = {"AWS_ACCESS_KEY_ID": "HUSH1", "AWS_SECRET_ACCESS_KEY": "HUSH2"}
     with (
@@ -138,7 +138,7 @@ def test_a_refusal_or_a_wrong_copy_is_one_line_without_secrets(backup, method, s
     assert "HUSH" not in str(raised.value)
 
 
-def test_a_missing_ca_file_is_refused_before_a_cluster_is_founded(tmp_path):
+def test_missing_ca_file_fails_before_cluster_init(tmp_path):
     setting = f'-hcl=backup {{ s3 {{ bucket = "b" ca_file = "{tmp_path}/absent.pem" }} }}'
     command = [*OURS, "agent", "-init", "-bind=127.0.0.1", f"-data-dir={tmp_path}", setting]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
@@ -147,12 +147,12 @@ def test_a_missing_ca_file_is_refused_before_a_cluster_is_founded(tmp_path):
     assert not (tmp_path / "enrollment.json").exists()
 
 
-def test_missing_credentials_are_named():
+def test_missing_credentials_are_reported():
     with store() as server, pytest.raises(NetError, match="no credentials were found"):
         run_async(bucket_at(server.url).sizes("s1", []))
 
 
-def test_cancelling_a_request_that_hangs_ends_its_process():
+def test_cancelling_hung_request_kills_subprocess():
     hung_up = threading.Event()
 
     def hang(request):

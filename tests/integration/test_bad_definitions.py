@@ -61,7 +61,7 @@ UNREADABLE = {
 }  # fmt: skip
 
 
-def test_a_reload_with_an_error_says_it_and_changes_nothing(agent):
+def test_failed_reload_reports_error_and_changes_nothing(agent):
     configure(agent, **SERVICES)
     agent.start()
     agent.wait_leader()
@@ -136,7 +136,7 @@ def cmdline(pid):
         return b""
 
 
-def test_checks_that_flood_or_never_end_are_cut_and_hold_nobody_up(agent):
+def test_flooding_or_hung_checks_are_stopped_without_blocking(agent):
     endless = Endless()
     timing = {"interval": "1s", "timeout": "1s"}
     checks = {
@@ -174,7 +174,7 @@ def test_checks_that_flood_or_never_end_are_cut_and_hold_nobody_up(agent):
         endless.close()
 
 
-def test_handlers_that_die_are_logged_and_called_again(agent):
+def test_crashed_handlers_are_logged_and_rerun(agent):
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         closed = f"http://127.0.0.1:{nobody.getsockname()[1]}/"
@@ -204,7 +204,7 @@ def test_handlers_that_die_are_logged_and_called_again(agent):
         assert max(map(len, agent.out.splitlines())) < 20_000, "its output is cut in the log"
 
 
-def test_spoiled_files_of_definitions_are_named_set_aside_and_stop_nobody(agent):
+def test_corrupt_definition_files_are_reported_and_quarantined(agent):
     agent.start()
     agent.wait_leader()
     for name in ("good", "bad", "worse"):

@@ -98,7 +98,7 @@ ANSWERS = {
 
 
 @pytest.mark.parametrize("name", ANSWERS)
-def test_bad_requests_are_answered_as_consul_does(agent, name):
+def test_bad_request_responses_match_consul(agent, name):
     method, target, body, status, words, head = ANSWERS[name]
     answer = ask(method, target, body, head)
     assert answer[0] == status, answer
@@ -114,20 +114,20 @@ def test_bad_requests_are_answered_as_consul_does(agent, name):
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-def test_path_traversal_is_a_redirect_on_this_host_and_stores_nothing(agent, method, target, location):
+def test_path_traversal_redirects_locally_and_stores_nothing(agent, method, target, location):
     status, headers, _ = ask(method, target, b"traversed" if method == "PUT" else b"")
     assert (status, headers["location"]) == (301, location)
     assert b"traversed" not in ask("GET", "/v1/kv/?recurse")[2]
     assert base64.b64encode(b"traversed") not in ask("GET", "/v1/kv/?recurse")[2]
 
 
-def test_an_encoded_slash_routes_like_one_and_is_part_of_a_key(agent):
+def test_encoded_slash_is_decoded_in_routes_and_keys(agent):
     assert ask("PUT", "/v1/kv/dir%2Fname", b"slash")[0] == 200
     assert ask("GET", "/v1/kv/dir/name?raw")[2] == b"slash"
     assert ask("GET", "/v1/catalog%2Fnodes")[0] == 200
 
 
-def test_invalid_utf8_is_kept_in_keys_and_replaced_where_it_is_shown(agent):
+def test_invalid_utf8_key_is_stored_raw_and_replaced_in_output(agent):
     assert ask("PUT", "/v1/kv/bytes%ff", b"v")[0] == 200
     assert ask("GET", "/v1/kv/bytes%ff?raw")[2] == b"v"
     assert ask("GET", "/v1/kv/bytes%fe")[0] == 404
@@ -138,7 +138,7 @@ def test_invalid_utf8_is_kept_in_keys_and_replaced_where_it_is_shown(agent):
     assert ask("PUT", "/v1/agent/service/deregister/a%EF%BF%BD")[0] == 200
 
 
-def test_of_duplicate_keys_the_last_wins(agent):
+def test_last_duplicate_key_wins(agent):
     assert ask("PUT", REGISTER, b'{"Name":"first","ID":"twice","name":"second"}')[0] == 200
     assert json.loads(ask("GET", "/v1/agent/service/twice")[2])["Service"] == "second"
     ask("PUT", "/v1/agent/service/deregister/twice")
@@ -147,7 +147,7 @@ def test_of_duplicate_keys_the_last_wins(agent):
 @pytest.mark.parametrize(
     "target", ["/v1/txn", REGISTER, "/v1/session/create", "/v1/query", "/v1/config", "/v1/event/fire/x"]
 )
-def test_a_body_is_refused_by_its_declared_length_before_it_is_read(agent, target):
+def test_oversized_content_length_is_rejected_before_reading(agent, target):
     method = "POST" if target == "/v1/query" else "PUT"
     began = time.monotonic()
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: 10000000000\r\n\r\n"
@@ -156,7 +156,7 @@ def test_a_body_is_refused_by_its_declared_length_before_it_is_read(agent, targe
     assert time.monotonic() - began < 2 * SLOWNESS
 
 
-def test_every_body_in_chunks_is_bounded_and_held_by_nobody(agent):
+def test_chunked_bodies_are_bounded_and_released(agent):
     rss = agent.rss()
     chunk = b"10000\r\n" + b" " * 65536 + b"\r\n"
     for target in (REGISTER, "/v1/txn", "/v1/session/create", "/v1/kv/chunked", "/v1/event/fire/x"):
@@ -174,11 +174,11 @@ def test_every_body_in_chunks_is_bounded_and_held_by_nobody(agent):
     assert agent.rss() - rss < RSS_GROWTH_MAX
 
 
-def test_another_transfer_encoding_is_unknown(agent):
+def test_unknown_transfer_encoding_is_rejected(agent):
     assert exchange(b"PUT /v1/kv/x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip\r\n\r\n")[0] == 501
 
 
-def test_behind_bare_line_ends_nothing_more_is_read(agent):
+def test_reading_stops_after_request_with_bare_newlines(agent):
     lines = b"PUT /v1/kv/lf HTTP/1.1\nHost: x\nContent-Length: 1\n\nx"
     status, headers, body = exchange(lines + b"PUT /v1/kv/smuggled HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
     assert (status, headers["connection"], body) == (200, "close", b"true")
@@ -186,7 +186,7 @@ def test_behind_bare_line_ends_nothing_more_is_read(agent):
     assert exchange(b"PUT /v1/kv/x HTTP/1.1\r\nHost: x\nContent-Length: 1\r\n\r\nx")[0] == 400
 
 
-def test_who_has_too_many_connections_is_told_429_and_closed(agent):
+def test_connection_limit_returns_429_and_closes(agent):
     crowd = []
     try:
         for _ in range(260):
@@ -205,7 +205,7 @@ def test_who_has_too_many_connections_is_told_429_and_closed(agent):
             connection.close()
 
 
-def test_what_strangers_write_is_shown_raw_only_as_inert_text(agent):
+def test_untrusted_content_is_served_as_plain_text(agent):
     assert ask("PUT", "/v1/kv/page", SCRIPT.encode())[0] == 200
     status, headers, body = ask("GET", "/v1/kv/page?raw")
     assert (status, body) == (200, SCRIPT.encode())
@@ -215,7 +215,7 @@ def test_what_strangers_write_is_shown_raw_only_as_inert_text(agent):
     )
 
 
-def test_nothing_of_a_request_comes_back_as_html(agent):
+def test_request_data_is_never_reflected_as_html(agent):
     hostile = "%3Cscript%3Ealert(1)%3C%2Fscript%3E"
     definition = {
         "Name": SCRIPT,

@@ -80,7 +80,7 @@ def logged(agent: Agent, peer: str) -> bool:
 # --- 8300 -------------------------------------------------------------------------------------------------------------
 
 
-def test_every_first_byte_with_garbage_is_closed(agent, undisturbed):
+def test_garbage_after_any_protocol_byte_closes_connection(agent, undisturbed):
     rng = random.Random(SEED)
     for first in range(256):
         answer_to(IP, 8300, bytes([first]) + rng.randbytes(rng.choice((0, 1, 12, 300))), finish=True)
@@ -121,17 +121,17 @@ INCOMPLETE = {
 
 
 @pytest.mark.parametrize("name", RPC_CASES)
-def test_bad_bytes_on_the_server_port_are_answered_by_closing(agent, undisturbed, name):
+def test_invalid_rpc_bytes_close_connection(agent, undisturbed, name):
     assert len(answer_to(IP, 8300, RPC_CASES[name], finish=name in INCOMPLETE)) < 100
 
 
-def test_a_silent_connection_to_the_server_port_is_closed_after_the_handshake_timeout(agent, undisturbed):
+def test_idle_rpc_connection_closes_after_handshake_timeout(agent, undisturbed):
     begin = time.monotonic()
     answer_to(IP, 8300, b"")
     assert 4.0 < time.monotonic() - begin < 5 + 3 * SLOWNESS
 
 
-def test_yamux_floods_end_the_session_or_are_answered_within_bounds(agent, undisturbed):
+def test_yamux_floods_are_bounded(agent, undisturbed):
     opens = b"".join(FRAME.pack(0, 1, 1, number, 0) for number in range(1, 40_001, 2))
     answer_to(IP, 8300, b"\x04" + opens, finish=True)
     pings = FRAME.pack(0, 2, 1, 0, 7) * 100_000
@@ -140,7 +140,7 @@ def test_yamux_floods_end_the_session_or_are_answered_within_bounds(agent, undis
     answer_to(IP, 8300, b"\x04" + updates, finish=True)
 
 
-def test_random_bytes_after_each_known_first_byte(agent, undisturbed):
+def test_rpc_port_survives_random_bytes(agent, undisturbed):
     rng = random.Random(SEED)
     for _ in range(GARBAGE_ROUNDS):
         answer_to(IP, 8300, bytes([rng.choice((0, 1, 4, 5))]) + rng.randbytes(rng.randrange(1, 3000)), finish=True)
@@ -233,7 +233,7 @@ def test_bad_datagrams_are_dropped_and_logged(agent, undisturbed, port):
     assert [member["Name"] for member in members if member["Status"] == 1] == ["n1"], members
 
 
-def test_random_bytes_on_gossip_streams(agent, undisturbed):
+def test_gossip_port_survives_random_bytes(agent, undisturbed):
     rng = random.Random(SEED)
     for _ in range(GARBAGE_ROUNDS):
         port = rng.choice((8301, 8302))
@@ -266,13 +266,13 @@ HTTP_CASES = {
 
 
 @pytest.mark.parametrize("name", HTTP_CASES)
-def test_bad_http_is_answered_and_closed(agent, undisturbed, name):
+def test_malformed_http_gets_error_and_is_closed(agent, undisturbed, name):
     request, status = HTTP_CASES[name]
     answer = answer_to(IP, 8500, request)
     assert answer[:12] == b"HTTP/1.1 %d" % status, answer[:300]
 
 
-def test_a_chunked_body_is_cut_off_at_the_limit(agent, undisturbed):
+def test_chunked_body_is_limited(agent, undisturbed):
     head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     chunk = b"10000\r\n" + b"x" * 65536 + b"\r\n"
     with dial(IP, 8500) as connection:
@@ -287,13 +287,13 @@ def test_a_chunked_body_is_cut_off_at_the_limit(agent, undisturbed):
         assert sent < 48 * 1024 * 1024
 
 
-def test_random_bytes_on_http(agent, undisturbed):
+def test_http_port_survives_random_bytes(agent, undisturbed):
     rng = random.Random(SEED)
     for _ in range(GARBAGE_ROUNDS):
         answer_to(IP, 8500, rng.randbytes(rng.randrange(1, 2000)) + b"\r\n\r\n", finish=True)
 
 
-def test_slow_clients_hold_nobody_up(agent, undisturbed):
+def test_slow_clients_do_not_block_others(agent, undisturbed):
     slow = [dial(IP, 8500) for _ in range(150)]
     for connection in slow:
         connection.sendall(b"GET /v1/kv/x HT")
@@ -302,14 +302,14 @@ def test_slow_clients_hold_nobody_up(agent, undisturbed):
         connection.close()
 
 
-def test_an_unfinished_header_is_closed_after_ten_seconds(agent):
+def test_incomplete_header_times_out_after_10s(agent):
     begin = time.monotonic()
     answer = answer_to(IP, 8500, HEAD, timeout_s=19)
     assert 8 < time.monotonic() - begin < 10 + 4 * SLOWNESS
     assert answer.startswith(b"HTTP/1.1 408")
 
 
-def test_a_reader_that_does_not_read_holds_no_memory(agent, undisturbed):
+def test_stalled_reader_does_not_grow_memory(agent, undisturbed):
     for number in range(10):  # 5 MB, which are 6.7 MB as an answer
         assert agent.put(f"/v1/kv/big/{number}", b"v" * 500_000)
     rss = agent.rss()
@@ -326,7 +326,7 @@ def test_a_reader_that_does_not_read_holds_no_memory(agent, undisturbed):
 
 
 @pytest.mark.parametrize("how", ["FIN", "RST"])
-def test_abandoned_blocking_queries_are_forgotten(agent, undisturbed, how):
+def test_abandoned_blocking_queries_are_released(agent, undisturbed, how):
     """That it takes less than a second is shown in virtual time, in tests/unit/http/test_transport.py."""
     index = agent.get("/v1/kv/x")[0]["ModifyIndex"]
     before = agent.descriptors()
@@ -345,7 +345,7 @@ def test_abandoned_blocking_queries_are_forgotten(agent, undisturbed, how):
 
 
 @pytest.mark.parametrize(("port", "most"), [(8500, 200), (8300, 100), (8301, 256)])
-def test_a_thousand_connections_of_one_client_leave_room_for_others(agent, undisturbed, port, most):
+def test_one_client_cannot_exhaust_connections(agent, undisturbed, port, most):
     crowd = []
     for _ in range(1000):
         crowd.append(dial(IP, port, source="127.0.3.9"))

@@ -38,7 +38,7 @@ def active(agent):
     return found["TrustDomain"], next(root["RootCert"] for root in found["Roots"] if root["Active"])
 
 
-def test_an_archive_brings_the_ca_back_only_with_its_key_file(agent, tmp_path):
+def test_restoring_ca_requires_key_file(agent, tmp_path):
     before = active(agent)
     assert run(agent, "snapshot save a.snap") == (0, "")
     assert run(agent, "snapshot save b.snap") == (0, "")
@@ -62,14 +62,14 @@ def test_an_archive_brings_the_ca_back_only_with_its_key_file(agent, tmp_path):
     assert agent.send("GET", "/v1/agent/connect/ca/leaf/db").status == 200
 
 
-def test_a_key_file_that_would_not_be_used_is_refused(agent, tmp_path):
+def test_unused_key_file_is_rejected(agent, tmp_path):
     flags = "-ca-in-clear -ca-key-file=a.key"
     for line in (f"snapshot save {flags} a.snap", f"snapshot agent {flags} -interval=0"):
         assert run(agent, line) == (1, "-ca-in-clear cannot be used with -ca-key-file\n")
     assert not list(tmp_path.glob("*.snap*"))
 
 
-def test_scheduled_archives_are_sealed_and_none_is_left_when_that_fails(agent, tmp_path):
+def test_scheduled_archives_are_sealed_or_not_written(agent, tmp_path):
     before = active(agent)
     assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1
     assert not list(tmp_path.glob("*.snap*"))
@@ -81,7 +81,7 @@ def test_scheduled_archives_are_sealed_and_none_is_left_when_that_fails(agent, t
 
 
 @pytest.mark.parametrize("piece_bytes", [7, 16384])
-def test_opening_gives_the_bytes_that_were_sealed(agent, tmp_path, monkeypatch, piece_bytes):
+def test_sealed_archive_round_trips(agent, tmp_path, monkeypatch, piece_bytes):
     def state(data):
         with tarfile.open(fileobj=io.BytesIO(data)) as archive:
             return archive.extractfile("state.bin").read()
@@ -95,7 +95,7 @@ def test_opening_gives_the_bytes_that_were_sealed(agent, tmp_path, monkeypatch, 
     assert b"PRIVATE KEY" in opened
 
 
-def test_set_config_sends_a_pair_of_files_and_a_root_of_another_key_is_refused(agent, tmp_path):
+def test_set_config_uploads_key_pair_and_rejects_mismatch(agent, tmp_path):
     other = Authority("Next CA", make_key=p256_key)
     (tmp_path / "ca.json").write_text('{"Provider": "consul"}', "utf-8-sig")
     (tmp_path / "root.pem").write_text(other.pem, "utf-16", newline="\r\n")
@@ -105,7 +105,7 @@ def test_set_config_sends_a_pair_of_files_and_a_root_of_another_key_is_refused(a
     assert (run(agent, line), active(agent)[1]) == ((0, ""), other.pem)
 
 
-def test_flags_of_set_config_go_into_a_file_with_keys_in_snake_case(agent, tmp_path):
+def test_set_config_merges_flags_into_snake_case_file(agent, tmp_path):
     (tmp_path / "ca.json").write_text('{"provider": "consul", "config": {"leaf_cert_ttl": "5h", "root_cert": ""}}')
     line = "connect ca set-config -config-file=ca.json -root-cert-file=root.pem -private-key-file=key.pem"
     assert (run(agent, line), active(agent)[1]) == ((0, ""), EXTERNAL.pem)

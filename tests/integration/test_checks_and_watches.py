@@ -110,7 +110,7 @@ def configuration(folder, receiver, watches, udp_port):
     }
 
 
-def test_checks_and_watches_of_a_real_agent(tmp_path, receiver):
+def test_agent_process_runs_checks_and_watches(tmp_path, receiver):
     (tmp_path / "modules").mkdir()
     (tmp_path / "modules" / "mine.py").write_text(CHECK_MODULE)
     hook = {"path": f"{receiver.url}/hook", "header": {"X-A": ["b"]}}

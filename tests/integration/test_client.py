@@ -96,7 +96,7 @@ async def test_keys_are_watched_across_a_restart(running):
             assert (await soon(all_of_them, lambda entries: entries))[0].text == "red"
 
 
-async def test_a_lock_excludes_others_and_is_passed_on(running):
+async def test_lock_is_exclusive_and_passes_to_waiter(running):
     order = []
 
     async def contend(consul, name):
@@ -119,7 +119,7 @@ async def test_a_lock_excludes_others_and_is_passed_on(running):
                 pytest.fail("it goes on without the lock")
 
 
-async def test_a_lock_is_lost_with_its_consul(running):
+async def test_lock_is_lost_when_agent_stops(running):
     async with Consul(URL) as consul:
         with pytest.raises(LockLost, match="the lock jobs was lost: "):
             async with contextlib.AsyncExitStack() as stack:
@@ -151,7 +151,7 @@ def web():
         thread.join()
 
 
-async def test_a_program_registers_itself_and_is_found_by_name(running, web):
+async def test_registered_service_is_discoverable(running, web):
     async with running(), Consul(URL) as consul:
         watching = consul.watch_instances("web")
         assert await anext(watching) == []
@@ -172,7 +172,7 @@ async def test_a_program_registers_itself_and_is_found_by_name(running, web):
         assert (await consul.send("GET", "/v1/agent/services")).json() == {}
 
 
-async def test_a_forgotten_registration_is_made_again(running):
+async def test_lost_registration_is_restored(running):
     async with Consul(URL) as consul, contextlib.AsyncExitStack() as stack:
         async with running():
             await stack.enter_async_context(consul.registered("web", port=80, ttl=1.5))
@@ -182,7 +182,7 @@ async def test_a_forgotten_registration_is_made_again(running):
             assert await soon(consul.watch_instances("web"), lambda instances: not instances) == []
 
 
-async def test_what_is_wrong_is_told():
+async def test_errors_describe_their_cause():
     async with Consul(f"http://{HOST}:1") as consul:
         with pytest.raises(ConsulError, match=f"http://{HOST}:1 did not respond: "):
             await consul.kv.get("a")
@@ -202,13 +202,13 @@ async def test_what_is_wrong_is_told():
         consul.registered("web", ttl=0)
 
 
-async def test_a_server_that_is_no_consul_is_told(web):
+async def test_non_consul_server_is_reported(web):
     async with Consul(f"{HOST}:{web}") as consul:
         with pytest.raises(APIError, match="expected JSON in the response with status 200"):
             await consul.kv.get("a")
 
 
-async def test_a_leader_is_elected_and_no_other_key_is_overwritten(running):
+async def test_election_does_not_overwrite_unrelated_key(running):
     async with running(), Consul(URL) as consul:
         async with consul.leading("jobs", "host-1"):
             assert await consul.leader("jobs") == "host-1"
@@ -219,7 +219,7 @@ async def test_a_leader_is_elected_and_no_other_key_is_overwritten(running):
         assert await consul.kv.get("settings") == "precious"
 
 
-async def test_a_lock_whose_grant_was_lost_on_the_way_is_not_waited_for(consul, monkeypatch):
+async def test_lock_is_acquired_despite_lost_response(consul, monkeypatch):
     monkeypatch.setattr("pyconsul_agent.api.holds.DELAYED_S", 0.01)
     losses = [NoAnswer("lost")]
 
@@ -234,7 +234,7 @@ async def test_a_lock_whose_grant_was_lost_on_the_way_is_not_waited_for(consul, 
         assert not losses
 
 
-async def test_a_lock_that_may_no_longer_be_watched_is_given_up(consul):
+async def test_lock_is_abandoned_when_watch_is_denied(consul):
     class Refused(Consul):
         async def send(self, method, target, body=b"", **options):
             if "index=" in target:
@@ -262,14 +262,14 @@ async def test_instances_of_one_agent_are_found_by_dns_and_by_prepared_query(run
             await consul.resolver(dns=(HOST, 1)).resolve("web.service.consul")
 
 
-async def test_an_instance_with_a_bad_address_hides_no_other(consul):
+async def test_invalid_instance_address_does_not_hide_others(consul):
     await consul.service("web", id="bad", address="no..name", port=1)
     await consul.service("web", id="good", port=2)
     async with Consul(consul.url) as client:
         assert [row["port"] for row in await client.resolver().resolve("web.service.consul")] == [2]
 
 
-async def test_tls_is_verified_both_ways(running, tmp_path, monkeypatch):
+async def test_mutual_tls_is_verified(running, tmp_path, monkeypatch):
     async def put():
         async with Consul(f"https://{HOST}:8501") as consul:
             return await consul.kv.put("a", "1")
@@ -303,7 +303,7 @@ async def test_tls_is_verified_both_ways(running, tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-async def test_a_token_is_sent_and_a_refusal_ends_a_watch(tmp_path):
+async def test_token_is_sent_and_denial_ends_watch(tmp_path):
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}
     async with (
         real(tmp_path, acl=acl, primary_datacenter="dc1"),
@@ -315,14 +315,14 @@ async def test_a_token_is_sent_and_a_refusal_ends_a_watch(tmp_path):
             await anext(anonymous.kv.watch("a"))
 
 
-async def test_a_unix_socket_is_reached(tmp_path_factory):
+async def test_client_connects_over_unix_socket(tmp_path_factory):
     url = f"unix://{tmp_path_factory.mktemp('unix')}/http"
     async with Agent(addresses={"http": url}) as agent, Consul(agent.url) as consul:
         assert agent.env == {"CONSUL_HTTP_ADDR": url}
         assert await consul.kv.put("a", "1")
 
 
-async def test_an_instance_without_a_port_is_listed_with_port_0(running):
+async def test_instance_without_port_has_port_0(running):
     async with running(), Consul(URL) as consul, consul.registered("worker"), consul.registered("worker", port=81):
         found = await soon(consul.watch_instances("worker"), lambda instances: len(instances) == 2)
         assert sorted(instance.port for instance in found) == [0, 81]

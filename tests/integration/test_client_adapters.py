@@ -115,19 +115,19 @@ def trusting(ca):
     return context
 
 
-def test_a_request_keeps_its_host_through_a_redirect_and_a_tag_selects(send, instance):
+def test_host_survives_redirect_and_tag_selects_instance(send, instance):
     other, tagged = instance(), instance(tags=["v2"])
     assert str(send("GET", "http://v2.web.service.dc1.consul/old").url) == "http://v2.web.service.dc1.consul/new"
     assert (other, tagged) == ([], [("GET", "v2.web.service.dc1.consul", path, b"") for path in ("/old", "/new")])
 
 
-def test_a_tag_may_have_dots_as_in_dns(send, instance):
+def test_tag_may_contain_dots(send, instance):
     other, tagged = instance(tags=["2"]), instance(tags=["v1.2"])
     assert send("GET", "http://v1.2.web.service.consul/").status_code == 200
     assert (len(other), len(tagged)) == (0, 1)
 
 
-def test_names_by_place_are_hosts(send, instance, client):
+def test_locality_names_work_as_hosts(send, instance, client):
     other, both = instance(tags=["a"]), instance(tags=["a", "b"])
     client.catalog.register("aaa", "127.0.0.1", service="far", port=1)
     for host in ("b.a.web.tagged", "b.a.web.tagged.dc1", "b.web.local", "b.web.nearest"):
@@ -139,7 +139,7 @@ def test_names_by_place_are_hosts(send, instance, client):
     assert not discovery.is_service("db.node.local.consul")
 
 
-def test_a_pickled_session_still_finds_services(client, instance):
+def test_pickled_session_resolves_services(client, instance):
     instance()
     with requests.Session() as session:
         session.mount("http://", client.requests_adapter())
@@ -148,7 +148,7 @@ def test_a_pickled_session_still_finds_services(client, instance):
     assert "watch of a service" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_any_request_goes_on_while_no_connection_is_made(send, instance):
+def test_connect_failure_retries_any_request(send, instance):
     instance("refuses", address="not:an:address" + "x" * 64)
     for _ in range(discovery.SENDS_MAX):
         instance("refuses")
@@ -157,7 +157,7 @@ def test_any_request_goes_on_while_no_connection_is_made(send, instance):
     assert good == [("POST", "web.service.consul", "/", b"order")]
 
 
-def test_only_an_idempotent_request_with_its_whole_body_is_sent_again(send, instance):
+def test_only_idempotent_replayable_requests_are_resent(send, instance):
     broken, good = instance("hangs up"), instance()
     for method, body in (("POST", b"order"), ("PUT", iter([b"stream"]))):
         with pytest.raises(BROKEN):
@@ -167,14 +167,14 @@ def test_only_an_idempotent_request_with_its_whole_body_is_sent_again(send, inst
     assert good == [("PUT", "web.service.consul", "/", b"state")]
 
 
-def test_a_request_that_breaks_every_instance_reaches_three(send, instance):
+def test_failing_request_tries_three_instances(send, instance):
     seen = [instance("hangs up") for _ in range(4)]
     with pytest.raises(BROKEN):
         send("GET", URL)
     assert [len(each) for each in seen] == [1, 1, 1, 0]
 
 
-def test_without_instance_or_consul_the_librarys_own_error_names_the_cause(send, consul):
+def test_discovery_failure_raises_library_error_with_cause(send, consul):
     assert send("GET", f"{consul.url}/v1/status/leader").status_code == 200
     with pytest.raises(UNREACHED, match=r"web\.service\.consul: no instance is passing"):
         send("GET", URL)
@@ -184,7 +184,7 @@ def test_without_instance_or_consul_the_librarys_own_error_names_the_cause(send,
     assert isinstance(raised.value.__cause__, NoAnswer)
 
 
-def test_requests_reaches_instances_without_the_proxy_of_the_environment(client, instance, monkeypatch):
+def test_requests_bypasses_environment_proxy(client, instance, monkeypatch):
     instance()
     with socket.socket() as proxy, requests.Session() as http:
         proxy.bind(("127.0.0.1", 0))
@@ -193,7 +193,7 @@ def test_requests_reaches_instances_without_the_proxy_of_the_environment(client,
         assert http.get(URL).status_code == 200
 
 
-def test_the_password_of_a_proxy_reaches_no_instance_after_a_redirect(client, instance, monkeypatch):
+def test_redirect_does_not_leak_proxy_password(client, instance, monkeypatch):
     instance()
     monkeypatch.setenv("http_proxy", "http://user:password@127.0.0.1:1")
     for name in ("no_proxy", "NO_PROXY"):
@@ -212,14 +212,14 @@ def session_of(client, **options):
 
 @pytest.mark.parametrize(("method", "count", "sends"), [("GET", 6, [1, 1, 1]), ("GET", 1, [3]), ("POST", 2, [1])])
 @pytest.mark.parametrize("retries", [2, 10])
-def test_the_limit_of_sends_holds_whatever_max_retries_is(client, instance, retries, method, count, sends):
+def test_attempt_limit_overrides_max_retries(client, instance, retries, method, count, sends):
     seen = [instance("hangs up") for _ in range(count)]
     with session_of(client, max_retries=retries) as http, pytest.raises(BROKEN):
         http.request(method, URL)
     assert [len(each) for each in seen if each] == sends
 
 
-def test_a_status_that_the_application_retries_goes_to_the_next_instance_within_the_limit(client, instance):
+def test_status_retry_uses_next_instance_within_limit(client, instance):
     seen = [instance() for _ in range(4)]
     retries = Retry(10, status_forcelist=[503])
     with session_of(client, max_retries=retries) as http, pytest.raises(requests.exceptions.RetryError):
@@ -245,7 +245,7 @@ def certificates(tmp_path_factory):
     return folder
 
 
-def test_a_certificate_is_checked_for_the_name_of_the_service(send, instance, certificates):
+def test_certificate_is_verified_against_service_name(send, instance, certificates):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificates / "dc1-server-consul-0.pem", certificates / "dc1-server-consul-0-key.pem")
     instance(tls=tls, tags=["v2"])
@@ -256,7 +256,7 @@ def test_a_certificate_is_checked_for_the_name_of_the_service(send, instance, ce
 
 
 @pytest.mark.heavy
-def test_requests_goes_on_after_a_handshake_that_hangs(client, instance, certificates):
+def test_requests_fails_over_after_hung_handshake(client, instance, certificates):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificates / "dc1-server-consul-0.pem", certificates / "dc1-server-consul-0-key.pem")
     _, good = instance("stalls"), instance(tls=tls)
@@ -296,7 +296,7 @@ def test_settings_are_typed_and_nested_and_yield_to_earlier_sources(client, monk
     assert settings_of(client).color == "red"
 
 
-def test_settings_nest_to_any_depth_beside_empty_folders_and_a_line_loses_its_end(client):
+def test_settings_nest_deeply_and_strip_trailing_newline(client):
     keys = {"debug": "true\n", "color": "a\nb\n", "databases": "", "databases/a": "", "databases/a/host": "db\r\n"}
     for key, value in keys.items():
         client.kv.put(f"shop/{key}", value)
@@ -306,7 +306,7 @@ def test_settings_nest_to_any_depth_beside_empty_folders_and_a_line_loses_its_en
     assert found.model_dump(exclude_unset=True) == wanted
 
 
-def test_settings_that_cannot_be_read_are_refused_by_name(client, consul):
+def test_unreadable_settings_error_names_key(client, consul):
     client.kv.put("shop/color", "blue".encode("utf-16"))
     with pytest.raises(ConfigError, match="shop/color is not UTF-8"):
         settings_of(client)
@@ -326,14 +326,14 @@ def test_settings_that_cannot_be_read_are_refused_by_name(client, consul):
         ("pydantic_settings", "settings", lambda client: client.settings_source(BaseSettings, "shop")),
     ],
 )
-def test_a_missing_library_is_named_with_its_extra(module, extra, call, monkeypatch):
+def test_missing_library_error_names_extra(module, extra, call, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
     monkeypatch.delitem(sys.modules, f"pyconsul_agent.api.for_{extra}", raising=False)
     with pytest.raises(ModuleNotFoundError, match=rf"{module} is not installed: .*pyconsul-agent\[{extra}\]"):
         call(sync.Consul("http://127.0.0.1:1"))
 
 
-def test_no_library_is_imported_before_it_is_used():
+def test_libraries_are_imported_lazily():
     code = "import sys; from pyconsul_agent import WebService, sync; sync.Consul; print(*sys.modules)"
     imported = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
     assert not {"aiohttp", "httpx", "requests", "pydantic"} & set(imported)

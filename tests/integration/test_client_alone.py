@@ -18,17 +18,17 @@ def alone(*arguments):
 
 
 @pytest.mark.process
-def test_the_blocking_client_works_and_the_rest_says_what_it_needs(consul):
+def test_sync_client_works_and_other_apis_name_missing_dependencies(consul):
     done = alone(ROOT / "tests" / "support" / "client_alone.py", consul.url)
     assert (done.stdout, done.stderr) == ("the blocking client works alone\n", "")
 
 
 @pytest.mark.process
-def test_the_command_of_the_agent_says_what_it_needs():
+def test_agent_command_names_missing_dependencies():
     done = alone("-m", "pyconsul_agent", "agent", "-dev")
     assert done.returncode == 1 and done.stderr.startswith("Error: this command needs ")
 
 
-def test_the_dependencies_are_those_of_the_project():
+def test_dependency_list_matches_project():
     lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert {line.partition(">=")[0].removeprefix("google-") for line in lines if ";" not in line} == set(DEPENDENCIES)

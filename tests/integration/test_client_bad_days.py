@@ -70,7 +70,7 @@ async def stack():
 # --- a start without Consul -------------------------------------------------------------------------------------------
 
 
-def test_a_wsgi_application_starts_without_consul_and_logs_once(consul, caplog):
+def test_wsgi_app_starts_without_consul_and_logs_once(consul, caplog):
     consul.kill()
     with closing(WebService("web", url=consul.url)) as service:
         service.wsgi(None)
@@ -79,14 +79,14 @@ def test_a_wsgi_application_starts_without_consul_and_logs_once(consul, caplog):
     assert [text.partition(",")[0] for text in caplog.messages] == ["cannot register web with Consul"]
 
 
-async def test_a_lifespan_starts_without_consul_and_registers_later(consul):
+async def test_lifespan_starts_without_consul_and_registers_later(consul):
     await consul.kill()
     async with WebService("web", url=consul.url).lifespan():
         await consul.restart()
         assert await eventually(lambda: consul.client.instances("web"))
 
 
-def test_an_agent_that_hangs_does_not_hold_up_the_start(monkeypatch, caplog):
+def test_hung_agent_does_not_block_startup(monkeypatch, caplog):
     monkeypatch.setattr(registration, "START_S", 0.05)
     listener = socket.create_server(("127.0.0.1", 0))
     with WebService("web", url=f"127.0.0.1:{listener.getsockname()[1]}").running(), listener:
@@ -94,7 +94,7 @@ def test_an_agent_that_hangs_does_not_hold_up_the_start(monkeypatch, caplog):
 
 
 @pytest.mark.consul(acl=ACL)
-def test_a_wrong_token_stops_the_first_worker_but_not_one_that_joins_others(consul, caplog):
+def test_invalid_token_stops_only_first_worker(consul, caplog):
     denied = WebService("web", url=consul.url, token=consul.client.acl.create_token().secret)
     with pytest.raises(PermissionDenied), denied.running():
         pass
@@ -102,7 +102,7 @@ def test_a_wrong_token_stops_the_first_worker_but_not_one_that_joins_others(cons
         assert "cannot register web" in caplog.text
 
 
-async def test_a_replaced_worker_leaves_the_entry_and_its_instances_to_the_next(consul, monkeypatch, tmp_path):
+async def test_replacement_worker_inherits_registration_and_instances(consul, monkeypatch, tmp_path):
     await consul.service("stock", port=81)
     with monkeypatch.context() as patch:
         patch.setattr(workers, "SUPERVISORS", (__name__,))
@@ -115,14 +115,14 @@ async def test_a_replaced_worker_leaves_the_entry_and_its_instances_to_the_next(
     assert not list(tmp_path.glob("pyconsul-*.lock*"))
 
 
-def test_a_new_worker_revives_an_expired_entry_at_its_start(consul):
+def test_new_worker_restores_expired_registration(consul):
     with WebService("web", url=consul.url, ttl="1h").running():
         consul.client.agent.update_check("service:web", "critical", "TTL expired")
         with WebService("web", url=consul.url, ttl="1h").running():
             assert consul.client.agent.health("web").status == "passing"
 
 
-async def test_a_def_handler_has_a_blocking_client_with_the_services_timeout(consul):
+async def test_sync_handler_gets_blocking_client_with_service_timeout(consul):
     with closing(WebService("web", url=consul.url, timeout=42)) as service:
         async with service.lifespan():
             assert await asyncio.to_thread(lambda: service.sync_consul.kv.put("a", "1"))
@@ -143,7 +143,7 @@ os.wait()
 """
 
 
-def test_a_child_that_is_forked_in_an_outage_has_its_parents_instances(consul):
+def test_child_forked_during_outage_inherits_instances(consul):
     consul.service("stock", port=81)
     command = [sys.executable, "-c", FORK, consul.url]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
@@ -163,7 +163,7 @@ def token_file(tmp_path, monkeypatch):
 
 
 @pytest.mark.consul(acl=ACL)
-def test_a_lock_and_a_registration_move_to_a_new_token(consul, token_file):
+def test_lock_and_registration_switch_to_new_token(consul, token_file):
     old, new = (consul.client.acl.create_token(policies=["global-management"]) for _ in range(2))
     token_file.write_text(old.secret)
     with sync.Consul(consul.url) as client, client.registered("web") as entry, client.lock("a", interrupt=False):
@@ -176,7 +176,7 @@ def test_a_lock_and_a_registration_move_to_a_new_token(consul, token_file):
 
 
 @pytest.mark.consul(acl=ACL)
-async def test_a_watch_that_waits_with_the_old_token_goes_on_with_the_new(consul, token_file):
+async def test_pending_watch_switches_to_new_token(consul, token_file):
     old = await consul.client.acl.create_token(policies=["global-management"])
     token_file.write_text(old.secret)
     async with Consul(consul.url) as client:
@@ -190,7 +190,7 @@ async def test_a_watch_that_waits_with_the_old_token_goes_on_with_the_new(consul
         assert (await following).text == "1"
 
 
-def test_an_unusable_token_file_leaves_the_last_token_and_is_logged_once(tmp_path, monkeypatch, caplog):
+def test_invalid_token_file_keeps_last_token_and_logs_once(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "token").write_text("first")
     connection = with_fallbacks({"CONSUL_HTTP_TOKEN_FILE": "token", "CONSUL_HTTP_TOKEN": "other"}, "agent")
@@ -248,19 +248,19 @@ def test_addresses_are_separated_by_commas(text, urls):
 
 
 @pytest.mark.parametrize("url", ["a:1,", ["a:1", ""], "https://a:1,b:2"])
-def test_an_incomplete_list_of_addresses_is_refused(url):
+def test_incomplete_address_list_is_rejected(url):
     with pytest.raises(ConfigError):
         sync.Consul(url)
 
 
-async def test_calls_fail_over_but_those_about_the_agent_itself_do_not(consul, refusing):
+async def test_calls_fail_over_except_agent_local_ones(consul, refusing):
     async with Consul([refusing, consul.url]) as client:
         assert await client.kv.put("a", "1")
         with pytest.raises(NoAnswer, match=refusing):
             await client.agent.register("web")
 
 
-def test_a_write_that_may_have_been_done_is_not_sent_to_the_next_agent(consul, silent):
+def test_write_with_unknown_outcome_does_not_fail_over(consul, silent):
     with sync.Consul([f"127.0.0.1:{silent}", consul.url]) as client:
         with pytest.raises(NoAnswer) as caught:
             client.kv.put("a", "1", timeout=0.1)
@@ -269,7 +269,7 @@ def test_a_write_that_may_have_been_done_is_not_sent_to_the_next_agent(consul, s
 
 
 @pytest.mark.process
-def test_watches_and_tables_move_away_from_a_frozen_agent(start, net, consul, monkeypatch):
+def test_watches_and_instance_tables_fail_over_from_frozen_agent(start, net, consul, monkeypatch):
     monkeypatch.setattr(watching, "FAILOVER_WAIT_S", 0.1)
     for module in (watching, tables):
         monkeypatch.setattr(module, "CONNECT_S", 1.0)
@@ -295,7 +295,7 @@ def test_watches_and_tables_move_away_from_a_frozen_agent(start, net, consul, mo
         assert boot_clock.now() - began < watching.WAIT_S
 
 
-async def test_an_entry_moves_to_the_next_agent_only_if_it_has_an_address_of_its_own():
+async def test_registration_fails_over_only_with_explicit_address():
     async with Cluster(servers=1, clients=1) as cluster:
         (server,), (local,) = cluster.servers, cluster.clients
         async with (
@@ -341,7 +341,7 @@ async def empty(request):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("library", ["aiohttp", "async httpx", "httpx", "requests"])
-async def test_an_instance_that_hangs_is_named_and_then_avoided(consul, silent, stack, monkeypatch, library):
+async def test_hung_instance_is_reported_and_avoided(consul, silent, stack, monkeypatch, library):
     first = port = await serve(stack, empty)
     monkeypatch.setattr(
         Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] != first)
@@ -357,7 +357,7 @@ async def test_an_instance_that_hangs_is_named_and_then_avoided(consul, silent, 
     await get(PATIENCE_S)
 
 
-def test_hanging_instances_stay_the_last_resort_and_get_one_more_request_later(monkeypatch):
+def test_hung_instances_are_last_resort_and_retried_later(monkeypatch):
     now = 0
     monkeypatch.setattr(boot_clock, "now", lambda: now)
     a, b = ("a", 1), ("b", 1)
@@ -375,7 +375,7 @@ def test_hanging_instances_stay_the_last_resort_and_get_one_more_request_later(m
     assert list(found) == [b, a]
 
 
-async def test_the_connector_keeps_connections_for_each_instance_but_not_for_a_post(consul, stack):
+async def test_connector_reuses_connections_except_for_post(consul, stack):
     async def peer(request):
         return web.json_response([request.transport.get_extra_info(end)[1] for end in ("sockname", "peername")])
 

@@ -147,7 +147,7 @@ def is_a_value(result):
     return copy == result and hash(copy) == hash(result) and " at 0x" not in repr(result)
 
 
-def test_keys_arrive_as_written_or_are_refused_by_name(client):
+def test_keys_round_trip_or_are_rejected(client):
     for key in ("a b", "a?b=c&d#e", "100%2F", "größe/", "a+b", "a/.b"):
         assert client.kv.put(key, key, flags=2**64 - 1)
         assert (client.kv.keys(consistent=True), client.kv.get(key, stale=True)) == ([key], key)
@@ -160,7 +160,7 @@ def test_keys_arrive_as_written_or_are_refused_by_name(client):
         client.kv.put("a\n", "")
 
 
-def test_a_transaction_is_applied_whole_or_not_at_all(client):
+def test_transaction_is_atomic(client):
     result = client.txn([Txn.put("a", "1"), Txn.check("b", index=0), Txn.get("a")])
     assert result.entries[-1].text == "1" and is_a_value(result)
     with pytest.raises(api.TransactionFailed) as failed:
@@ -168,7 +168,7 @@ def test_a_transaction_is_applied_whole_or_not_at_all(client):
     assert ([position for position, _ in failed.value.failures], client.kv.keys()) == ([1], ["a"])
 
 
-def test_a_session_holds_keys_until_it_ends(client):
+def test_session_holds_keys_until_destroyed(client):
     session = client.sessions.create("mine", ttl=timedelta(minutes=1), lock_delay=0, behavior="delete")
     found = client.sessions.renew(session)
     assert (found.ttl, found.lock_delay) == (timedelta(minutes=1), timedelta(0)) and is_a_value(found)
@@ -181,7 +181,7 @@ def test_a_session_holds_keys_until_it_ends(client):
 
 
 @pytest.mark.parametrize("places", [1, 2])
-def test_locks_have_a_time_out_and_rising_fencing_tokens(client, places):
+def test_locks_have_timeout_and_increasing_fencing_tokens(client, places):
     locks = [
         client.lock("job", timeout=0.1, interrupt=False)
         if places == 1
@@ -202,7 +202,7 @@ def test_locks_have_a_time_out_and_rising_fencing_tokens(client, places):
     assert client.sessions.all() == []
 
 
-def test_services_checks_and_maintenance_of_the_agent(client):
+def test_client_manages_services_checks_and_maintenance(client):
     checks = [Check.ttl(60, id="alive", status="passing"), Check.tcp(f"{HOST}:1", interval=timedelta(hours=1))]
     client.agent.register("web", tags=["v1"], meta={"a": "b"}, checks=checks)
     (found,) = until(client, client.instances, "web", passing=False, wanted=lambda rows: rows and rows[0].checks[2:])
@@ -223,7 +223,7 @@ def test_services_checks_and_maintenance_of_the_agent(client):
         assert list(client.agent.services()) == ["worker"]
 
 
-def test_the_catalog_and_prepared_queries(client):
+def test_client_manages_catalog_and_prepared_queries(client):
     client.catalog.register("rds", "192.0.2.1", service="db", port=5432, tags=["main"], status="passing")
     assert client.catalog.services()["db"] == ("main",) and client.catalog.datacenters() == ["dc1"]
     assert [(row.address, row.port) for row in client.catalog.service("db")] == [("192.0.2.1", 5432)]
@@ -238,7 +238,7 @@ def test_the_catalog_and_prepared_queries(client):
     assert (client.queries.get(query), client.catalog.node("rds")) == (None, None)
 
 
-def test_events_config_entries_and_the_cluster(client):
+def test_client_supports_event_config_and_cluster_calls(client):
     fired = client.events.fire("deploy", "v2")
     until(client, client.events.recent, "deploy", wanted=lambda events: fired.id in [event.id for event in events])
     assert client.config.put({"Kind": "service-defaults", "Name": "web", "Protocol": "http"}, cas=0)
@@ -252,7 +252,7 @@ def test_events_config_entries_and_the_cluster(client):
     assert client.ca.roots()[0].active and "PRIVATE KEY" in client.ca.leaf("web").private_key_pem
 
 
-def test_intentions_decide(client):
+def test_intentions_allow_and_deny_connections(client):
     if is_consul_1_8(client):
         pytest.skip("intentions by name came with Consul 1.9")
     client.intentions.put("web", "db", "allow")
@@ -262,7 +262,7 @@ def test_intentions_decide(client):
     assert (client.intentions.get("web", "db"), client.intentions.allows("web", "db")) == (None, False)
 
 
-def test_a_token_has_the_rights_of_its_role(client, connect):
+def test_token_inherits_role_permissions(client, connect):
     policy = client.acl.create_policy("reader", 'key_prefix "" { policy = "read" }')
     role = client.acl.create_role("readers", policies=["reader"])
     token = client.acl.create_token(roles=[role.id], services=["web"], ttl="1h")
@@ -291,7 +291,7 @@ def issuer():
     return Issuer()
 
 
-def test_a_login_gets_what_the_binding_rules_of_its_auth_method_give(client, connect, issuer):
+def test_login_applies_binding_rules(client, connect, issuer):
     acl = client.acl
     created = acl.create_auth_method("ci", "jwt", issuer.config)
     assert (created.max_token_ttl, created.config["BoundIssuer"]) == (timedelta(0), "test")
@@ -320,7 +320,7 @@ def test_a_login_gets_what_the_binding_rules_of_its_auth_method_give(client, con
     assert (acl.auth_method("ci"), acl.auth_methods()) == (None, [])
 
 
-def test_a_gossip_key_is_rotated(client):
+def test_client_rotates_gossip_key(client):
     operator = client.operator
     for old, new in ((GOSSIP_KEY, NEXT_KEY), (NEXT_KEY, GOSSIP_KEY)):
         operator.install_key(new)
@@ -334,7 +334,7 @@ def test_a_gossip_key_is_rotated(client):
         assert is_a_value(rings[0]) and new not in repr(rings)
 
 
-def test_a_node_in_maintenance_has_no_passing_instance(client):
+def test_node_in_maintenance_has_no_passing_instance(client):
     until(client, client.instances, "consul")
     client.agent.maintenance(True, reason="new disk & fan")
     assert client.agent.checks()["_node_maintenance"].notes == "new disk & fan"
@@ -387,7 +387,7 @@ def test_checks_of_the_host_are_registered(client, shared, kind, check):
     assert found.type == kind
 
 
-def test_errors_are_classes_in_pythons_words(client):
+def test_errors_map_to_python_exception_classes(client):
     with pytest.raises(api.TooLarge):
         client.kv.put("a", bytes(600_000))
     with pytest.raises(api.BadRequest):
@@ -416,7 +416,7 @@ def test_errors_are_classes_in_pythons_words(client):
     assert client.send("GET", "/v1/catalog/nodes?filter=Node == none", timeout=5).json() == []
 
 
-def test_a_snapshot_brings_the_state_back(client):
+def test_snapshot_restores_state(client):
     client.kv.put("a", "before")
     archive = client.snapshots.save()
     client.kv.put("a", "after")

@@ -115,7 +115,7 @@ async def fails(call):
     return None
 
 
-async def test_requests_of_two_clients_share_one_read_and_one_watch_which_ends_with_them(consul, calling, port):
+async def test_clients_share_one_read_and_watch_until_closed(consul, calling, port):
     await consul.service("web", port=port)
     async with calling(consul.url) as one, calling(consul.url) as other:
         await one()
@@ -126,7 +126,7 @@ async def test_requests_of_two_clients_share_one_read_and_one_watch_which_ends_w
     assert "watch of a service" not in names
 
 
-async def test_a_client_takes_over_the_watch_of_one_that_is_closed(consul, port, monkeypatch):
+async def test_client_takes_over_watch_of_closed_client(consul, port, monkeypatch):
     service = await consul.service("web", port=port)
     async with library("aiohttp", consul.url) as staying:
         async with library("aiohttp", consul.url) as leaving:
@@ -137,7 +137,7 @@ async def test_a_client_takes_over_the_watch_of_one_that_is_closed(consul, port,
         await until(lambda: fails(staying))
 
 
-async def test_the_watch_brings_what_another_process_changes(consul, calling, port, monkeypatch):
+async def test_watch_sees_changes_by_other_processes(consul, calling, port, monkeypatch):
     monkeypatch.setattr(SEEN_CHANGES, "outdates", lambda *_: False)
     service = await consul.service("web", port=port)
     async with calling(consul.url) as call:
@@ -146,7 +146,7 @@ async def test_the_watch_brings_what_another_process_changes(consul, calling, po
         await until(lambda: fails(call))
 
 
-async def test_what_this_process_changes_counts_at_once_however_late_the_watch_is(consul, calling, port, monkeypatch):
+async def test_own_changes_are_visible_before_watch_fires(consul, calling, port, monkeypatch):
     async def late(table, caller):
         await caller.pause(10 * PATIENCE_S)
 
@@ -161,7 +161,7 @@ async def test_what_this_process_changes_counts_at_once_however_late_the_watch_i
         assert "no instance is passing" in str(await fails(call))
 
 
-def test_only_what_can_change_a_service_is_news():
+def test_only_service_writes_invalidate_tables():
     news = SeenChanges()
 
     def is_news(method, target, body=b"", index=0):
@@ -177,7 +177,7 @@ def test_only_what_can_change_a_service_is_news():
     assert not is_news("PUT", "/v1/session/renew/a")
 
 
-async def test_an_empty_table_asks_again_but_not_for_every_request(consul, monkeypatch):
+async def test_empty_table_refresh_is_throttled(consul, monkeypatch):
     now = boot_clock.now()
     monkeypatch.setattr(boot_clock, "now", lambda: now)
     async with library("aiohttp", consul.url) as call:
@@ -188,7 +188,7 @@ async def test_an_empty_table_asks_again_but_not_for_every_request(consul, monke
         )
 
 
-async def test_the_last_known_instances_serve_for_an_hour_with_one_warning(consul, calling, port, clock, caplog):
+async def test_cached_instances_are_used_for_one_hour_with_one_warning(consul, calling, port, clock, caplog):
     await consul.service("web", port=port)
     async with calling(consul.url) as call:
         assert await call() == 200
@@ -205,7 +205,7 @@ async def test_the_last_known_instances_serve_for_an_hour_with_one_warning(consu
 
 
 @pytest.mark.heavy
-async def test_many_clients_are_served_through_the_loss_of_the_quorum_and_consul_is_hardly_asked(port, monkeypatch):
+async def test_discovery_survives_quorum_loss_with_few_requests(port, monkeypatch):
     async def client():
         return [await call() for _ in range(5)]
 
@@ -229,7 +229,7 @@ async def has_no_leader(agent):
     return (await agent.send("GET", "/v1/status/leader")).json() == ""
 
 
-async def test_a_server_that_lags_does_not_turn_the_table_back(consul, port):
+async def test_lagging_server_does_not_revert_table(consul, port):
     class Lagging(Consul):
         async def send(self, method, target, body=b"", **options):
             targets.append(target)
@@ -243,7 +243,7 @@ async def test_a_server_that_lags_does_not_turn_the_table_back(consul, port):
         assert "stale" not in targets[2] and await client.resolver().resolve(HOST)
 
 
-def test_a_watch_whose_blocking_queries_fail_slows_down_and_warns_once(caplog):
+def test_failing_watch_backs_off_and_warns_once(caplog):
     class Streaming(Caller):
         """HashiCorp's client agent, whose stream from a server is broken."""
 
@@ -267,7 +267,7 @@ def test_a_watch_whose_blocking_queries_fail_slows_down_and_warns_once(caplog):
 
 
 @pytest.mark.parametrize(("version", "is_told"), [("1.10.11", False), ("1.16.4", True)])
-async def test_a_token_that_may_not_read_is_named_and_shares_no_table(port, version, is_told):
+async def test_denied_token_is_reported_and_shares_no_table(port, version, is_told):
     async with Agent(acl=ACL, present_version=version) as agent:
         await agent.service("web", port=port)
         blind = await agent.client.acl.create_token()
@@ -281,7 +281,7 @@ async def test_a_token_that_may_not_read_is_named_and_shares_no_table(port, vers
             assert isinstance(error.__cause__, PermissionDenied) == is_told
 
 
-async def test_a_deleted_token_is_no_outage(port):
+async def test_deleted_token_is_not_treated_as_outage(port):
     async with Agent(acl=ACL) as agent:
         service = await agent.service("web", port=port)
         token = await agent.client.acl.create_token(policies=["global-management"])
@@ -301,7 +301,7 @@ async def test_tables_and_their_watches_are_bounded(consul, monkeypatch):
         await until(lambda: [task.get_name() for task in asyncio.all_tasks()].count("watch of a service") == 3)
 
 
-async def test_weights_count(consul, monkeypatch):
+async def test_selection_honors_weights(consul, monkeypatch):
     monkeypatch.setattr(discovery, "random", random.Random(1))
     for port, weight in ((1, 1), (2, 99)):
         body = b'{"Name": "web", "ID": "%d", "Port": %d, "Weights": {"Passing": %d}}' % (port, port, weight)
@@ -312,7 +312,7 @@ async def test_weights_count(consul, monkeypatch):
     assert 1 <= firsts[1] <= 30
 
 
-async def test_an_instance_that_refuses_is_avoided(consul, calling, port, monkeypatch):
+async def test_refusing_instance_is_avoided(consul, calling, port, monkeypatch):
     avoided, avoid = [], Destinations.avoid
     monkeypatch.setattr(discovery, "AVOIDED_S", 10 * PATIENCE_S)
     monkeypatch.setattr(Destinations, "avoid", lambda found, place: (avoided.append(place[1]), avoid(found, place)))
@@ -330,7 +330,7 @@ async def test_an_instance_that_refuses_is_avoided(consul, calling, port, monkey
         assert avoided == [refusing.getsockname()[1]]
 
 
-def test_an_avoided_instance_is_the_last_resort_and_comes_back(clock):
+def test_avoided_instance_is_last_resort_and_recovers(clock):
     found = Destinations([(("a", 1), 1), (("b", 1), 1)], is_ordered=True)
     assert Attempts(found, "POST", is_replayable=False).advance(was_connected=False)
     assert list(found) == [("b", 1), ("a", 1)]
@@ -338,7 +338,7 @@ def test_an_avoided_instance_is_the_last_resort_and_comes_back(clock):
     assert list(found) == [("a", 1), ("b", 1)]
 
 
-def test_a_blocking_watch_of_changes_begins_when_it_is_made():
+def test_sync_change_watch_starts_on_creation():
     with sync.Agent() as agent, sync.Consul(agent.url) as consul:
         changes = consul.watch_changes(prefix="app/", timeout=PATIENCE_S)
         agent.kv.put("app/color", "pink")
@@ -346,7 +346,7 @@ def test_a_blocking_watch_of_changes_begins_when_it_is_made():
 
 
 @pytest.mark.parametrize("is_away", [False, True])
-async def test_no_call_overtakes_the_beginning_of_a_watch_of_changes(consul, is_away):
+async def test_calls_wait_for_change_watch_to_start(consul, is_away):
     async with Consul(consul.url) as client:
         if is_away:
             await consul.kill()
@@ -373,6 +373,6 @@ with sync.Consul(sys.argv[1]) as consul:
 """
 
 
-def test_a_forked_child_has_a_watch_of_its_own(consul):
+def test_forked_child_has_own_watch(consul):
     consul.service("web", port=1)
     subprocess.run([sys.executable, "-c", FORK, consul.url], check=True, timeout=2 * PATIENCE_S)

@@ -303,7 +303,7 @@ def agent():
 
 
 @pytest.mark.parametrize(("kind", "transport", "fault"), TABLE, ids=lambda each: getattr(each, "__name__", each))
-async def test_nothing_is_applied_twice_and_nothing_is_left(agent, kind, transport, fault):
+async def test_faults_cause_no_duplicate_writes_or_leftovers(agent, kind, transport, fault):
     runs = []
     for number in itertools.count():
         agent.kv.put("given", "1")
@@ -320,7 +320,7 @@ async def test_nothing_is_applied_twice_and_nothing_is_left(agent, kind, transpo
 
 
 @pytest.mark.parametrize("transport", ["asyncio", "blocking", "embedded"])
-async def test_a_cluster_that_has_no_leader_is_left_as_it_was(transport):
+async def test_calls_leave_leaderless_cluster_unchanged(transport):
     with sync.Cluster(limits=LIMITS, performance={"rpc_hold_timeout": "1ms"}) as cluster:
         alone = next(server for server in cluster.servers if not server.is_leader)
         cluster.partition(alone)

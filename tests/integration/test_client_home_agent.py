@@ -46,7 +46,7 @@ async def test_both_clients_read_from_the_next_agent_while_the_first_is_frozen(a
     await home.heal()
 
 
-async def test_a_registration_returns_home_and_its_copy_is_removed(agents):
+async def test_registration_returns_to_home_agent_and_removes_copy(agents):
     home, other = agents
     async with client_of(agents) as client, client.registered("web", address="10.0.0.1", port=80, ttl=3):
         await home.kill()
@@ -57,14 +57,14 @@ async def test_a_registration_returns_home_and_its_copy_is_removed(agents):
     assert await has_no_services(home)
 
 
-async def test_a_copy_that_an_earlier_process_left_is_removed(agents):
+async def test_stale_registration_copy_is_removed(agents):
     _, other = agents
     await other.service("web", id="web", address="10.0.0.1", port=80)
     async with client_of(agents) as client, client.registered("web", id="web", address="10.0.0.1", port=80, ttl=3):
         assert await eventually(lambda: has_no_services(other))
 
 
-async def test_another_hosts_instance_with_the_same_id_is_neither_replaced_nor_removed(agents):
+async def test_same_id_on_other_host_is_untouched(agents):
     home, other = agents
     await other.service("web", id="web", address="10.0.0.2", port=80)
     async with client_of(agents) as client:
@@ -76,7 +76,7 @@ async def test_another_hosts_instance_with_the_same_id_is_neither_replaced_nor_r
     assert (await other.client.agent.services())["web"].address == "10.0.0.2"
 
 
-async def test_a_lock_waits_for_the_only_node_on_which_its_token_may_create_sessions(agents):
+async def test_lock_waits_for_node_where_sessions_are_permitted(agents):
     home, other = agents
     rules = f'key "job" {{ policy = "write" }} session "{home.name}" {{ policy = "write" }}'
     await other.client.acl.create_policy("job", rules)

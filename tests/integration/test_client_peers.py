@@ -91,13 +91,13 @@ def test_rows_name_their_peer(sites):
     assert sites.shop.catalog.services(peer="nobody") == {}
 
 
-def test_local_rows_of_an_agent_that_ignores_the_peer_are_refused(ignoring):
+def test_response_from_agent_that_ignores_peer_is_rejected(ignoring):
     for read in READS.values():
         with pytest.raises(APIError, match="ignores peer='office'"):
             read(ignoring, peer="office")
 
 
-def test_names_watches_and_tables_refuse_such_an_agent_too(ignoring):
+def test_discovery_rejects_agent_that_ignores_peer(ignoring):
     assert ignoring.pick("db").port == 1
     for attempt in (
         lambda: ignoring.catalog.services(peer="office"),
@@ -111,7 +111,7 @@ def test_names_watches_and_tables_refuse_such_an_agent_too(ignoring):
         web.get(IMPORTED)
 
 
-def test_other_reads_and_writes_refuse_a_peer(consul):
+def test_unsupported_calls_reject_peer_argument(consul):
     shop = consul.client
     for read in (
         lambda: shop.kv.get("a", peer="office"),
@@ -126,7 +126,7 @@ def test_other_reads_and_writes_refuse_a_peer(consul):
         shop.catalog.deregister("host", peer="office")
 
 
-def test_blocking_libraries_keep_the_two_services_apart(sites):
+def test_sync_adapters_separate_peer_and_local_services(sites):
     with httpx.Client(transport=sites.shop.httpx_transport()) as web, requests.Session() as session:
         session.mount("http://", sites.shop.requests_adapter())
         for get in (web.get, session.get):
@@ -137,7 +137,7 @@ def test_blocking_libraries_keep_the_two_services_apart(sites):
         sites.shop.pick("db", peer="nobody")
 
 
-async def test_asyncio_libraries_keep_the_two_services_apart(sites):
+async def test_async_adapters_separate_peer_and_local_services(sites):
     async with (
         Consul(sites.shop.url) as client,
         aiohttp.ClientSession(connector=client.connector()) as session,
@@ -150,7 +150,7 @@ async def test_asyncio_libraries_keep_the_two_services_apart(sites):
         assert (await client.pick("db", peer="office")).port == sites.office_port
 
 
-def test_a_watch_follows_the_peers_health_and_a_query_names_the_peer(sites):
+def test_watch_and_prepared_query_support_peers(sites):
     with closing(sites.shop.watch_instances("cache", peer="office", passing=False, timeout=60)) as watch:
         assert next(watch) == []
         for status in ("critical", "passing"):
@@ -183,11 +183,11 @@ def test_peerings_are_listed_read_and_deleted(sites):
         ("host.node.office.peer.consul", None),
     ],
 )
-def test_a_host_is_read_as_dns_reads_it(host, name):
+def test_host_parsing_matches_dns(host, name):
     assert service_name(host) == name
 
 
-def test_a_read_of_a_peers_service_outdates_only_that_peers_table():
+def test_peer_read_invalidates_only_that_peers_table():
     seen = SeenChanges()
     seen.note("GET", "/v1/health/service/db?peer=office", b"", Reply(200, 9, b"[]"))
     assert seen.outdates(0, "db", "", 7, "office")

@@ -48,7 +48,7 @@ async def done(call, *arguments, **named):
 
 
 @pytest.mark.parametrize("call", CALLS)
-async def test_it_counts_for_that_call_only(agent, connect, call):
+async def test_per_call_token_applies_to_one_call(agent, connect, call):
     client = connect(agent.url)
     await done(CALLS[call], client, token=ROOT)
     with pytest.raises(PermissionDenied):
@@ -57,12 +57,12 @@ async def test_it_counts_for_that_call_only(agent, connect, call):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_it_replaces_that_of_an_embedded_agent(agent, call):
+def test_per_call_token_overrides_embedded_agent_token(agent, call):
     with pytest.raises(TokenNotFound):
         CALLS[call](agent.client, token=UNKNOWN)
 
 
-async def test_each_request_of_a_watch_has_it(agent):
+async def test_watch_sends_token_with_every_request(agent):
     agent.kv.put("watched", "1")
     async with aclosing(Consul(agent.url, token=UNKNOWN)) as client:
         changes = client.watch_changes(key="watched", token=ROOT)
@@ -72,7 +72,7 @@ async def test_each_request_of_a_watch_has_it(agent):
         assert (await anext(values), (await anext(changes)).key) == ("2", "watched")
 
 
-async def test_an_error_does_not_show_it(connect, caplog):
+async def test_errors_do_not_reveal_token(connect, caplog):
     heads = []
 
     async def answer_nonsense(reader, writer):
@@ -90,7 +90,7 @@ async def test_an_error_does_not_show_it(connect, caplog):
 @pytest.mark.parametrize(
     "token", ["", " ", f"{ROOT}\r\nHost: x", ROOT.encode()], ids=["empty", "blank", "lines", "bytes"]
 )
-def test_a_bad_one_is_refused_and_not_shown(agent, token):
+def test_invalid_token_is_rejected_without_being_shown(agent, token):
     with sync.Consul(agent.url, token=ROOT) as client:
         for call in (lambda: client.kv.get("a", token=token), lambda: client.send("GET", "/v1/kv/a", token=token)):
             with pytest.raises((TypeError, ValueError), match="token") as raised:

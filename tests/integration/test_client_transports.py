@@ -93,7 +93,7 @@ async def connect(request, server):
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE", "POST"])
 @pytest.mark.parametrize("answer", [b"", OK[:12], OK[:-1]], ids=["before", "head", "body"])
-async def test_a_write_whose_answer_is_lost_is_sent_once(connect, server, method, answer):
+async def test_write_with_lost_response_is_not_resent(connect, server, method, answer):
     client = connect()
     await client.ask("GET", "/first")
     server.answers = [answer]
@@ -103,20 +103,20 @@ async def test_a_write_whose_answer_is_lost_is_sent_once(connect, server, method
     assert server.seen == ["/first", "/write"]
 
 
-async def test_a_read_is_repeated_when_its_kept_connection_breaks(connect, server):
+async def test_read_is_retried_when_pooled_connection_breaks(connect, server):
     client = connect()
     server.answers = [OK, b""]
     assert [(await client.ask("GET", "/read")).status for _ in range(2)] == [200, 200]
 
 
-async def test_a_write_that_found_no_connection_is_known_not_to_be_done(connect):
+async def test_connect_failure_marks_write_as_unsent(connect):
     with socket.socket() as refusing, pytest.raises(NoAnswer) as raised:
         refusing.bind(("127.0.0.1", 0))
         await connect(f"127.0.0.1:{refusing.getsockname()[1]}").ask("PUT", "/write")
     assert not raised.value.outcome_unknown
 
 
-async def test_a_write_takes_no_connection_that_was_closed_while_the_loop_was_busy():
+async def test_write_skips_connection_closed_while_loop_was_busy():
     with sync.Agent() as agent:
         async with aclosing(Consul(agent.url)) as consul:
             assert await consul.kv.put("a", "1")
@@ -124,7 +124,7 @@ async def test_a_write_takes_no_connection_that_was_closed_while_the_loop_was_bu
             assert await consul.kv.put("a", "2")
 
 
-async def test_a_burst_of_several_clients_shares_the_limit_and_delays_no_renewal(connect, server):
+async def test_burst_shares_connection_limit_without_delaying_renewals(connect, server):
     one, other = connect(), connect()
     burst = [client.ask("GET", "/v1/kv/held") for client in (one, other) for _ in range(20)]
     await until(lambda: len(server.seen) >= Limits().calls)
@@ -140,7 +140,7 @@ async def test_a_burst_of_several_clients_shares_the_limit_and_delays_no_renewal
     assert {reply.status for reply in await asyncio.gather(*burst)} == {200}
 
 
-async def test_the_connections_of_a_burst_are_given_back(connect, server, monkeypatch):
+async def test_connections_are_released_after_burst(connect, server, monkeypatch):
     monkeypatch.setattr(lanes, "IDLE_S", 0.05 if isinstance(connect("unused"), Consul) else 1e6)
     client = connect()
     burst = [client.ask("GET", "/held") for _ in range(Limits().calls)]
@@ -163,7 +163,7 @@ async def test_watches_beyond_the_limit_poll_with_one_warning(connect, server, m
     await asyncio.gather(*waiting)
 
 
-async def test_a_full_agent_halves_the_watches_of_a_process(connect, server, monkeypatch, caplog):
+async def test_agent_connection_limit_halves_watch_limit(connect, server, monkeypatch, caplog):
     monkeypatch.setattr(delivery, "POLL_S", 0.01)
     monkeypatch.setattr(lanes, "WATCHES_MIN", 1)
     client = connect()
@@ -179,7 +179,7 @@ async def test_a_full_agent_halves_the_watches_of_a_process(connect, server, mon
     assert "for 60 minutes, this process is limited to 2 watches" in caplog.records[0].getMessage()
 
 
-def test_the_watches_are_halved_in_steps_down_to_a_minimum_and_come_back():
+def test_watch_limit_halves_to_minimum_and_recovers():
     shared = lanes.Lanes(Limits(watches=64))
     shared.watches.turns += [asyncio.Event() for _ in range(40)]
     limits = []
@@ -190,7 +190,7 @@ def test_the_watches_are_halved_in_steps_down_to_a_minimum_and_come_back():
     assert (shared.watches_max(3739), shared.watches_max(3740)) == (8, 64)
 
 
-async def test_a_429_of_a_limit_is_waited_out_until_the_timeout(connect, server):
+async def test_rate_limit_429_is_retried_until_timeout(connect, server):
     client = connect()
     server.answers = [TOO_MANY] * 3
     assert (await client.ask("PUT", "/write")).status == 200
@@ -201,18 +201,18 @@ async def test_a_429_of_a_limit_is_waited_out_until_the_timeout(connect, server)
     assert server.answers
 
 
-async def test_a_429_that_reports_health_is_an_answer(connect, server):
+async def test_health_429_is_not_retried(connect, server):
     server.answers = [b'HTTP/1.1 429 Too Many Requests\r\nContent-Length: 14\r\n\r\n["rate limit"]']
     assert (await connect().ask("GET", "/v1/agent/health/service/name/web")).status == 429
 
 
-async def test_writes_get_through_an_agent_that_takes_few_connections(connect):
+async def test_writes_succeed_under_low_connection_limit(connect):
     async with Agent(limits={"http_max_conns_per_client": 4}) as agent:
         client = connect(agent.url)
         assert all(await asyncio.gather(*(client.run(client.kv.put, f"k{n}", "1", cas=0) for n in range(40))))
 
 
-async def test_a_handshake_that_a_full_agent_ends_is_tried_again(connect, monkeypatch):
+async def test_handshake_dropped_by_overloaded_agent_is_retried(connect, monkeypatch):
     hellos = []
 
     async def turn_away(reader, writer):
@@ -227,13 +227,13 @@ async def test_a_handshake_that_a_full_agent_ends_is_tried_again(connect, monkey
     assert (len(hellos), raised.value.outcome_unknown) == (3, False)
 
 
-async def test_a_timeout_ends_an_answer_that_trickles(connect):
+async def test_trickling_response_times_out(connect):
     async with asyncio.timeout(PATIENCE_S):
         with pytest.raises(RequestTimeout):
             await connect().ask("GET", "/trickle", timeout=0.2)
 
 
-async def test_closing_ends_the_calls_that_wait_for_their_turn(connect, server):
+async def test_close_aborts_queued_calls(connect, server):
     one, other = (connect(limits=Limits(calls=1)) for _ in range(2))
     first = one.ask("GET", "/held")
     await until(lambda: server.seen)
@@ -246,7 +246,7 @@ async def test_closing_ends_the_calls_that_wait_for_their_turn(connect, server):
     await first
 
 
-async def test_a_call_that_is_cancelled_at_any_await_leaves_its_turn(server):
+async def test_cancelled_call_releases_its_slot(server):
     async with Consul(server.url, limits=Limits(calls=1)) as consul:
         for steps in range(20):
             calls = [asyncio.create_task(consul.send("PUT", f"/{steps}/{number}")) for number in range(3)]
@@ -259,7 +259,7 @@ async def test_a_call_that_is_cancelled_at_any_await_leaves_its_turn(server):
     assert len(server.seen) == len(set(server.seen))
 
 
-async def test_a_cancelled_scope_of_anyio_closes_every_connection(server):
+async def test_anyio_cancellation_closes_all_connections(server):
     with anyio.CancelScope() as scope:
         async with Consul(server.url) as consul:
             for target in ("/call", "/v1/session/renew/a", "/v1/agent/check/pass/a"):
@@ -268,14 +268,14 @@ async def test_a_cancelled_scope_of_anyio_closes_every_connection(server):
     await until(lambda: not server.open)
 
 
-async def test_a_client_of_another_event_loop_says_so(server):
+async def test_use_from_other_event_loop_is_reported(server):
     async with aclosing(Consul(server.url)) as consul:
         await consul.send("GET", "/first")
         with ThreadPoolExecutor(1) as pool, pytest.raises(ConsulError, match="another event loop"):
             pool.submit(asyncio.run, consul.send("GET", "/second")).result()
 
 
-async def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(server, monkeypatch):
+async def test_forked_child_does_not_wait_for_parent_calls(server, monkeypatch):
     with sync.Consul(server.url, limits=Limits(calls=1)) as consul:
         thread = threading.Thread(target=consul.send, args=("GET", "/held"))
         thread.start()
@@ -306,18 +306,18 @@ async def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(server, 
         ("raft apply failed: raft is already shutdown", True),
     ],
 )
-def test_every_way_to_say_that_there_is_no_leader(text, is_unknown):
+def test_all_no_leader_errors_are_recognized(text, is_unknown):
     read, write = (error_for_response(method, "/v1/kv/a", 500, text.encode()) for method in ("GET", "PUT"))
     assert isinstance(read, NoLeader) and isinstance(write, NoLeader)
     assert (read.outcome_unknown, write.outcome_unknown) == (False, is_unknown)
 
 
-def test_a_truncated_upload_is_no_loss_of_the_leader():
+def test_truncated_upload_is_not_reported_as_leader_loss():
     assert not isinstance(
         error_for_response("PUT", "/v1/snapshot", 500, b"failed to read snapshot: unexpected EOF"), NoLeader
     )
 
 
-def test_limits_are_above_zero():
+def test_limits_must_be_positive():
     with pytest.raises(ValueError, match="calls limit"):
         Limits(calls=0)

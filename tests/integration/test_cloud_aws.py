@@ -31,7 +31,7 @@ def found(url, settings, **variables):
     return run_async(aws_addresses(RealProcess(), environ, {**TAG, "endpoint": url, **settings}))
 
 
-def test_instances_are_listed_through_pages_and_throttling_with_credentials_that_expire():
+def test_ec2_listing_handles_paging_throttling_and_expiring_credentials():
     issued, asked = [], []
     ipv6 = "<networkInterfaceSet><item><ipv6AddressesSet><item><ipv6Address>%s</ipv6Address></item>"
     ipv6 += "</ipv6AddressesSet></item></networkInterfaceSet>"
@@ -59,7 +59,7 @@ def test_instances_are_listed_through_pages_and_throttling_with_credentials_that
     assert (query["Filter.2.Value.1"], again["NextToken"]) == ("running", "next")
 
 
-def test_the_environment_is_read_as_go_reads_it(tmp_path):
+def test_environment_parsing_matches_go(tmp_path):
     (tmp_path / "system.pem").touch()
     variables = {"AWS_PROFILE": "", "AWS_ACCESS_KEY": "KEY", "AWS_SECRET_KEY": "s", "SSL_CERT_FILE": "system.pem"}
     program = (
@@ -71,7 +71,7 @@ def test_the_environment_is_read_as_go_reads_it(tmp_path):
     assert printed == "KEY system.pem\n"
 
 
-def test_tasks_are_described_a_hundred_at_a_time_in_the_region_of_the_own_task():
+def test_ecs_tasks_are_described_in_batches_in_own_region():
     def task(name):
         details = [{"name": "subnetId", "value": "s"}, {"name": "privateIPv4Address", "value": f"10.0.0.{name}"}]
         tags = [{"key": "role", "value": "a b&c" if int(name) % 50 == 0 else "web"}]
@@ -95,7 +95,7 @@ def test_tasks_are_described_a_hundred_at_a_time_in_the_region_of_the_own_task()
     assert addresses == ["10.0.0.0", "10.0.0.50", "10.0.0.100"]
 
 
-def test_a_refusal_and_a_missing_region_are_told_without_secrets():
+def test_denial_and_missing_region_errors_hide_secrets():
     with web_server(lambda *_: ec2_error(401, "AuthFailure", "HUSH1 is unknown\nx-amz-security-token:HUSH4")) as url:
         with pytest.raises(NetError, match=r"AuthFailure.*: hidden is unknown$"):
             found(url, {**KEYS, "region": "eu-west-1"})
@@ -103,7 +103,7 @@ def test_a_refusal_and_a_missing_region_are_told_without_secrets():
             found(url, KEYS)
 
 
-def test_the_example_and_a_flag_join_the_tagged_server(tmp_path):
+def test_example_and_flag_join_tagged_server(tmp_path):
     server = Agent(tmp_path, own("127.0.219.1"), "server", "-server", "-bootstrap")
 
     def answer(path, headers, body):

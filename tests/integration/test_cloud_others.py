@@ -33,7 +33,7 @@ def printed(directory, arguments=""):
     )
 
 
-def test_a_command_gets_its_arguments_and_only_its_standard_output_counts(tmp_path):
+def test_command_receives_arguments_and_only_stdout_is_parsed(tmp_path):
     script(tmp_path, 'echo 10.0.0.9 >&2; head -c 200000 /dev/zero >&2; printf "%s\\r\\n" "$@"')
     found = printed(tmp_path, '10.0.0.1  "10.0.0.2" 10.0.0.3:9301 fd00::1 [fd00::2]:9301')
     assert found == ["10.0.0.1", "10.0.0.2", "10.0.0.3:9301", "fd00::1", "[fd00::2]:9301"]
@@ -49,7 +49,7 @@ def test_a_command_gets_its_arguments_and_only_its_standard_output_counts(tmp_pa
         ("yes 10.0.0.1 | head -n 200000", "list-servers printed more than 1048576 bytes"),
     ],
 )
-def test_a_failing_command_is_reported_without_its_arguments(tmp_path, text, cause):
+def test_command_failure_omits_arguments(tmp_path, text, cause):
     if text is not None:
         script(tmp_path, text)
     with pytest.raises(NetError) as raised:
@@ -57,14 +57,14 @@ def test_a_failing_command_is_reported_without_its_arguments(tmp_path, text, cau
     assert str(raised.value) == cause
 
 
-def test_a_command_that_hangs_is_killed(tmp_path, monkeypatch):
+def test_hung_command_is_killed(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "COMMAND_S", 0.2)
     script(tmp_path, "echo 10.0.0.1; sleep 600")
     with pytest.raises(NetError, match="did not finish within"):
         printed(tmp_path)
 
 
-def test_an_agent_finds_its_server_in_each_way_and_shows_no_secret(tmp_path):
+def test_each_provider_finds_server_without_leaking_secrets(tmp_path):
     server = Agent(tmp_path, own("127.0.219.3"), "server", "-server", "-bootstrap")
     clouds, program = Clouds(""), script(tmp_path, f"echo {server.ip}")
 

@@ -74,7 +74,7 @@ def terminal(request, tmp_path):
 
 
 @pytest.mark.parametrize("terminal", [181], indirect=True)
-def test_ctrl_c_lets_all_leave_within_ten_seconds(terminal, tmp_path):
+def test_ctrl_c_stops_agents_gracefully_within_10s(terminal, tmp_path):
     """The script keeps the time itself: it ends with 1 when one is late."""
     assert "Consul agent running!" in (tmp_path / "server1.log").read_text()
     assert "Consul agent running!" not in terminal.text
@@ -86,7 +86,7 @@ def test_ctrl_c_lets_all_leave_within_ten_seconds(terminal, tmp_path):
 
 
 @pytest.mark.parametrize("terminal", [182], indirect=True)
-def test_a_second_ctrl_c_ends_all_at_once(terminal):
+def test_second_ctrl_c_stops_agents_immediately(terminal):
     terminal.process.send_signal(signal.SIGINT)
     terminal.shows("Ctrl-C again to stop them immediately")
     terminal.process.send_signal(signal.SIGINT)
@@ -102,7 +102,7 @@ def test_closing_the_terminal_ends_the_agents(terminal):
     assert terminal.agents() == []
 
 
-def test_the_secure_cluster_denies_by_default_and_its_hint_opens_it(tmp_path):
+def test_secure_cluster_denies_by_default_and_printed_hint_works(tmp_path):
     terminal = Terminal(own("127.0.184"), tmp_path / "my cluster", "--secure")
     try:
         terminal.shows("to log in with a browser: .*\n")
@@ -119,7 +119,7 @@ def test_the_secure_cluster_denies_by_default_and_its_hint_opens_it(tmp_path):
         terminal.end()
 
 
-def test_the_peered_cluster_finds_the_other_sites_service_by_its_hint(tmp_path):
+def test_peered_cluster_hint_finds_remote_service(tmp_path):
     terminal = Terminal(own("127.0.186"), tmp_path, "--peered")
     try:
         terminal.shows("an outage: ")

@@ -39,7 +39,7 @@ def command(*flags):
 
 
 @pytest.mark.heavy
-def test_the_bootstrap_names_the_port_that_was_taken_and_xds_is_loaded_only_for_a_connection(agent):
+def test_bootstrap_uses_bound_port_and_xds_loads_lazily(agent):
     printed = json.loads(command("-bootstrap", "-sidecar-for=web").stdout)
     assert {"tag_name": "a", "fixed_value": "b"} in printed["stats_config"]["stats_tags"]
     (cluster,) = printed["static_resources"]["clusters"]
@@ -53,7 +53,7 @@ def test_the_bootstrap_names_the_port_that_was_taken_and_xds_is_loaded_only_for_
     assert all(name in agent.log() for name in modules)
 
 
-def test_a_client_certificate_is_given_as_text_that_envoy_can_read(agent, tmp_path):
+def test_client_certificate_is_inlined_for_envoy(agent, tmp_path):
     files = ServerFiles(tmp_path)
     text = files.certificate.read_text()
     files.certificate.write_text(text, "utf-8-sig", newline="\r\n")
@@ -65,14 +65,14 @@ def test_a_client_certificate_is_given_as_text_that_envoy_can_read(agent, tmp_pa
     ]
 
 
-def test_the_key_of_a_scheduler_stays_out_of_the_bootstrap_for_its_socket(agent, tmp_path):
+def test_socket_bootstrap_omits_scheduler_key(agent, tmp_path):
     files = ServerFiles(tmp_path)
     flags = (f"-grpc-ca-file={files.ca}", f"-client-cert={files.certificate}", f"-client-key={files.key}")
     text = command("-bootstrap", "-sidecar-for=web", "-grpc-addr=unix://alloc/grpc.sock", "-address=:1", *flags).stdout
     assert ("trusted_ca" in text, "private_key" in text, str(tmp_path) in text) == (True, False, False)
 
 
-def test_a_gateway_is_registered_with_a_check_of_the_address_where_envoy_is_ready(agent):
+def test_gateway_is_registered_with_readiness_check(agent):
     flags = ("-gateway=ingress", "-register", "-service=edge", f"-address={ADDRESS}:8888")
     printed = json.loads(command("-bootstrap", *flags).stdout)
     (listener,) = printed["static_resources"]["listeners"]
@@ -98,14 +98,14 @@ def test_a_gateway_is_registered_with_a_check_of_the_address_where_envoy_is_read
     ],
     ids=lambda text: text.replace(ADDRESS, "agent"),
 )
-def test_a_mistake_is_one_line_that_names_it(agent, flags, words):
+def test_usage_error_is_one_line(agent, flags, words):
     done = command("-envoy-binary=/missing", *flags.split())
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1)
     assert words in done.stderr
 
 
 @pytest.mark.heavy
-def test_only_a_mesh_gateway_gets_a_short_drain_time_and_the_users_own_wins(agent):
+def test_only_mesh_gateway_defaults_to_short_drain_time(agent):
     def drain_time(*flags):
         words = command("-envoy-binary=echo", *flags).stdout.split()
         return [words[place + 1] for place, word in enumerate(words) if word == "--drain-time-s"]

@@ -39,7 +39,7 @@ def stamps(out: str, text: str) -> float:
     return int(found[1]) * 60 + float(found[2])
 
 
-def test_dev_agent_answers_leads_at_once_and_leaves_nothing(make, tmp_path):
+def test_dev_agent_leads_immediately_and_leaves_no_files(make, tmp_path):
     agent = make("-dev", "-data-dir", "").start()
     assert agent.wait_leader() == f"{IP}:8300"
     for _ in range(2):
@@ -61,7 +61,7 @@ def test_dev_agent_answers_leads_at_once_and_leaves_nothing(make, tmp_path):
     assert not agent.data_dir.exists()
 
 
-def test_pid_and_log_file_are_written_and_what_has_no_effect_is_said(make, tmp_path):
+def test_pid_and_log_files_are_written_and_ignored_options_logged(make, tmp_path):
     pid, log = tmp_path / "agent.pid", tmp_path / "logs" / ""
     log.mkdir()
     more = (
@@ -94,14 +94,14 @@ def test_pid_and_log_file_are_written_and_what_has_no_effect_is_said(make, tmp_p
         ('serf_lan_allowed_cidrs = ["10.0.0.0"]', "serf_lan_allowed_cidrs: invalid CIDR address: 10.0.0.0"),
     ],
 )
-def test_what_cannot_be_honored_is_told_in_one_line(make, fragment, text):
+def test_unsupported_option_gives_one_line_error(make, fragment, text):
     agent = make("-server", "-bootstrap", "-hcl", fragment).start()
     agent.assert_refused(text)
     socket.create_server((IP, 8300)).close()
 
 
 @pytest.mark.parametrize(("flag", "times"), [("-dev", 1), ("-init", 0)])
-def test_an_open_agent_says_once_how_to_secure_it(make, flag, times):
+def test_unsecured_agent_logs_security_hint_once(make, flag, times):
     agent = make(flag).start()
     wait_for(lambda: "Consul agent running!" in agent.out, what="the start")
     assert agent.out.count("`agent -init` creates a secure cluster") == times

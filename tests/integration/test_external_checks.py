@@ -7,7 +7,7 @@ from tests.support.waiting import until
 
 
 @pytest.mark.consul(external_checks={"enabled": True})
-def test_the_client_registers_checks_that_the_agent_runs(consul):
+def test_agent_runs_external_checks_registered_by_client(consul):
     url = f"{consul.url}/v1/agent/self"
     checks = [
         Check.http(url, expect_json={"Config.Datacenter": "dc1"}, interval=1, id="right"),

@@ -32,7 +32,7 @@ def fill(disk):
             file.write(VALUE)
 
 
-def test_a_full_disk_ends_the_server_and_loses_nothing(tmp_path, small_disk):
+def test_full_disk_stops_server_without_data_loss(tmp_path, small_disk):
     subprocess.run(["mount", "-o", "remount,size=96m", str(small_disk)], check=True)
     agent = Agent(tmp_path, own("127.0.185.1"), "n1", "-server", "-bootstrap").start()
     try:
@@ -60,7 +60,7 @@ def test_a_full_disk_ends_the_server_and_loses_nothing(tmp_path, small_disk):
         agent.close()
 
 
-def test_a_disk_that_is_full_at_the_start_is_named(tmp_path, small_disk):
+def test_full_disk_at_startup_is_reported(tmp_path, small_disk):
     fill(small_disk)
     agent = Agent(tmp_path, own("127.0.185.2"), "n1", "-server", "-bootstrap").start()
     try:

@@ -40,7 +40,7 @@ def refusal(machine, line):
     return done.stderr
 
 
-def test_the_join_token_is_nowhere_on_the_machine(site):
+def test_join_token_is_not_stored(site):
     _, client, _, commands = site
     places = "journalctl -o export; ps axeww; systemctl show pyconsul; grep -rah -D skip PYC1 /etc /run /var; true"
     seen = client.ok(f"({places}) | tr -cd '[:print:]\\n'")
@@ -49,7 +49,7 @@ def test_the_join_token_is_nowhere_on_the_machine(site):
     assert client.ok("ps -o user= -p " + client.shown("MainPID")) == "pyconsul"
 
 
-def test_the_commands_for_operators_need_sudo_and_nothing_else(site):
+def test_operator_commands_need_only_sudo(site):
     first, client, *_ = site
     healthy(first, client)
     assert "client" in first.ok("sudo pyconsul cluster token -list")
@@ -57,7 +57,7 @@ def test_the_commands_for_operators_need_sudo_and_nothing_else(site):
     assert "Permission denied" in refusal(first, "sudo -u nobody pyconsul ui")
 
 
-def test_a_repetition_restarts_nothing(site):
+def test_repeated_install_restarts_nothing(site):
     first, client, _, commands = site
     for machine, line in ((first, "sudo pyconsul install -init"), (client, commands["client"])):
         before = machine.shown("MainPID")
@@ -65,14 +65,14 @@ def test_a_repetition_restarts_nothing(site):
         assert machine.shown("MainPID") == before
 
 
-def test_flags_reach_the_agent_as_they_were_typed(site):
+def test_flags_reach_agent_verbatim(site):
     first, *_ = site
     first.ok(f"pyconsul install -node-meta {shlex.quote('odd:' + ODD)}")
     words = first.ok(f"cat /proc/{first.shown('MainPID')}/cmdline").split("\0")
     assert f"-node-meta=odd:{ODD}" in words
 
 
-def test_a_reload_starts_a_script_check_that_sees_the_real_machine(site):
+def test_reloaded_script_check_sees_host_system(site):
     first, *_ = site
     first.ok("pyconsul install -enable-local-script-checks")
     first.ok("touch /home/file && install -d -o pyconsul /etc/handled")
@@ -85,7 +85,7 @@ def test_a_reload_starts_a_script_check_that_sees_the_real_machine(site):
     first.ok("rm /etc/pyconsul.d/check.json && systemctl reload pyconsul")
 
 
-def test_flags_that_the_agent_refuses_leave_the_earlier_service_running(site):
+def test_invalid_flags_leave_existing_service_running(site):
     first, *_ = site
     before = first.ok(f"cat {UNIT}")
     assert "enrolled with -node=m1" in refusal(first, "pyconsul install -node other")
@@ -94,7 +94,7 @@ def test_flags_that_the_agent_refuses_leave_the_earlier_service_running(site):
     healthy(first)
 
 
-def test_a_killed_agent_is_restarted_without_the_flags_of_its_first_start(site):
+def test_killed_agent_restarts_without_first_start_flags(site):
     _, client, *_ = site
     before = client.shown("MainPID")
     client.ok(f"kill -9 {before}")
@@ -103,7 +103,7 @@ def test_a_killed_agent_is_restarted_without_the_flags_of_its_first_start(site):
     healthy(client)
 
 
-def test_a_server_comes_back_after_a_full_disk(site):
+def test_server_recovers_from_full_disk(site):
     first, client, *_ = site
     first.ok(f"{PUT} before 1")
     assert "No space left" in first.run("cat /dev/zero > /var/lib/pyconsul/filler").stderr
@@ -119,7 +119,7 @@ def test_a_server_comes_back_after_a_full_disk(site):
     assert first.ok(PUT.replace("put", "get") + " before") == "1"
 
 
-def test_the_cluster_comes_back_after_a_reboot(site):
+def test_cluster_recovers_from_reboot(site):
     first, client, *_ = site
     for machine in (first, client):
         machine.power_off()
@@ -128,7 +128,7 @@ def test_the_cluster_comes_back_after_a_reboot(site):
     healthy(first, client)
 
 
-def test_a_machine_that_cannot_be_installed_is_told_why_and_keeps_no_unit(site):
+def test_failed_install_reports_cause_and_leaves_no_unit(site):
     first, _, spare, commands = site
     assert "needs root" in refusal(spare, "sudo -u nobody pyconsul install -init")
     revoked = first.ok("pyconsul cluster token")
@@ -146,7 +146,7 @@ def test_a_machine_that_cannot_be_installed_is_told_why_and_keeps_no_unit(site):
     spare.ok("systemctl unmask pyconsul")
 
 
-def test_a_server_joins_by_the_printed_line_and_keeps_its_data_over_a_removal_of_the_service(site):
+def test_printed_join_command_works_and_uninstall_keeps_data(site):
     first, _, spare, commands = site
     spare.ok("chmod 700 /opt/pyconsul/lib")  # as pip leaves it under a strict umask
     assert spare.ok(commands["server"]) == "m3 is running as a server of dc1, a cluster of 3."

@@ -23,7 +23,7 @@ def test_no_acknowledged_write_is_lost_when_servers_are_killed_and_paused(tmp_pa
     torture.cluster.assert_clean()
 
 
-def test_three_servers_killed_together_come_back_with_every_acknowledged_write(tmp_path):
+def test_killing_all_servers_loses_no_acknowledged_write(tmp_path):
     cluster = Cluster(tmp_path, first_ip=35)
     try:
         cluster.start()

@@ -122,7 +122,7 @@ def site():
         yield Site(all_machines)
 
 
-def test_an_upgrade_from_0_3_0_is_one_command_that_no_other_machine_notices(site):
+def test_upgrade_from_0_3_0_does_not_disturb_other_machines(site):
     for machine in site.members:
         before = files_of_the_first_release(machine)
         with site.unnoticed("upgrade", machine):
@@ -131,20 +131,20 @@ def test_an_upgrade_from_0_3_0_is_one_command_that_no_other_machine_notices(site
         assert files_of_the_first_release(machine) == before
 
 
-def test_a_repeated_upgrade_restarts_nothing(site):
+def test_repeated_upgrade_restarts_nothing(site):
     before = site.client.shown("MainPID")
     assert site.client.ok(f"sudo pyconsul upgrade {CHECKOUT}").startswith("Nothing to do")
     assert site.client.shown("MainPID") == before
 
 
-def test_a_client_with_new_bridges_restarts_with_its_address_and_its_services(site):
+def test_client_keeps_address_and_services_after_new_bridges(site):
     for name, address in (("docker0", "172.17.0.1/16"), ("br0", "192.168.9.1/24")):
         site.client.ok(f"ip link add {name} up type bridge && ip address add {address} dev {name}")
     with site.unnoticed("new bridges and a restart", site.client):
         site.client.ok("systemctl restart pyconsul")
 
 
-def test_a_renamed_server_returns_under_its_enrolled_name(site):
+def test_renamed_server_keeps_enrolled_name(site):
     with site.unnoticed("rename and reboot", site.third):
         site.third.power_off()
         site.third.write("/etc/hostname", "renamed\n")
@@ -152,7 +152,7 @@ def test_a_renamed_server_returns_under_its_enrolled_name(site):
     assert site.third.ok("hostname") == "renamed"
 
 
-def test_a_server_that_boots_before_its_network_waits_for_it(site):
+def test_server_waits_for_network_at_boot(site):
     machine = site.third
     with site.unnoticed("late network", machine):
         machine.ok("systemctl mask systemd-networkd systemd-networkd-wait-online")
@@ -163,7 +163,7 @@ def test_a_server_that_boots_before_its_network_waits_for_it(site):
     assert machine.shown("NRestarts") == "0"
 
 
-def test_a_clone_takes_no_traffic_and_stays_stopped(site):
+def test_clone_gets_no_traffic_and_stays_stopped(site):
     clone = site.spare
     clone.copy_disk_of(site.client)
     (clone.root / "etc/systemd/system/multi-user.target.wants/load.service").unlink()
@@ -175,7 +175,7 @@ def test_a_clone_takes_no_traffic_and_stays_stopped(site):
     clone.power_off()
 
 
-def test_a_server_is_not_restarted_while_the_quorum_depends_on_it(site):
+def test_server_needed_for_quorum_is_not_restarted(site):
     before = site.first.shown("MainPID")
     no_tolerance = "'^Failure Tolerance: +0'"
     site.third.ok("systemctl stop pyconsul")
@@ -192,14 +192,14 @@ def test_a_server_is_not_restarted_while_the_quorum_depends_on_it(site):
     assert (refused.returncode, site.first.shown("MainPID")) == (1, before)
 
 
-def test_a_rollback_to_0_3_0_is_one_command_even_on_the_changed_machines(site):
+def test_rollback_to_0_3_0_works_on_changed_machines(site):
     for machine in reversed(site.members):
         with site.unnoticed("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
         assert program(machine) == "/opt/pyconsul/bin/pyconsul"
 
 
-def test_a_client_is_promoted_in_place_and_a_departed_server_is_retired(site):
+def test_client_is_promoted_and_departed_server_retired(site):
     for machine in site.members:
         machine.ok(f"sudo {CHECKOUT}/scripts/install")
     admin = site.first.ok("cat /var/lib/pyconsul/admin.token")

@@ -64,12 +64,12 @@ def interpreters():
 
 
 @pytest.mark.process
-def test_a_seed_gives_one_digest_on_all_interpreters():
+def test_seed_digest_is_equal_on_all_interpreters():
     assert {digest_of(python) for python in interpreters()} == {digest_of(sys.executable)}
 
 
 @pytest.mark.process
-def test_what_stands_on_asyncio_works_on_all_interpreters():
+def test_asyncio_dependent_code_works_on_all_interpreters():
     files = sorted(str(path) for part in ("env", "runtime") for path in (ROOT / "tests/unit" / part).glob("test_*.py"))
     for python in interpreters():
         output_of(python, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *files)

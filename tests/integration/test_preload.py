@@ -57,7 +57,7 @@ CHECKS = [
 ]
 
 
-def test_every_import_in_a_function_is_loaded_in_advance():
+def test_function_level_imports_are_preloaded():
     done = subprocess.run([sys.executable, "-c", UNREACHED], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert set(done.stdout.split()) == {"uvloop", "yaml"}, "the first is loaded with the loop, the second for k8s only"
@@ -92,7 +92,7 @@ def use_everything(agent, token):
 
 
 @pytest.mark.parametrize("is_enrolled", [False, True], ids=["plain", "enrolled"])
-def test_agents_import_nothing_after_their_start_and_outlive_their_files(tmp_path, is_enrolled):
+def test_running_agents_import_nothing_and_survive_package_removal(tmp_path, is_enrolled):
     package = tmp_path / "installed"
     shutil.copytree(ROOT / "pyconsul_agent", package / "pyconsul_agent")
     settings = 'connect { enabled = true } telemetry { prometheus_retention_time = "1m" }'

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
 
-def test_a_surviving_server_joins_the_restored_one_in_the_same_process(start, net, tmp_path):
+def test_surviving_server_joins_restored_one_without_restart(start, net, tmp_path):
     assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0
     often = '-hcl=backup { interval = "10s" }'
     first = start(OURS, "n1", f"{net}.1", "-init", f"-init-file={tmp_path}/init.secret", often)

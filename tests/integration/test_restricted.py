@@ -10,6 +10,6 @@ from tests.support.processes import ROOT
 
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can set up the restrictions")
-def test_the_quick_tier_passes_with_the_restrictions_of_a_mac():
+def test_quick_tier_passes_under_macos_restrictions():
     done = subprocess.run(["nice", ROOT / "tests/support/restricted"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout[-8000:] + done.stderr

@@ -52,12 +52,12 @@ BAD_OPTIONS = [
 
 
 @pytest.mark.parametrize(("words", "text"), BAD_OPTIONS, ids=[" ".join(words) for words, _ in BAD_OPTIONS])
-def test_an_option_that_cannot_be_is_told_in_one_line(make, words, text):
+def test_invalid_option_gives_one_line_error(make, words, text):
     agent = make("127.0.2.11", "n1", *SERVER, *words).start()
     agent.assert_refused(text)
 
 
-def test_a_wrong_flag_is_told_on_the_first_line_before_the_usage(make):
+def test_flag_error_precedes_usage(make):
     agent = make("127.0.2.11", "n1", "-servr").start()
     assert agent.wait() == 1
     agent.assert_clean()
@@ -65,7 +65,7 @@ def test_a_wrong_flag_is_told_on_the_first_line_before_the_usage(make):
     assert agent.out == ""
 
 
-def test_an_unknown_key_is_told_as_consul_does(make):
+def test_unknown_key_error_matches_consul(make):
     agent = make("127.0.2.11", "n1", "-hcl", "servr = true").start()
     assert agent.wait() == 1
     agent.assert_clean()
@@ -79,7 +79,7 @@ def test_an_unknown_key_is_told_as_consul_does(make):
         ('unix_sockets { mode = "9x" }', "unix_sockets.mode: invalid mode specified: 9x"),
     ],
 )
-def test_what_is_found_only_at_the_start_names_file_and_line(make, tmp_path, line, text):
+def test_startup_error_names_file_and_line(make, tmp_path, line, text):
     file = tmp_path / "more.hcl"
     file.write_text(f"# more\n{line}\n")
     make("127.0.2.11", "n1", *SERVER, "-config-file", str(file)).start().assert_refused(f"{text} ({file}:2)")
@@ -89,7 +89,7 @@ def test_what_is_found_only_at_the_start_names_file_and_line(make, tmp_path, lin
     ("kind", "port"),
     [("tcp", 8300), ("tcp", 8301), ("udp", 8301), ("tcp", 8302), ("udp", 8302), ("tcp", 8500)],
 )
-def test_a_taken_port_is_told_in_one_line(make, kind, port):
+def test_port_in_use_gives_one_line_error(make, kind, port):
     ip = own("127.0.2.12")
     with socket.socket(type=socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as taken:
         taken.bind((ip, port))
@@ -99,7 +99,7 @@ def test_a_taken_port_is_told_in_one_line(make, kind, port):
         agent.assert_refused(f"listen {kind} {ip}:{port}: bind: address already in use")
 
 
-def test_a_read_only_data_directory_is_told_in_one_line(make, tmp_path):
+def test_read_only_data_dir_gives_one_line_error(make, tmp_path):
     if os.geteuid() == 0:  # no mode stops root, but a file system that makes no directories does
         make("127.0.2.11", "n1", *SERVER, "-data-dir", "/sys/kernel").start().assert_refused("cannot be used")
         return
@@ -107,7 +107,7 @@ def test_a_read_only_data_directory_is_told_in_one_line(make, tmp_path):
     make("127.0.2.11", "n1", *SERVER).start().assert_refused("permission denied")
 
 
-def test_a_data_directory_has_one_agent_and_kill_frees_it(make, tmp_path):
+def test_data_dir_lock_is_exclusive_and_released_on_kill(make, tmp_path):
     first = make("127.0.2.13", "n1", *SERVER).start()
     first.wait_leader()
     second = make("127.0.2.14", "n2", *SERVER, "-data-dir", str(tmp_path / "n1")).start()
@@ -127,7 +127,7 @@ SPOILED = [
 
 
 @pytest.mark.parametrize(("name", "content", "text"), SPOILED, ids=[name for name, _, _ in SPOILED])
-def test_a_spoiled_data_directory_is_told_in_one_line(make, name, content, text):
+def test_corrupt_data_dir_gives_one_line_error(make, name, content, text):
     agent = make("127.0.2.11", "n1", *SERVER)
     path = agent.data_dir / name
     path.parent.mkdir(parents=True)
@@ -135,7 +135,7 @@ def test_a_spoiled_data_directory_is_told_in_one_line(make, name, content, text)
     agent.start().assert_refused(text)
 
 
-def test_a_log_damaged_in_the_middle_is_told_and_not_served(make):
+def test_corrupt_log_is_reported_and_not_served(make):
     agent = make("127.0.2.11", "n1", *SERVER).start()
     agent.wait_leader()
     for number in range(50):
@@ -161,7 +161,7 @@ def wait_until_it_has_handlers(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signals_at_any_moment_end_it_without_a_traceback(make, number):
+def test_signal_at_any_time_exits_without_traceback(make, number):
     agent = make("127.0.2.15", "n1", *SERVER)
     codes = set()
     for delay_s in (0.0, 0.02, 0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9, 1.2):
@@ -175,7 +175,7 @@ def test_signals_at_any_moment_end_it_without_a_traceback(make, number):
     assert codes <= {0, 1, 130, -number}
 
 
-def test_two_signals_end_it_in_order(make):
+def test_two_signals_shut_down_cleanly(make):
     agent = make("127.0.2.15", "n1", *SERVER).start()
     agent.wait_leader()
     for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGINT, signal.SIGCONT):  # both arrive before it can end
@@ -185,7 +185,7 @@ def test_two_signals_end_it_in_order(make):
     assert agent.err == ""
 
 
-def test_a_moved_server_keeps_its_data(make, tmp_path):
+def test_moved_server_keeps_data(make, tmp_path):
     agent = make("127.0.2.16", "n1", *SERVER).start()
     agent.wait_leader()
     assert agent.put("/v1/kv/x", b"1")
@@ -198,7 +198,7 @@ def test_a_moved_server_keeps_its_data(make, tmp_path):
     moved.assert_clean()
 
 
-def test_a_second_server_with_the_name_of_the_first_is_refused(make):
+def test_duplicate_server_name_is_rejected(make):
     first = make("127.0.2.18", "n1", *SERVER).start()
     first.wait_leader()
     folder, name = first.folder / "..", first.folder.name + "-other"
@@ -212,7 +212,7 @@ def test_a_second_server_with_the_name_of_the_first_is_refused(make):
     first.assert_clean()
 
 
-def test_a_second_agent_with_the_id_of_the_first_is_refused(make):
+def test_duplicate_node_id_is_rejected(make):
     first = make("127.0.2.18", "n1", *SERVER).start()
     first.wait_leader()
     identity = (first.data_dir / "node-id").read_text()

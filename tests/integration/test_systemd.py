@@ -16,7 +16,7 @@ pytestmark = pytest.mark.process
 UNIT = (ROOT / "examples/systemd/pyconsul.service").read_text()
 
 
-def test_the_manager_is_told_of_start_reload_and_stop(tmp_path):
+def test_systemd_is_notified_of_start_reload_and_stop(tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(PATIENCE_S)

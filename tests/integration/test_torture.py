@@ -20,7 +20,7 @@ from tests.support.tiers import fresh, in_ci, in_full
         in_full(f"--seconds 1200 --seed {fresh(1)[0]}"),
     ],
 )
-def test_clients_are_told_nothing_wrong(options):
+def test_client_history_is_consistent_under_faults(options):
     if reason := why_not():
         raise Missing(reason)
     assert subprocess.run([sys.executable, ROOT / "scripts" / "torture", *options.split()]).returncode == 0
