@@ -15,13 +15,13 @@ TESTS = Path(__file__).resolve().parents[1]
 HOST = {"Node": "host", "Address": "10.9.0.1"}
 
 
-def test_every_test_that_the_list_of_advisories_names_exists():
+def test_tests_cited_by_advisories_exist():
     named = re.findall(r"`([a-z/]+/test_\w+\.py)::(test_\w+)`", (TESTS.parent / "SECURITY.md").read_text())
     assert len(named) > 30
     assert [name for file, name in named if f"def {name}(" not in (TESTS / file).read_text()] == []
 
 
-def test_a_route_without_a_destination_is_compiled_and_served():
+def test_route_without_destination_is_compiled_and_served():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
@@ -39,7 +39,7 @@ def test_a_route_without_a_destination_is_compiled_and_served():
     simulate(scenario)
 
 
-def test_a_sidecar_checks_the_identity_of_its_upstream():
+def test_sidecar_verifies_upstream_identity():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 9000}]))
@@ -50,7 +50,7 @@ def test_a_sidecar_checks_the_identity_of_its_upstream():
     simulate(scenario)
 
 
-def test_the_configuration_of_the_ca_is_not_for_who_may_only_read_as_operator():
+def test_operator_read_cannot_read_ca_config():
     async def scenario(site):
         api = await site.server(**ON)
         for level, status in (("read", 403), ("write", 200)):
@@ -60,7 +60,7 @@ def test_the_configuration_of_the_ca_is_not_for_who_may_only_read_as_operator():
     simulate(scenario)
 
 
-def test_a_transaction_needs_the_rights_of_its_single_operations():
+def test_transaction_requires_permission_for_each_operation():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok("PUT /v1/catalog/register", HOST)
@@ -80,7 +80,7 @@ def test_a_transaction_needs_the_rights_of_its_single_operations():
     simulate(scenario)
 
 
-def test_a_deregistration_that_names_a_peer_removes_nothing_that_the_token_may_not_write():
+def test_deregistration_with_peer_cannot_bypass_acls():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/catalog/register", HOST | {"Service": {"Service": "bank"}})
@@ -93,7 +93,7 @@ def test_a_deregistration_that_names_a_peer_removes_nothing_that_the_token_may_n
     simulate(scenario)
 
 
-def test_the_agents_health_routes_need_the_right_to_read_the_service():
+def test_agent_health_routes_require_service_read():
     async def scenario(site):
         api = await site.server()
         await api.ok(REGISTER, {"Name": "bank", "Meta": {"vault": "tiger"}})
@@ -104,7 +104,7 @@ def test_the_agents_health_routes_need_the_right_to_read_the_service():
     simulate(scenario)
 
 
-def test_scripts_are_not_taken_over_http_by_default():
+def test_script_checks_over_http_are_rejected_by_default():
     async def scenario(site):
         api = await site.server(enable_local_script_checks=True)
         status, text = await api.said("PUT /v1/agent/check/register", {"Name": "c", "Args": ["id"], "Interval": "1s"})
@@ -114,7 +114,7 @@ def test_scripts_are_not_taken_over_http_by_default():
 
 
 @pytest.mark.parametrize("use_cache", [True, False])
-def test_reads_fill_the_cache_only_where_it_is_on(use_cache):
+def test_disabled_cache_is_not_filled(use_cache):
     async def scenario(site):
         client = await site.client(await site.server(**ON), http_config={"use_cache": use_cache})
         for path in ("catalog/services", "health/service/consul", "discovery-chain/web"):
@@ -125,7 +125,7 @@ def test_reads_fill_the_cache_only_where_it_is_on(use_cache):
     simulate(scenario)
 
 
-def test_the_header_of_a_call_is_bounded():
+def test_rpc_header_size_is_bounded():
     decoder = netrpc.MessageReader(netrpc.RequestHeader)
     decoder.feed(msgpack.pack({"ServiceMethod": "x" * netrpc.HEADER_BYTES_MAX, "Seq": 1}))
     with pytest.raises(DecodeError):

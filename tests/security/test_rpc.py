@@ -176,7 +176,7 @@ BAD_CALLS = {
 
 
 @pytest.mark.parametrize("name", BAD_CALLS)
-def test_a_bad_call_gets_an_error_and_its_stream_goes_on(agent, name):
+def test_invalid_call_returns_error_and_keeps_stream(agent, name):
     method, body, error = BAD_CALLS[name]
     with Yamux() as peer:
         stream = peer.open()
@@ -186,13 +186,13 @@ def test_a_bad_call_gets_an_error_and_its_stream_goes_on(agent, name):
     assert agent.ask("GET", "/v1/kv/x?raw") == (200, b"value")
 
 
-def test_a_nil_operation_of_a_transaction_is_an_error_in_its_answer(agent):
+def test_nil_transaction_operation_returns_error(agent):
     with Yamux() as peer:
         told, body = peer.call("Txn.Apply", b"\x81\xa3Ops\x91\xc0")
     assert (told, b"no operation specified" in body) == ("", True)
 
 
-def test_a_body_in_single_bytes_is_a_call_like_others(agent):
+def test_body_sent_bytewise_is_accepted(agent):
     with Yamux() as peer:
         stream = peer.open()
         for byte in encode_request(1, "Status.Leader", EMPTY):
@@ -200,7 +200,7 @@ def test_a_body_in_single_bytes_is_a_call_like_others(agent):
         assert peer.answer(stream)[0] == ""
 
 
-def test_half_a_call_holds_nobody_of_its_session_up(agent):
+def test_partial_call_does_not_block_session(agent):
     with Yamux() as peer:
         half = peer.open()
         peer.frame(DATA, 0, half, encode_request(1, "Status.Leader", EMPTY)[:-3])
@@ -210,14 +210,14 @@ def test_half_a_call_holds_nobody_of_its_session_up(agent):
 # --- windows ----------------------------------------------------------------------------------------------------------
 
 
-def test_more_data_than_the_window_ends_the_session(agent):
+def test_window_overflow_closes_session(agent):
     with Yamux() as peer:
         stream = peer.open()
         peer.frame(DATA, 0, stream, b"\x82" + b"x" * WINDOW_BYTES * 2)
         assert peer.is_closed(CLOSE_S)
 
 
-def test_an_answer_that_is_never_read_holds_neither_its_session_nor_memory(agent):
+def test_unread_response_holds_no_session_or_memory(agent):
     rss = agent.rss()
     with Yamux() as peer:
         request = encode({"Datacenter": "dc1", "Key": "big/"})
@@ -229,7 +229,7 @@ def test_an_answer_that_is_never_read_holds_neither_its_session_nor_memory(agent
 
 
 @pytest.mark.parametrize("delta", [0xFFFFFFFF, 0x80000000, 0])
-def test_absurd_windows_end_the_session_or_change_nothing(agent, delta):
+def test_invalid_window_updates_close_session_or_are_ignored(agent, delta):
     with Yamux() as peer:
         stream = peer.open()
         try:
@@ -243,7 +243,7 @@ def test_absurd_windows_end_the_session_or_change_nothing(agent, delta):
 # --- half-open and slow peers -----------------------------------------------------------------------------------------
 
 
-def test_slow_peers_are_served_and_others_too(agent):
+def test_slow_peers_do_not_block_others(agent):
     with ExitStack() as stack:
         crowd = [stack.enter_context(Yamux()) for _ in range(60)]
         for peer in crowd:
@@ -313,7 +313,7 @@ STORM_PAUSE_S = 0.02
 
 
 @pytest.mark.parametrize("storm", STORMS, ids=lambda storm: storm.__name__)
-def test_others_are_served_as_fast_beside_a_bad_peer(agent, storm):
+def test_misbehaving_peer_does_not_slow_others(agent, storm):
     best = math.inf
     for _ in range(TRIES):
         quiet = delays(agent, QUIET)
@@ -370,7 +370,7 @@ class Repeated:
         assert not self._errors and self._rounds, self._errors
 
 
-def test_a_peer_that_does_not_answer_pings_is_let_go(agent, silent):
+def test_peer_ignoring_pings_is_disconnected(agent, silent):
     since, connection = silent
     assert ends(connection, max(60 - (time.monotonic() - since), CLOSE_S))  # the other tests may have taken longer
     assert time.monotonic() - since > 25

@@ -17,7 +17,7 @@ from tests.unit.runtime.rpc_tls_support import AT, OK, VERIFIED, leader_of, tls,
     "settings", [{"verify_outgoing": True}, {"verify_outgoing": True, "verify_server_hostname": True}]
 )
 @pytest.mark.parametrize("protocol", [FirstByte.RAFT, FirstByte.YAMUX, FirstByte.SNAPSHOT, FirstByte.GRPC])
-def test_cve_2018_19653_no_byte_of_a_call_leaves_in_clear(protocol, settings):
+def test_cve_2018_19653_rpc_is_never_sent_unencrypted(protocol, settings):
     """Somebody in between sees the byte that announces TLS and a greeting, whatever he answers."""
     seen = bytearray()
 
@@ -45,7 +45,7 @@ def test_cve_2018_19653_no_byte_of_a_call_leaves_in_clear(protocol, settings):
         records = records[5 + int.from_bytes(records[3:5]) :]
 
 
-def test_cve_2020_7219_who_sends_garbage_in_a_handshake_disturbs_nobody():
+def test_cve_2020_7219_garbage_handshake_does_not_affect_others():
     rng = random.Random(7)
 
     async def main():
