@@ -41,7 +41,7 @@ async def removed(run, server):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("ttl", ["120s", ""])
-def test_a_server_that_autopilot_removed_returns_to_its_vote_and_its_lock(ttl):
+def test_server_removed_by_autopilot_regains_vote_and_keeps_lock(ttl):
     async def scenario(run):
         holder = run.follower()
         lasting = await with_session(run, holder, TTL=ttl)
@@ -60,7 +60,7 @@ def test_a_server_that_autopilot_removed_returns_to_its_vote_and_its_lock(ttl):
     run_example(scenario)
 
 
-def test_a_server_whose_sessions_all_ask_for_its_health_is_made_left():
+def test_server_with_only_health_checked_sessions_is_marked_left():
     async def scenario(run):
         await with_session(run, run.nodes["client1"])
         await run.session((holder := run.follower()).name)
@@ -72,7 +72,7 @@ def test_a_server_whose_sessions_all_ask_for_its_health_is_made_left():
 
 
 @pytest.mark.heavy
-def test_the_next_leader_keeps_the_session_and_lets_the_server_go_when_it_has_ended():
+def test_new_leader_keeps_absent_server_until_session_ends():
     async def scenario(run):
         holder, old = run.follower(), run.cluster.leader
         lasting = await with_session(run, holder, TTL="30s")
@@ -91,7 +91,7 @@ def test_the_next_leader_keeps_the_session_and_lets_the_server_go_when_it_has_en
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("how", ["leave", "force-leave", "force-leave -prune", "reaping"])
-def test_a_server_that_really_leaves_ends_its_sessions(how):
+def test_graceful_leave_destroys_sessions(how):
     async def scenario(run):
         holder = run.follower()
         lasting = await with_session(run, holder)
@@ -112,7 +112,7 @@ def test_a_server_that_really_leaves_ends_its_sessions(how):
 
 
 @pytest.mark.heavy
-def test_a_replacement_under_the_same_name_gets_a_vote_and_ends_no_session():
+def test_same_name_replacement_gets_vote_and_keeps_sessions():
     async def scenario(run):
         holder = run.follower()
         lasting, former = await with_session(run, holder, TTL="120s"), holder.agent.node_id
@@ -129,7 +129,7 @@ def test_a_replacement_under_the_same_name_gets_a_vote_and_ends_no_session():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("returns", [True, False])
-def test_a_leader_that_has_restarted_waits_for_a_node_that_it_never_met(returns):
+def test_restarted_leader_waits_for_unseen_node(returns):
     async def scenario(run):
         server, client = run.nodes["server1"], run.nodes["client1"]
         await asyncio.sleep(2)

@@ -41,7 +41,7 @@ OPEN_METHODS = {
 """Those that need no token, or go by a secret in the request or in a stored query."""
 
 
-def test_every_route_and_method_declares_its_access_and_only_the_listed_ones_serve_an_unknown_token():
+def test_endpoints_declare_access_and_only_listed_accept_unknown_token():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})
         served = set()
@@ -62,12 +62,12 @@ def test_every_route_and_method_declares_its_access_and_only_the_listed_ones_ser
     simulate(scenario)
 
 
-def test_a_method_without_a_declaration_cannot_be_offered():
+def test_method_without_access_declaration_is_rejected():
     with pytest.raises(LookupError, match=r"Status\.Ping does not declare"):
         Guard(UnrestrictedResolver(), refused=print, methods={})(Endpoint(STATUS_PING, print))
 
 
-def test_a_repeated_answer_is_kept_only_while_its_token_allows_the_same():
+def test_cached_response_is_invalidated_by_permission_change():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/a", "1")
@@ -96,7 +96,7 @@ def test_a_repeated_answer_is_kept_only_while_its_token_allows_the_same():
 
 
 @pytest.mark.heavy
-def test_cached_answers_subscriptions_and_dns_follow_the_rights_of_their_token():
+def test_cache_subscriptions_and_dns_track_token_permissions():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, dns_config={"use_cache": True})
@@ -123,7 +123,7 @@ def test_cached_answers_subscriptions_and_dns_follow_the_rights_of_their_token()
     simulate(scenario)
 
 
-def test_a_subscription_is_filtered_and_begins_again_when_rights_change():
+def test_subscription_is_filtered_and_resets_on_permission_change():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, use_streaming_backend=True)
@@ -145,7 +145,7 @@ def test_a_subscription_is_filtered_and_begins_again_when_rights_change():
     simulate(scenario)
 
 
-def test_a_read_that_has_waited_shows_nothing_to_who_has_lost_the_right_meanwhile():
+def test_blocking_query_rechecks_permissions_after_wait():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/a", "1")
@@ -165,7 +165,7 @@ def test_a_read_that_has_waited_shows_nothing_to_who_has_lost_the_right_meanwhil
     simulate(scenario)
 
 
-def test_a_folder_is_listed_if_a_key_in_it_may_be_read():
+def test_prefix_is_listed_if_it_has_readable_key():
     async def scenario(site):
         api = await site.server()
         for key in ("a/mine", "b/theirs"):
@@ -176,7 +176,7 @@ def test_a_folder_is_listed_if_a_key_in_it_may_be_read():
     simulate(scenario)
 
 
-def test_a_registration_cannot_replace_what_belongs_to_others():
+def test_registration_cannot_overwrite_unauthorized_entries():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/catalog/register", WEB)
@@ -200,7 +200,7 @@ def test_a_registration_cannot_replace_what_belongs_to_others():
     simulate(scenario)
 
 
-def test_services_come_and_go_with_their_own_token_or_the_agents():
+def test_service_sync_uses_service_or_agent_token():
     async def scenario(site):
         server = await site.server()
         secret = await server.token(rule("service_prefix", "", "write"))
@@ -226,7 +226,7 @@ def test_services_come_and_go_with_their_own_token_or_the_agents():
     simulate(scenario)
 
 
-def test_requests_from_inside_the_agent_and_diagnosis_are_judged_like_others():
+def test_internal_requests_and_diagnosis_are_authorized():
     async def scenario(site):
         api = await site.server(tokens={"agent_recovery": "recovery"}, connect={"enabled": True})
         for token, status in (("", 403), (ROOT, 404)):  # the way of watches, and of a program around the agent
@@ -240,7 +240,7 @@ def test_requests_from_inside_the_agent_and_diagnosis_are_judged_like_others():
     simulate(scenario)
 
 
-def test_remote_execution_begins_only_with_an_event_that_was_judged_as_such():
+def test_remote_exec_requires_authorized_event():
     async def scenario(site):
         api = await site.server(disable_remote_exec=False)
         secret = await api.token(rule("event", "deploy", "write"))
@@ -255,7 +255,7 @@ def test_remote_execution_begins_only_with_an_event_that_was_judged_as_such():
     simulate(scenario)
 
 
-def test_a_restored_snapshot_ends_the_tokens_that_it_lacks():
+def test_restore_revokes_tokens_missing_from_snapshot():
     async def scenario(site):
         api = await site.server()
         archive = (await api.ask("GET /v1/snapshot")).body
@@ -269,7 +269,7 @@ def test_a_restored_snapshot_ends_the_tokens_that_it_lacks():
     simulate(scenario)
 
 
-def test_agents_in_legacy_mode_get_prefix_rules_where_they_look_for_them():
+def test_legacy_agents_receive_prefix_rules():
     async def scenario(site):
         api = await site.server()
         reply = await api.node.server.call(GET_POLICY, GET_POLICY.request(datacenter="dc1", acl=ROOT))
@@ -278,7 +278,7 @@ def test_agents_in_legacy_mode_get_prefix_rules_where_they_look_for_them():
     simulate(scenario)
 
 
-def test_a_secret_is_a_uuid_that_is_nobodys_accessor():
+def test_secret_must_be_uuid_distinct_from_accessors():
     async def scenario(site):
         api = await site.server(tokens={"initial_management": ""})
         assert (await api.said("PUT /v1/acl/bootstrap", {"BootstrapSecret": "short"}))[0] == 500
@@ -290,7 +290,7 @@ def test_a_secret_is_a_uuid_that_is_nobodys_accessor():
     simulate(scenario)
 
 
-def test_refusals_are_logged_by_accessor_and_secrets_are_shown_nowhere():
+def test_denials_log_accessor_but_never_secret():
     async def scenario(site):
         kinds = ("default", "agent_recovery", "replication", "dns", "config_file_service_registration")
         api = await site.server(
@@ -315,7 +315,7 @@ def test_refusals_are_logged_by_accessor_and_secrets_are_shown_nowhere():
     simulate(scenario)
 
 
-def test_templated_policies_of_tokens_and_roles_count_on_servers_and_clients():
+def test_templated_policies_apply_on_servers_and_clients():
     async def scenario(site):
         api = await site.client(await site.server())
         web = {"TemplateName": "builtin/service", "TemplateVariables": {"name": "web"}}
@@ -343,7 +343,7 @@ def test_templated_policies_of_tokens_and_roles_count_on_servers_and_clients():
 
 
 @pytest.mark.parametrize(("version", "later"), [("1.10.11", False), ("1.22", True)])
-def test_what_contradicts_the_reference_version_shows_only_under_a_later_one(version, later):
+def test_changed_acl_behavior_requires_newer_version(version, later):
     async def scenario(site):
         api = await site.client(await site.server(present_version=version), present_version=version)
         await api.ok("PUT /v1/kv/a")

@@ -320,13 +320,13 @@ def differences_of(seed):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in SLOW_SEEDS)])
-def test_hidden_rows_change_no_answer_but_the_documented_ones(seed):
+def test_hidden_rows_affect_only_documented_responses(seed):
     allowed = set().union(*EXCEPTIONS.values())
     assert {where: example for where, example in differences_of(seed).items() if where not in allowed} == {}
 
 
 @pytest.mark.heavy
-def test_the_manual_names_exactly_the_exceptions_that_occur():
+def test_documented_exceptions_match_observed_ones():
     manual = (Path(__file__).parents[2] / "docs/guides/access-control.md").read_text()
     section = manual.partition("### What hidden data can reveal")[2].partition("\n## ")[0]
     items = [" ".join(item.split()) for item in section.split("\n* ")[1:]]

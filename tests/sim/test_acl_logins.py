@@ -52,7 +52,7 @@ def test_every_algorithm_is_verified_with_its_own_kind_of_key():
     simulate(scenario)
 
 
-def test_bad_credentials_are_refused_with_their_reason_and_not_logged():
+def test_invalid_credentials_are_rejected_and_not_logged():
     async def scenario(site):
         api = await server_with(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]))
         unsigned, shared = (jwt(KEY, claims(site), alg=name).rpartition(".")[0] for name in ("none", "HS256"))
@@ -81,7 +81,7 @@ def test_bad_credentials_are_refused_with_their_reason_and_not_logged():
     simulate(scenario)
 
 
-def test_a_token_of_a_login_ends_by_logout_by_time_and_with_its_method():
+def test_login_token_ends_on_logout_expiry_or_method_deletion():
     async def scenario(site):
         api = await server_with(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]) | {"MaxTokenTTL": "1m"})
         for end in (
@@ -98,7 +98,7 @@ def test_a_token_of_a_login_ends_by_logout_by_time_and_with_its_method():
     simulate(scenario)
 
 
-def test_rules_bind_policies_and_templates_and_nothing_once_their_claim_is_unmapped():
+def test_binding_rules_apply_only_while_claim_is_mapped():
     async def scenario(site):
         keys = [public_pem(KEY)]
         templated = binding("templated-policy", "builtin/node", BindVars={"Name": "${value.name}"})
@@ -117,7 +117,7 @@ def test_rules_bind_policies_and_templates_and_nothing_once_their_claim_is_unmap
 
 
 @pytest.mark.heavy
-def test_published_keys_are_followed_and_their_server_is_spared():
+def test_jwks_keys_are_refreshed_with_throttling():
     async def scenario(site):
         async with Provider(site.env.net, USER_ADDRESS) as provider:
             provider.pages["/keys"] = key_set(KEY)
@@ -143,7 +143,7 @@ def test_published_keys_are_followed_and_their_server_is_spared():
     simulate(scenario)
 
 
-def test_a_key_server_that_misbehaves_is_named_when_the_method_is_written():
+def test_faulty_jwks_server_fails_auth_method_write():
     async def scenario(site):
         api = await site.server()
         async with Provider(site.env.net, USER_ADDRESS) as provider:
@@ -167,7 +167,7 @@ def test_a_key_server_that_misbehaves_is_named_when_the_method_is_written():
     simulate(scenario)
 
 
-def test_a_discovered_provider_must_be_who_was_asked_and_the_issuer_of_its_tokens():
+def test_oidc_discovery_verifies_issuer():
     async def scenario(site):
         async with Provider(site.env.net, USER_ADDRESS) as provider:
             told = {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
@@ -184,7 +184,7 @@ def test_a_discovered_provider_must_be_who_was_asked_and_the_issuer_of_its_token
     simulate(scenario)
 
 
-def test_kubernetes_says_whose_service_account_a_token_is():
+def test_kubernetes_login_resolves_service_account():
     def review(username):
         return {"status": {"authenticated": True, "user": {"username": username, "uid": "7"}}}
 

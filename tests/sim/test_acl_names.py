@@ -73,7 +73,7 @@ def on_every_kind(suffix, name, level):
 
 @pytest.mark.parametrize("denial", [on_every_kind("", "bank", "deny"), on_every_kind("_prefix", "ba", "deny")],
                          ids=["exact", "prefix"])  # fmt: skip
-def test_a_rule_that_denies_a_name_holds_in_every_letter_case(denial):
+def test_deny_rule_is_case_insensitive(denial):
     async def scenario(site):
         api = await server_with_bank(site)
         token = await api.token(on_every_kind("_prefix", "", "write") + denial)
@@ -92,7 +92,7 @@ def test_a_rule_that_denies_a_name_holds_in_every_letter_case(denial):
     simulate(scenario)
 
 
-def test_a_grant_for_one_spelling_does_not_reach_what_is_stored_in_another():
+def test_grant_does_not_cover_name_stored_in_other_case():
     async def scenario(site):
         api = await server_with_bank(site)
         token = await api.token(on_every_kind("", "BANK", "write"))
@@ -103,7 +103,7 @@ def test_a_grant_for_one_spelling_does_not_reach_what_is_stored_in_another():
     simulate(scenario)
 
 
-def test_a_node_is_not_replaced_through_its_id_without_the_right_to_it():
+def test_replacing_node_by_id_requires_permission():
     async def scenario(site):
         api = await site.server()
         await api.ok(REGISTER, HOST)
@@ -118,7 +118,7 @@ def test_a_node_is_not_replaced_through_its_id_without_the_right_to_it():
     simulate(scenario)
 
 
-def test_a_session_is_not_deleted_in_a_transaction_or_by_its_id_without_the_right_to_it():
+def test_deleting_session_by_id_or_txn_requires_permission():
     async def scenario(site):
         api = await site.server()
         session = (await api.ok("PUT /v1/session/create", {}))["ID"]
@@ -135,7 +135,7 @@ def test_a_session_is_not_deleted_in_a_transaction_or_by_its_id_without_the_righ
     simulate(scenario)
 
 
-def test_a_local_alias_and_a_proxy_need_the_right_to_the_service_that_their_id_names():
+def test_alias_and_proxy_require_permission_on_target_service():
     def alias(identity):
         return {"Name": "copy", "AliasService": identity}
 
@@ -174,7 +174,7 @@ def registrations(config):
     yield AGENT_REGISTER, {"Name": "web-gate", "Kind": "ingress-gateway", "Proxy": {"Config": config}}
 
 
-def test_envoy_json_needs_mesh_write_wherever_it_is_brought():
+def test_envoy_json_always_requires_mesh_write():
     async def scenario(site):
         api = await site.server(connect=CONNECT)
         await api.ok(REGISTER, HOST)
@@ -196,7 +196,7 @@ def test_envoy_json_needs_mesh_write_wherever_it_is_brought():
     simulate(scenario)
 
 
-def test_envoy_json_of_the_central_configuration_reaches_the_catalog_with_the_token_of_the_service():
+def test_central_envoy_json_syncs_with_service_token():
     async def scenario(site):
         api = await site.server(connect=CONNECT)
         central = {"envoy_extra_static_listeners_json": LISTENER}
@@ -218,7 +218,7 @@ def test_envoy_json_of_the_central_configuration_reaches_the_catalog_with_the_to
     simulate(scenario)
 
 
-def test_a_right_guess_at_a_hidden_row_is_answered_as_a_wrong_one():
+def test_hidden_and_missing_rows_are_indistinguishable():
     async def scenario(site):
         api = await site.server()
         check = {"Name": "db", "ServiceID": "db", "Output": "tiger " + "x" * 300}
@@ -235,7 +235,7 @@ def test_a_right_guess_at_a_hidden_row_is_answered_as_a_wrong_one():
     simulate(scenario)
 
 
-def test_an_error_text_is_cut_however_much_of_the_request_it_quotes():
+def test_error_message_is_truncated():
     async def scenario(site):
         server = await site.server(connect=CONNECT)
         long = "x" * 50_000
@@ -254,7 +254,7 @@ def test_an_error_text_is_cut_however_much_of_the_request_it_quotes():
 
 
 @pytest.mark.heavy
-def test_a_large_write_with_the_right_to_it_passes_a_client_agent_and_a_follower():
+def test_authorized_large_write_is_forwarded():
     async def scenario(site):
         leader = await site.server(connect=CONNECT)
         follower = await site.agent("follower", server=True, retry_join=[leader.node.ip])

@@ -25,7 +25,7 @@ async def two_datacenters(site, *, replication=ROOT, **acl):
     ("policy", "known", "unknown"),
     [("extend-cache", 200, 403), ("async-cache", 200, 403), ("deny", 403, 403), ("allow", 200, 200)],
 )
-def test_without_servers_the_down_policy_counts(policy, known, unknown):
+def test_down_policy_applies_without_servers(policy, known, unknown):
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"down_policy": policy}, tokens={"agent_recovery": "recovery"})
@@ -41,7 +41,7 @@ def test_without_servers_the_down_policy_counts(policy, known, unknown):
     simulate(scenario)
 
 
-def test_a_secondary_server_that_starts_first_registers_itself_when_the_primary_appears():
+def test_secondary_server_registers_once_primary_is_up():
     async def scenario(site):
         secondary = await site.server("secondary", datacenter="dc2", node_meta={"rack": "a"})
         primary = await site.server("primary", retry_join_wan=[secondary.node.ip])
@@ -50,7 +50,7 @@ def test_a_secondary_server_that_starts_first_registers_itself_when_the_primary_
     simulate(scenario)
 
 
-def test_neither_an_outage_nor_an_unknown_secret_is_remembered():
+def test_outages_and_unknown_secrets_are_not_cached():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "1h", "role_ttl": "1h"})
@@ -70,7 +70,7 @@ def test_neither_an_outage_nor_an_unknown_secret_is_remembered():
 
 
 @pytest.mark.parametrize("policy", ["extend-cache", "async-cache", "allow", "deny"])
-def test_the_down_policy_counts_for_cached_answers_and_dns(policy):
+def test_down_policy_applies_to_cache_and_dns(policy):
     async def scenario(site):
         server = await site.server()
         client = await site.client(
@@ -94,7 +94,7 @@ def test_the_down_policy_counts_for_cached_answers_and_dns(policy):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("copies_tokens", [True, False])
-def test_a_secondary_without_copies_judges_by_the_policies_and_roles_of_the_primary(copies_tokens):
+def test_unreplicated_secondary_uses_primary_policies_and_roles(copies_tokens):
     async def scenario(site):
         acl = {"default_policy": "allow", "enable_token_replication": copies_tokens}
         primary, secondary = await two_datacenters(site, replication="", **acl)
@@ -126,7 +126,7 @@ def test_a_secondary_without_copies_judges_by_the_policies_and_roles_of_the_prim
     simulate(scenario)
 
 
-def test_a_policy_that_replication_has_not_brought_yet_still_denies():
+def test_unreplicated_policy_still_denies():
     async def scenario(site):
         primary, secondary = await two_datacenters(site, default_policy="allow")
         await secondary.ok("PUT /v1/agent/token/replication", {"Token": ""})
@@ -138,7 +138,7 @@ def test_a_policy_that_replication_has_not_brought_yet_still_denies():
     simulate(scenario)
 
 
-def test_a_local_token_of_the_primary_is_unknown_elsewhere_whatever_the_down_policy():
+def test_local_token_is_unknown_in_other_datacenters():
     async def scenario(site):
         primary, secondary = await two_datacenters(site, down_policy="allow")
         client = await site.client(secondary, datacenter="dc2", acl={"down_policy": "allow"})
@@ -149,7 +149,7 @@ def test_a_local_token_of_the_primary_is_unknown_elsewhere_whatever_the_down_pol
     simulate(scenario)
 
 
-def test_cached_answers_do_not_wait_for_servers_that_hang():
+def test_cached_responses_do_not_wait_for_hung_servers():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server)
@@ -163,7 +163,7 @@ def test_cached_answers_do_not_wait_for_servers_that_hang():
     simulate(scenario)
 
 
-def test_a_client_keeps_a_policy_no_longer_than_its_own_ttl():
+def test_client_policy_cache_honors_ttl():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "5s"})
@@ -177,7 +177,7 @@ def test_a_client_keeps_a_policy_no_longer_than_its_own_ttl():
     simulate(scenario)
 
 
-def test_a_policy_that_a_cached_role_has_lost_is_no_outage():
+def test_missing_policy_of_cached_role_is_not_outage():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"role_ttl": "1h", "down_policy": "allow"})
@@ -193,7 +193,7 @@ def test_a_policy_that_a_cached_role_has_lost_is_no_outage():
 
 
 @pytest.mark.parametrize(("default_policy", "expected"), [("allow", 404), ("deny", 403)])
-def test_while_the_leader_has_acls_off_the_default_policy_counts(default_policy, expected):
+def test_default_policy_applies_while_leader_has_acls_disabled(default_policy, expected):
     async def scenario(site):
         leader = await site.server(acl={"enabled": False})
         follower = await site.agent(
@@ -207,7 +207,7 @@ def test_while_the_leader_has_acls_off_the_default_policy_counts(default_policy,
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("copies_tokens", [True, False])
-def test_a_secondary_datacenter_goes_on_without_the_primary_and_catches_up(copies_tokens):
+def test_secondary_survives_primary_outage_and_catches_up(copies_tokens):
     async def scenario(site):
         primary, secondary = await two_datacenters(site, enable_token_replication=copies_tokens)
         used, unused = await secondary.token(""), await primary.token(KEYS)
@@ -232,7 +232,7 @@ def test_a_secondary_datacenter_goes_on_without_the_primary_and_catches_up(copie
     simulate(scenario)
 
 
-def test_replication_follows_exchanged_names_and_a_token_that_was_made_anew():
+def test_replication_handles_swapped_names_and_recreated_token():
     async def scenario(site):
         primary, secondary = await two_datacenters(site, enable_token_replication=True)
         a, b = [(await primary.ok("PUT /v1/acl/policy", {"Name": name, "Rules": AGENTS}))["ID"] for name in "ab"]

@@ -14,7 +14,7 @@ def with_check(identity):
     return {"Name": "web", "Check": {"CheckID": identity, "TTL": "1h", "Status": "passing"}}
 
 
-def test_a_service_cannot_take_the_check_of_another_s_maintenance():
+def test_service_cannot_claim_maintenance_check_of_another():
     async def scenario(site):
         server = await site.server()
         secret = await server.token(WEB)
@@ -25,7 +25,7 @@ def test_a_service_cannot_take_the_check_of_another_s_maintenance():
     simulate(scenario)
 
 
-def test_maintenance_holds_where_its_check_was_taken_before_the_service_came():
+def test_maintenance_works_when_check_id_is_already_taken():
     async def scenario(site):
         server = await site.server()
         secret = await server.token(WEB + rule("service", "db", "read"))
@@ -38,7 +38,7 @@ def test_maintenance_holds_where_its_check_was_taken_before_the_service_came():
     simulate(scenario)
 
 
-def test_a_service_may_keep_the_envoy_json_in_its_defaults_but_not_bring_move_or_change_any():
+def test_service_may_inherit_but_not_modify_envoy_json():
     def defaults(upstream, text, protocol="tcp"):
         overrides = [{"Name": upstream, "EnvoyClusterJSON": text}]
         return {
@@ -60,7 +60,7 @@ def test_a_service_may_keep_the_envoy_json_in_its_defaults_but_not_bring_move_or
     simulate(scenario)
 
 
-def test_the_log_says_why_a_proxy_from_a_file_stays_out_of_the_catalog():
+def test_denied_proxy_registration_is_logged_with_reason():
     async def scenario(site):
         server = await site.server()
         proxy = {"destination_service_name": "web", "config": {"envoy_tracing_json": "{}"}}
@@ -80,7 +80,7 @@ async def client_with_a_service(site):
     return server, client
 
 
-def test_services_return_within_seconds_when_a_refusal_is_due_to_a_removed_node():
+def test_services_resync_quickly_after_node_removal():
     async def scenario(site):
         server, client = await client_with_a_service(site)
         await server.ok("PUT /v1/catalog/deregister", {"Node": "client"})
@@ -91,7 +91,7 @@ def test_services_return_within_seconds_when_a_refusal_is_due_to_a_removed_node(
     simulate(scenario)
 
 
-def test_a_leaving_agent_neither_blames_acls_nor_registers_its_node_again():
+def test_leaving_agent_logs_no_acl_error_and_does_not_reregister():
     async def scenario(site):
         server, client = await client_with_a_service(site)
         leaving = asyncio.create_task(client.node.leave())

@@ -66,7 +66,7 @@ async def waits(api, secret):
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("at_client", [False, True])
 @pytest.mark.parametrize("end", ["deleted", "expired", "changed"])
-def test_waits_and_streams_end_with_their_token(end, at_client):
+def test_blocking_queries_and_streams_end_with_token(end, at_client):
     async def scenario(site):
         server = await site.server(**ON)
         api = await site.client(server, acl=TTLS, **ON) if at_client else server
@@ -97,7 +97,7 @@ WEB = rule("service", "web", "read") + rule("key", "web", "read")
 
 @pytest.mark.parametrize("at_client", [False, True])
 @pytest.mark.parametrize("through", ["policy", "role", "token"])
-def test_a_list_is_answered_with_a_higher_index_when_its_token_gains_or_loses_rows(through, at_client):
+def test_list_index_increases_when_visible_rows_change(through, at_client):
     async def scenario(site):
         server = await site.server()
         api = await site.client(server, acl=TTLS) if at_client else server
@@ -144,7 +144,7 @@ def test_a_list_is_answered_with_a_higher_index_when_its_token_gains_or_loses_ro
     simulate(scenario)
 
 
-def test_streams_outlive_a_change_that_leaves_their_right_and_carry_nothing_after_its_end():
+def test_streams_continue_only_while_permitted():
     async def scenario(site):
         server = await site.server(**ON)
         secret = await server.token(RULES)
@@ -164,7 +164,7 @@ def test_streams_outlive_a_change_that_leaves_their_right_and_carry_nothing_afte
 
 
 @pytest.mark.parametrize("policy", ["extend-cache", "async-cache", "allow", "deny"])
-def test_in_an_outage_the_down_policy_decides_whether_streams_go_on(policy):
+def test_down_policy_applies_to_open_streams(policy):
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"down_policy": policy}, **ON)
@@ -179,7 +179,7 @@ def test_in_an_outage_the_down_policy_decides_whether_streams_go_on(policy):
     simulate(scenario)
 
 
-def test_a_large_answer_that_has_begun_is_not_ended_as_if_it_were_whole_when_its_token_goes(monkeypatch):
+def test_token_deletion_aborts_partial_response_visibly(monkeypatch):
     async def slowly(pieces):
         for byte in b"".join(pieces):
             yield bytes([byte])

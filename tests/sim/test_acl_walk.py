@@ -228,7 +228,7 @@ class Walk:
 
 
 @pytest.mark.heavy
-def test_no_request_without_a_token_writes_to_raft_or_costs_more_with_more_hidden_rows():
+def test_anonymous_requests_neither_write_nor_scale_with_hidden_rows():
     async def scenario(site):
         walk = await Walk.start(site)
         requests, before = walk.ordinary(), {}
@@ -244,7 +244,7 @@ def test_no_request_without_a_token_writes_to_raft_or_costs_more_with_more_hidde
 
 
 @pytest.mark.heavy
-def test_the_largest_body_without_a_token_is_refused_undecoded_on_every_route():
+def test_large_anonymous_body_is_rejected_before_decoding():
     async def scenario(site):
         walk = await Walk.start(site)
         for method, route in walk.routes():
@@ -265,7 +265,7 @@ def test_the_largest_body_without_a_token_is_refused_undecoded_on_every_route():
 
 
 @pytest.mark.parametrize("size", [2**19, pytest.param(netrpc.BODY_BYTES_MAX, marks=pytest.mark.heavy)])
-def test_a_large_call_without_a_token_is_refused_undecoded_by_every_method(size):
+def test_large_anonymous_rpc_is_rejected_before_decoding(size):
     many = [{}] * 200_000
     body = msgpack.pack({"Datacenter": "dc1", "Ops": many, "Checks": many, "Payload": b"x" * (size - 400_100)})
 
@@ -280,7 +280,7 @@ def test_a_large_call_without_a_token_is_refused_undecoded_by_every_method(size)
     simulate(scenario)
 
 
-def test_a_topology_costs_no_more_with_more_instances_of_a_hidden_upstream():
+def test_topology_cost_is_independent_of_hidden_instances():
     async def scenario(site):
         walk = await Walk.start(site)
         secret = await walk.api.token(rule("service", "web", "read") + rule("node_prefix", "", "read"))

@@ -54,7 +54,7 @@ async def table_index(api):
     return (await api.ask("GET /v1/config/http-route")).headers["x-consul-index"]
 
 
-def test_a_status_names_each_missing_part_until_it_is_there():
+def test_status_reports_missing_references_until_resolved():
     async def scenario(site):
         api = await site.server(**ON)
         await write(api, http_route("r", to("db", "web")), http_route("empty"))
@@ -79,7 +79,7 @@ def test_a_status_names_each_missing_part_until_it_is_there():
     simulate(scenario)
 
 
-def test_a_status_names_a_rule_whose_rewrite_the_router_cannot_follow():
+def test_status_reports_unsupported_rewrite():
     def router(regex):
         routes = [{"Match": {"HTTP": {"PathRegex": regex}}, "Destination": {"Service": "admin"}}]
         return {"Kind": "service-router", "Name": "web", "Routes": routes}
@@ -98,7 +98,7 @@ def test_a_status_names_a_rule_whose_rewrite_the_router_cannot_follow():
     simulate(scenario)
 
 
-def test_a_gateway_without_a_config_entry_is_reported():
+def test_gateway_without_config_entry_is_reported():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)
@@ -108,7 +108,7 @@ def test_a_gateway_without_a_config_entry_is_reported():
     simulate(scenario)
 
 
-def test_a_route_binds_only_to_listeners_of_its_protocol_and_host():
+def test_route_binds_only_to_matching_listeners():
     async def scenario(site):
         api = await site.server(**ON)
         await write(
@@ -136,7 +136,7 @@ def test_a_route_binds_only_to_listeners_of_its_protocol_and_host():
     simulate(scenario)
 
 
-def test_the_controller_writes_nothing_at_rest_after_a_restart_or_after_a_restore():
+def test_controller_makes_no_redundant_writes():
     async def scenario(site):
         api = await site.server(**ON)
         await write(api, HTTP_EVERYWHERE, gateway(listener("web", 80)))
@@ -160,7 +160,7 @@ def test_the_controller_writes_nothing_at_rest_after_a_restart_or_after_a_restor
     simulate(scenario)
 
 
-def test_a_private_key_is_shown_only_to_writers_and_to_the_gateways_that_serve_it():
+def test_private_key_is_visible_only_to_writers_and_its_gateways():
     async def scenario(site):
         api = await site.server(**ON)
         client, shop = await site.client(api), certificate("shop")
@@ -188,7 +188,7 @@ def test_a_private_key_is_shown_only_to_writers_and_to_the_gateways_that_serve_i
     simulate(scenario)
 
 
-def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate():
+def test_listener_applies_tls_versions_and_requires_certificate():
     async def scenario(site):
         api = await site.server(**ON)
         tls = {"Certificates": [{"Name": "shop"}, {"Kind": FILES["Kind"], "Name": "disk"}], "MinVersion": "TLSv1_3"}
@@ -220,7 +220,7 @@ def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate
     simulate(scenario)
 
 
-def test_certificate_files_are_offered_again_at_each_review_so_that_envoy_rereads_them():
+def test_certificate_files_are_resent_for_envoy_to_reload():
     async def scenario(site):
         api = await site.server(**ON)
         tls = {"Certificates": [{"Kind": FILES["Kind"], "Name": "disk"}]}
@@ -236,7 +236,7 @@ def test_certificate_files_are_offered_again_at_each_review_so_that_envoy_reread
     simulate(scenario)
 
 
-def test_certificate_files_are_sent_one_per_response_so_that_a_rejection_identifies_one(monkeypatch):
+def test_certificate_files_are_sent_one_per_response(monkeypatch):
     responses = []
     encode = xds.DeltaResponse.encode
 
@@ -260,7 +260,7 @@ def test_certificate_files_are_sent_one_per_response_so_that_a_rejection_identif
     simulate(scenario)
 
 
-def test_a_missing_certificate_closes_only_its_own_listener():
+def test_missing_certificate_closes_only_its_listener():
     async def scenario(site):
         api = await site.server(**ON)
         listeners = listener("plain", 80), listener("good", 443, "http", "shop"), listener("bad", 443, "http", "shpo")
@@ -274,7 +274,7 @@ def test_a_missing_certificate_closes_only_its_own_listener():
     simulate(scenario)
 
 
-def test_a_rule_with_a_mistyped_service_responds_with_503_and_the_other_rules_are_served():
+def test_unknown_service_returns_503_only_for_its_rule():
     async def scenario(site):
         api = await site.server(**ON)
         http = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
@@ -290,7 +290,7 @@ def test_a_rule_with_a_mistyped_service_responds_with_503_and_the_other_rules_ar
     simulate(scenario)
 
 
-def test_a_gateway_reports_the_callers_address_and_ignores_the_port_in_host():
+def test_gateway_forwards_client_address_and_ignores_host_port():
     async def scenario(site):
         api = await site.server(**ON)
         await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80)), http_route("r", to("web"), Hostnames=["a.test"]))
@@ -303,7 +303,7 @@ def test_a_gateway_reports_the_callers_address_and_ignores_the_port_in_host():
     simulate(scenario)
 
 
-def test_route_for_a_host_with_a_port_leaves_other_hosts_reachable_on_every_port():
+def test_route_for_host_with_port_does_not_affect_other_hosts():
     async def scenario(site):
         api = await site.server(**ON)
         await write(
@@ -321,7 +321,7 @@ def test_route_for_a_host_with_a_port_leaves_other_hosts_reachable_on_every_port
     simulate(scenario)
 
 
-def test_a_weight_of_0_gets_no_requests_unless_all_are_0():
+def test_zero_weight_gets_no_traffic_unless_all_are_zero():
     async def scenario(site):
         api = await site.server(**ON)
         await write(api, HTTP_EVERYWHERE, gateway(listener("web", 80)))
@@ -342,7 +342,7 @@ def test_a_weight_of_0_gets_no_requests_unless_all_are_0():
     simulate(scenario)
 
 
-def test_a_restriction_that_a_later_consul_has_stored_closes_its_route_or_port():
+def test_unsupported_restriction_closes_route_or_port():
     async def scenario(site):
         api = await site.server(**ON)
         await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80), listener("b", 81)), http_route("r", to("web")))
@@ -366,7 +366,7 @@ def test_a_restriction_that_a_later_consul_has_stored_closes_its_route_or_port()
     simulate(scenario)
 
 
-def test_a_route_that_envoy_would_reject_is_refused():
+def test_route_invalid_for_envoy_is_rejected():
     async def scenario(site):
         api = await site.server(**ON)
         for entry, words in (
@@ -398,7 +398,7 @@ def test_a_route_that_envoy_would_reject_is_refused():
         (http_route("r", to("a", ResponseFilters={"Headers": []})), ""),
     ],
 )
-def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part):
+def test_newer_fields_are_rejected_with_consul_1_16_server(entry, part):
     gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
     refusal = gate.refusal(*required_feature(decode_entry(entry)))
     assert refusal == (f"{part} is not supported by server c, which is Consul 1.16.4" if part else None)
@@ -406,7 +406,7 @@ def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("may_read_keys", [True, False])
-def test_a_secondary_datacenter_binds_routes_itself_and_copies_no_hidden_key(may_read_keys):
+def test_secondary_binds_routes_and_skips_redacted_keys(may_read_keys):
     async def scenario(site):
         primary = await site.server(**ON)
         token = await primary.token(READS_MESH + f'acl = "{"write" if may_read_keys else "read"}"')

@@ -40,7 +40,7 @@ async def started(site, node_name="client", name="client", cloud=None):
 
 
 @pytest.mark.heavy
-def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
+def test_client_is_accepted_after_root_rotation():
     async def scenario(site):
         server, client = await started(site)
         assert await client.ok("PUT /v1/kv/x", "1")
@@ -59,7 +59,7 @@ def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
 
 
 @pytest.mark.heavy
-def test_a_client_renews_at_a_server_that_its_configuration_does_not_name():
+def test_client_renews_at_unconfigured_server():
     async def scenario(site):
         server, client = await started(site)
         await server.node.stop()
@@ -75,7 +75,7 @@ def test_a_client_renews_at_a_server_that_its_configuration_does_not_name():
     simulate(scenario)
 
 
-def test_a_client_warns_of_the_end_of_its_certificate_only_when_the_renewal_is_overdue():
+def test_expiry_warning_appears_only_when_renewal_is_overdue():
     async def scenario(site):
         _, client = await started(site)
         for hours, is_warned in ((0, False), (70, True)):
@@ -86,7 +86,7 @@ def test_a_client_warns_of_the_end_of_its_certificate_only_when_the_renewal_is_o
     simulate(scenario)
 
 
-def test_a_client_renews_within_seconds_when_a_restore_takes_its_root_away():
+def test_client_renews_quickly_when_restore_removes_root():
     async def scenario(site):
         server, client = await started(site)
         archive = (await server.ask("GET /v1/snapshot")).body
@@ -101,7 +101,7 @@ def test_a_client_renews_within_seconds_when_a_restore_takes_its_root_away():
 
 
 @pytest.mark.heavy
-def test_a_client_whose_root_the_servers_have_lost_gets_a_new_certificate():
+def test_client_with_unknown_root_gets_new_certificate():
     async def scenario(site):
         server, client = await started(site)
         archive = (await server.ask("GET /v1/snapshot")).body
@@ -119,7 +119,7 @@ def test_a_client_whose_root_the_servers_have_lost_gets_a_new_certificate():
     simulate(scenario)
 
 
-def test_nobody_gets_the_certificate_of_another_node_of_a_service_or_in_another_datacenter():
+def test_certificate_for_other_identity_is_denied():
     async def scenario(site):
         server, client = await started(site, "other")
         assert any("AutoEncrypt.Sign RPC failed" in line and "Permission denied" in line for line in site.log)
@@ -134,7 +134,7 @@ def test_nobody_gets_the_certificate_of_another_node_of_a_service_or_in_another_
     simulate(scenario)
 
 
-def test_a_node_name_that_a_uri_must_escape_gets_its_certificate():
+def test_node_name_needing_uri_escapes_gets_certificate():
     async def scenario(site):
         name = "build host #7 (100%)?"
         _, client = await started(site, name, name)
@@ -143,7 +143,7 @@ def test_a_node_name_that_a_uri_must_escape_gets_its_certificate():
     simulate(scenario)
 
 
-def test_a_client_that_is_told_of_no_server_does_not_start():
+def test_client_without_server_addresses_fails_to_start():
     async def scenario(site):
         client = site.cluster.add("client", "10.0.0.12", auto_encrypt={"tls": True})
         enable_tls(site.cluster)
@@ -155,7 +155,7 @@ def test_a_client_that_is_told_of_no_server_does_not_start():
     simulate(scenario)
 
 
-def test_the_first_certificate_comes_from_a_server_that_a_cloud_tells():
+def test_first_certificate_uses_cloud_auto_join():
     async def scenario(site):
         failures = [(1, b"RequestLimitExceeded")]
 

@@ -57,7 +57,7 @@ async def founded(site, **backup):
     return store, store.serve(await site.found(backup={**OFTEN, **backup}))
 
 
-def test_the_bucket_gets_each_backup_and_loses_only_this_servers_expired_copies():
+def test_backups_are_uploaded_and_only_own_expired_copies_pruned():
     async def scenario(site):
         store, node = await founded(site)
         await asyncio.sleep(10)
@@ -88,7 +88,7 @@ def test_without_pruning_nothing_is_deleted():
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("operation", ["sizes", "copy", "delete"])
-def test_a_refusal_is_one_line_and_a_finding_and_is_retried_with_backoff(operation):
+def test_rejected_upload_is_reported_and_retried_with_backoff(operation):
     async def scenario(site):
         store, node = await founded(site, retain=1)
         await asyncio.sleep(10)
@@ -106,7 +106,7 @@ def test_a_refusal_is_one_line_and_a_finding_and_is_retried_with_backoff(operati
     simulate(scenario)
 
 
-def test_a_hanging_store_is_reported_and_delays_neither_backups_nor_the_shutdown():
+def test_hung_store_is_reported_and_blocks_nothing():
     async def scenario(site):
         store, node = await founded(site, retain=10)
         store.hung = {"copy"}
@@ -123,7 +123,7 @@ def test_a_hanging_store_is_reported_and_delays_neither_backups_nor_the_shutdown
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_copy_that_was_not_verified_is_made_again_although_its_size_is_right(restarts):
+def test_unverified_copy_is_uploaded_again(restarts):
     async def scenario(site):
         store, node = await founded(site, interval="1h")
         store.spoils = True
@@ -139,7 +139,7 @@ def test_a_copy_that_was_not_verified_is_made_again_although_its_size_is_right(r
     simulate(scenario)
 
 
-def test_a_damaged_or_lost_local_backup_leaves_its_copy_alone():
+def test_damaged_local_backup_does_not_affect_remote_copy():
     async def scenario(site):
         store, node = await founded(site, retain=5)
         await asyncio.sleep(30)
@@ -155,7 +155,7 @@ def test_a_damaged_or_lost_local_backup_leaves_its_copy_alone():
 
 
 @pytest.mark.long
-def test_servers_share_a_bucket_through_a_change_of_leader_and_a_client_sees_their_failure():
+def test_shared_bucket_survives_failover_and_client_sees_failures():
     async def scenario(site):
         store, add = Store(site), site.add
         site.add = lambda *given, **named: store.serve(add(*given, **named))

@@ -17,7 +17,7 @@ OFTEN = {"interval": "20s", "retain": 3}
 
 
 @pytest.mark.heavy
-def test_the_first_backup_comes_soon_shows_no_secret_and_restarts_add_none():
+def test_first_backup_is_prompt_encrypted_and_not_repeated_on_restart():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
@@ -42,7 +42,7 @@ def test_the_first_backup_comes_soon_shows_no_secret_and_restarts_add_none():
     simulate(scenario)
 
 
-def test_a_damaged_key_file_is_kept_beside_the_new_one():
+def test_damaged_key_file_is_preserved():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
@@ -57,7 +57,7 @@ def test_a_damaged_key_file_is_kept_beside_the_new_one():
 
 
 @pytest.mark.heavy
-def test_a_failing_disk_is_named_and_costs_no_backup_and_no_room_of_raft():
+def test_disk_failure_is_reported_and_spares_backups_and_raft_space():
     async def scenario(site):
         node = await site.found(backup=OFTEN)
         files, disk = site.files(node), node.host.disk
@@ -86,7 +86,7 @@ def test_a_failing_disk_is_named_and_costs_no_backup_and_no_room_of_raft():
     simulate(scenario)
 
 
-def test_a_backup_that_is_read_back_damaged_replaces_none(monkeypatch):
+def test_backup_failing_verification_replaces_nothing(monkeypatch):
     async def scenario(site):
         node = await site.found(backup={"interval": "10s", "retain": 1})
         await asyncio.sleep(8)
@@ -107,7 +107,7 @@ def test_a_backup_that_is_read_back_damaged_replaces_none(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_the_first_key_opens_the_backups_of_a_server_that_joined_after_the_founder_was_removed():
+def test_original_key_decrypts_backups_after_founder_removal():
     async def scenario(site):
         first, second, third, _ = await site.whole()
         (key,) = {site.read(node, "backup.key") for node in (first, second, third)}
@@ -131,7 +131,7 @@ def test_the_first_key_opens_the_backups_of_a_server_that_joined_after_the_found
     simulate(scenario)
 
 
-def test_the_key_that_release_0_3_0_derives_stays_the_key():
+def test_key_derived_by_0_3_0_is_kept():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
@@ -142,7 +142,7 @@ def test_the_key_that_release_0_3_0_derives_stays_the_key():
     simulate(scenario)
 
 
-def test_a_replaced_key_is_on_no_server_and_no_restore_brings_the_old_one_back():
+def test_replaced_key_is_erased_and_not_revived_by_restore():
     async def scenario(site):
         node = await site.found(backup=OFTEN)
         await asyncio.sleep(6)
@@ -170,7 +170,7 @@ def test_a_replaced_key_is_on_no_server_and_no_restore_brings_the_old_one_back()
 
 
 @pytest.mark.long
-def test_a_server_without_a_leader_saves_nothing_and_says_that_its_backup_is_overdue():
+def test_leaderless_server_skips_backup_and_reports_overdue():
     async def scenario(site):
         first, second, third, _ = await site.whole(backup=OFTEN)
         token = site.read(third, "recovery.token").strip()
@@ -185,7 +185,7 @@ def test_a_server_without_a_leader_saves_nothing_and_says_that_its_backup_is_ove
     simulate(scenario)
 
 
-def test_backups_go_to_the_folder_that_is_configured():
+def test_backups_use_configured_directory():
     async def scenario(site):
         node = await site.found(backup={"path": "/mnt/backups"})
         await asyncio.sleep(6)
@@ -194,7 +194,7 @@ def test_backups_go_to_the_folder_that_is_configured():
     simulate(scenario)
 
 
-def test_an_interval_of_0_switches_backups_off():
+def test_zero_interval_disables_backups():
     async def scenario(site):
         node = await site.found(backup={"interval": "0s"}, telemetry={"prometheus_retention_time": "60s"})
         await asyncio.sleep(130)

@@ -57,7 +57,7 @@ async def keys(site, node=None):
         pytest.param(False, "new", marks=pytest.mark.long),
     ],
 )
-def test_clients_and_servers_return_also_those_that_enrolled_after_the_backup(is_moved, name):
+def test_machines_rejoin_even_if_enrolled_after_backup(is_moved, name):
     async def scenario(site):
         first = await site.found(backup=OFTEN)
         lost, client = [await site.join(await site.token(role)) for role in ("server", "client")]
@@ -94,7 +94,7 @@ def test_clients_and_servers_return_also_those_that_enrolled_after_the_backup(is
 
 
 @pytest.mark.heavy
-def test_a_cluster_with_a_quorum_is_neither_restored_nor_split():
+def test_cluster_with_quorum_is_not_restored_or_split():
     async def scenario(site):
         first, second, third, client = await site.whole(backup=OFTEN)
         copies = await saved(site, first)
@@ -117,7 +117,7 @@ def test_a_cluster_with_a_quorum_is_neither_restored_nor_split():
 
 
 @pytest.mark.long
-def test_an_archive_from_before_a_new_ca_is_refused_by_a_survivor_and_else_the_absent_are_named():
+def test_backup_with_old_ca_is_rejected_or_reports_absent_machines():
     async def scenario(site):
         first = await site.found(backup=OFTEN)
         second, _ = [await site.join(await site.token(role)) for role in ("server", "client")]
@@ -136,7 +136,7 @@ def test_an_archive_from_before_a_new_ca_is_refused_by_a_survivor_and_else_the_a
     simulate(scenario)
 
 
-def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try():
+def test_restore_can_be_retried_after_bad_input_or_power_loss():
     async def scenario(site):
         first = await site.found(backup=OFTEN)
         await site.join(await site.token(), name="app")
@@ -179,7 +179,7 @@ def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try(
 
 
 @pytest.mark.heavy
-def test_the_removal_of_lost_servers_reaches_a_client_although_the_new_server_never_met_them():
+def test_removal_of_lost_servers_propagates_to_client():
     async def scenario(site):
         *lost, client = await site.whole(backup=OFTEN)
         copies = await saved(site, lost[0])

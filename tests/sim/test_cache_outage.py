@@ -10,7 +10,7 @@ from tests.support.example_cluster import example
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("path", ["/v1/health/service/web?cached", "/v1/catalog/service/web?cached"])
-def test_cached_answers_are_current_again_soon_after_the_servers_are_back(path):
+def test_cache_refreshes_soon_after_outage(path):
     async def scenario(site):
         cluster = site.site.cluster
 

@@ -25,7 +25,7 @@ def without_date(response):
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["client", "follower"])
 @pytest.mark.parametrize("path", [HEALTH, "/v1/catalog/service/web?cached", "/v1/catalog/services?cached"])
-def test_stored_bytes_equal_the_handlers_response_and_follow_changes(path, place):
+def test_cached_bytes_match_handler_and_track_changes(path, place):
     async def scenario(site):
         line = await site.line(getattr(site, place))
         for number, name in ((3, "web"), (4, "db"), (5, "web")):
@@ -42,7 +42,7 @@ def test_stored_bytes_equal_the_handlers_response_and_follow_changes(path, place
     example(scenario)
 
 
-def test_the_age_grows_while_no_server_responds():
+def test_age_increases_during_outage():
     async def scenario(site):
         line = await site.line(site.client)
         assert (await line.warm(HEALTH)).headers["age"] == "0"
@@ -56,7 +56,7 @@ def test_the_age_grows_while_no_server_responds():
     example(scenario)
 
 
-def test_a_caller_who_loses_its_rights_loses_the_stored_bytes():
+def test_revoked_caller_gets_no_cached_response():
     async def scenario(site):
         secret = await site.api.token(rule("service", "web", "read") + rule("node_prefix", "", "read"))
         line, header = await site.line(site.follower), f"X-Consul-Token: {secret}\r\n"
@@ -83,7 +83,7 @@ def test_nothing_is_stored_when_the_agent_cache_is_off():
 
 
 @pytest.mark.heavy
-def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypatch):
+def test_response_cache_hits_keep_entry_alive(monkeypatch):
     monkeypatch.setattr(cache, "STREAM_IDLE_S", 5.0)
 
     async def scenario(site):
@@ -98,7 +98,7 @@ def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypa
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("path", [HEALTH, "/v1/catalog/service/web?cached"])
-def test_an_entry_does_not_wait_at_a_silent_server_that_is_no_longer_the_first(path):
+def test_refresh_abandons_demoted_unresponsive_server(path):
     async def scenario(site):
         router = site.client.agent.delegate._router
         assert router._list.set_order(sorted(router.servers, key=lambda server: server.name != site.follower.name))

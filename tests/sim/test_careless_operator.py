@@ -256,7 +256,7 @@ def run(seed):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", seeds([1, 5], long=200))
-def test_production_loses_no_write_and_no_machine_and_no_removed_key_works(seed):
+def test_operator_mistakes_lose_nothing_and_revive_no_removed_key(seed):
     run(seed)
 
 
@@ -289,7 +289,7 @@ def keep_the_gossip_key_at_a_removal(patch):
         pytest.param(keep_the_gossip_key_at_a_removal, 1, marks=pytest.mark.long),
     ],
 )
-def test_the_checker_catches_a_planted_fault(plant, likely_seed, monkeypatch):
+def test_checker_detects_injected_fault(plant, likely_seed, monkeypatch):
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=CAUGHT):
         for seed in range(likely_seed, likely_seed + PLANTED_SEEDS_MAX):

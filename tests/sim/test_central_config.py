@@ -15,7 +15,7 @@ MERGED = {"both": "own", "map": {"a": "own", "b": "central"}}
 
 
 @pytest.mark.parametrize("on_client", [False, True])
-def test_defaults_are_merged_at_registration_and_followed(on_client):
+def test_defaults_are_merged_at_registration_and_on_change(on_client):
     async def scenario(site):
         server = await site.server()
         api = await site.client(server) if on_client else server
@@ -46,9 +46,7 @@ def test_defaults_are_merged_at_registration_and_followed(on_client):
 
 
 @pytest.mark.parametrize(("version", "config", "interval"), [("1.10.11", OWN, ""), ("1.22", MERGED, "9s")])
-def test_later_versions_merge_into_a_proxy_without_a_destination_id_and_show_its_checks_interval(
-    version, config, interval
-):
+def test_newer_versions_merge_proxy_without_destination_id(version, config, interval):
     async def scenario(site):
         api = await site.server(present_version=version)
         await api.ok("PUT /v1/config", GLOBAL)
@@ -60,7 +58,7 @@ def test_later_versions_merge_into_a_proxy_without_a_destination_id_and_show_its
     simulate(scenario)
 
 
-def test_a_sidecar_that_is_registered_without_servers_gets_its_defaults_later():
+def test_sidecar_registered_during_outage_gets_defaults_afterwards():
     async def scenario(site):
         off = {"enabled": False}
         server, client = await site.server(acl=off), await site.agent("client", acl=off)
@@ -74,7 +72,7 @@ def test_a_sidecar_that_is_registered_without_servers_gets_its_defaults_later():
     simulate(scenario)
 
 
-def test_a_proxy_with_a_zero_in_its_config_is_listed():
+def test_proxy_with_zero_config_value_is_listed():
     async def scenario(site):
         api, config = await site.server(), {"local_request_timeout_ms": 0, "tiny": 1e-9}
         await api.ok("PUT /v1/config", {**GLOBAL, "Config": config})
@@ -85,7 +83,7 @@ def test_a_proxy_with_a_zero_in_its_config_is_listed():
     simulate(scenario)
 
 
-def test_the_sidecar_of_a_service_on_a_unix_socket_forwards_to_that_socket():
+def test_sidecar_forwards_to_service_unix_socket():
     async def scenario(site):
         api = await site.server()
         await api.ok(REGISTER, {"Name": "web", "SocketPath": "/run/web", "Connect": {"SidecarService": {}}})

@@ -55,7 +55,7 @@ def history(*operations):
 # --- one leader, one sequence, one state --------------------------------------------------------------------------
 
 
-def test_a_second_leader_of_a_term_is_seen():
+def test_detects_two_leaders_in_one_term():
     checker = SingleLeaderChecker()
     checker.elected("server1", 1)
     checker.elected("server2", 2)
@@ -74,7 +74,7 @@ def test_a_second_leader_of_a_term_is_seen():
     ],
     ids=["value", "key", "term", "result"],
 )
-def test_a_different_entry_at_the_same_index_is_seen(other):
+def test_detects_conflicting_entries_at_same_index(other):
     checker = ApplyOrderChecker()
     checker.applied("server1", 1, *kv(5, "set", "a", "1"))
     checker.applied("server2", 1, *kv(5, "set", "a", "1"))
@@ -82,7 +82,7 @@ def test_a_different_entry_at_the_same_index_is_seen(other):
         checker.applied("server3", 1, *other)
 
 
-def test_an_applied_index_that_goes_back_within_a_life_is_seen():
+def test_detects_applied_index_regression():
     checker = ApplyOrderChecker()
     checker.applied("server1", 1, *kv(5, "set", "a", "1"))
     checker.applied("server1", 2, *kv(4, "set", "a", "0"))
@@ -90,7 +90,7 @@ def test_an_applied_index_that_goes_back_within_a_life_is_seen():
         checker.applied("server1", 2, *kv(4, "set", "a", "0"))
 
 
-def test_different_states_and_different_indexes_are_seen():
+def test_detects_state_and_index_divergence():
     same_state.check({"server1": (9, b"x"), "server2": (9, b"x")})
     with pytest.raises(Violation, match="differ at applied index 9"):
         same_state.check({"server1": (9, b"x"), "server2": (9, b"y")})
@@ -98,14 +98,14 @@ def test_different_states_and_different_indexes_are_seen():
         same_state.check({"server1": (9, b"x"), "server2": (8, b"x")})
 
 
-def test_views_that_lack_somebody_or_believe_him_dead_disagree():
+def test_detects_membership_disagreement():
     all_alive = {"a": "alive", "b": "alive"}
     assert agreement.disagreements({"a": all_alive, "b": all_alive}) == []
     assert agreement.disagreements({"a": all_alive, "b": {"b": "alive"}}) == ["b sees a as unknown"]
     assert agreement.disagreements({"a": {**all_alive, "b": "leaving"}, "b": all_alive}) == ["a sees b as leaving"]
 
 
-def test_a_catalog_that_differs_from_the_agent_is_seen():
+def test_detects_catalog_agent_mismatch():
     agreement.check_catalog("node", [("web", ("1",))], [("web", ("1",))])
     for catalog in ([], [("web", ("2",))], [("web", ("1",)), ("old", ())]):
         with pytest.raises(Violation, match="I14"):
@@ -120,7 +120,7 @@ def put(value, begin, end, before, after, **more):
     return operation("put", begin, end, value=value, applied_before=before, applied_after=after, **more)
 
 
-def test_an_acknowledged_write_must_be_in_the_log_once_and_in_its_time():
+def test_acknowledged_write_must_be_logged_once_within_its_interval():
     done = truth(kv(5, "set", "a", "1"), kv(6, "set", "a", "2"))
     no_lost_write.check(history(put("1", 0, 1, 4, 5), put("2", 2, 3, 5, 6)), done)
     with pytest.raises(Violation, match="lost"):
@@ -133,7 +133,7 @@ def test_an_acknowledged_write_must_be_in_the_log_once_and_in_its_time():
         no_lost_write.check(history(put("1", 0, 1, 4, 6)), truth(kv(5, "set", "a", "1"), kv(6, "set", "a", "1")))
 
 
-def test_a_refused_write_must_not_have_been_done():
+def test_rejected_write_must_not_be_applied():
     refused = operation("cas", 0, 1, key="a", value="1", outcome="fail", applied_before=4, applied_after=5)
     no_lost_write.check(history(refused), truth(kv(5, "cas", "a", "1", result=False)))
     with pytest.raises(Violation, match="refused write was applied"):
@@ -143,7 +143,7 @@ def test_a_refused_write_must_not_have_been_done():
         no_lost_write.check(history(accepted), truth(kv(5, "cas", "a", "1", result=False)))
 
 
-def test_a_write_of_unknown_outcome_may_be_done_or_not():
+def test_write_with_unknown_outcome_may_or_may_not_apply():
     unknown = put("1", 0, 1, 4, 4, outcome="info")
     no_lost_write.check(history(unknown), truth())
     no_lost_write.check(history(unknown), truth(kv(9, "set", "a", "1")))
@@ -167,7 +167,7 @@ def read(value, index, begin, end, after, mode="default", key="a"):
     )
 
 
-def test_reads_of_what_was_there_at_some_time_between_pass():
+def test_accepts_linearizable_reads():
     first = put("1", 0, 1, 4, 5)
     second = put("2", 2, 6, 5, 7)
     linearizable.check(history(first, second, read("1", 5, 3, 4, 6), read("2", 7, 3, 5, 7)), truth(*WRITES))
@@ -186,32 +186,32 @@ def test_reads_of_what_was_there_at_some_time_between_pass():
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_spoiled_reads_are_seen(spoiled, why):
+def test_detects_corrupted_reads(spoiled, why):
     acknowledged = put("2", 2, 6, 5, 7)
     with pytest.raises(Violation, match="not linearizable"):
         linearizable.check(history(put("1", 0, 1, 4, 5), acknowledged, spoiled), truth(*WRITES))
 
 
-def test_a_read_that_goes_back_behind_another_read_is_seen():
+def test_detects_non_monotonic_reads():
     newer, older = read("2", 7, 1, 2, 8), read("1", 5, 3, 4, 8)
     linearizable.check(history(newer, replace(older, begin=1.5)), truth(*WRITES))
     with pytest.raises(Violation, match="not linearizable"):
         linearizable.check(history(newer, older), truth(*WRITES))
 
 
-def test_a_stale_read_may_be_old_but_not_invented():
+def test_stale_read_must_return_once_written_value():
     linearizable.check(history(put("2", 2, 6, 5, 7), read("1", 5, 8, 9, 8, mode="stale")), truth(*WRITES))
     with pytest.raises(Violation, match="not linearizable"):
         linearizable.check(history(read("3", 5, 8, 9, 8, mode="stale")), truth(*WRITES))
 
 
 @pytest.mark.parametrize(("guard", "result"), [(5, False), (4, True), (0, True)])
-def test_a_condition_that_was_judged_wrongly_is_seen(guard, result):
+def test_detects_wrong_cas_result(guard, result):
     with pytest.raises(Violation, match="wrong condition"):
         linearizable.check(history(), truth(kv(5, "set", "a", "1"), kv(6, "cas", "a", "2", result, guard=guard)))
 
 
-def test_indexes_that_go_back_are_seen():
+def test_detects_index_regression():
     one, two = read("2", 7, 1, 2, 8), read("1", 5, 3, 4, 8)
     monotone_index.check(history(replace(two, begin=0.0), one))
     with pytest.raises(Violation, match="ModifyIndex goes back"):
@@ -233,20 +233,20 @@ def unlock(index, identity, result=True):
     return kv(index, "unlock", "lock/0", f"v{index}", result, session=identity)
 
 
-def test_a_lock_that_changes_hands_in_order_passes():
+def test_accepts_orderly_lock_handover():
     locks.check(history(), truth(lock(5, "s1"), lock(6, "s2", False), unlock(7, "s1"), lock(8, "s2")))
     locks.check(history(), truth(lock(5, "s1"), session(6, "destroy", "s1"), lock(7, "s2")))
     locks.check(history(), truth(lock(5, "s1"), kv(6, "delete", "lock/0"), lock(7, "s2")))
 
 
-def test_two_holders_of_a_lock_are_seen():
+def test_detects_two_lock_holders():
     with pytest.raises(Violation, match="two holders"):
         locks.check(history(), truth(lock(5, "s1"), lock(6, "s2")))
     with pytest.raises(Violation, match="released by another"):
         locks.check(history(), truth(lock(5, "s1"), unlock(6, "s2")))
 
 
-def test_a_session_that_ends_before_its_time_is_seen():
+def test_detects_early_session_expiry():
     made = operation("session", 0, 1, session="s1")
     renewed = operation("renew", 5, 6, session="s1")
     done = truth(session(12, "destroy", "s1"))  # at virtual second 12
@@ -263,17 +263,17 @@ def watched(begin, end, header):
     return history(operation("get", begin, end, key="a", guard=5, header=header, detail="wait 2"))
 
 
-def test_a_wait_ends_with_news_or_with_its_time():
+def test_accepts_wait_ending_on_change_or_timeout():
     blocking.check(watched(1, 1.5, header=6))
     blocking.check(watched(1, 3.1, header=5))
 
 
-def test_a_wait_that_ends_early_without_news_is_seen_unless_a_snapshot_came_in():
+def test_detects_spurious_wakeup_except_after_snapshot():
     with pytest.raises(Violation, match="I13 blocking query woken without a change"):
         blocking.check(watched(1, 1.5, header=5), [0.9, 1.6])
     blocking.check(watched(1, 1.5, header=5), [1.2])
 
 
-def test_a_wait_that_does_not_end_in_time_is_seen():
+def test_detects_overdue_blocking_query():
     with pytest.raises(Violation, match="I13 blocking query returned later than its deadline"):
         blocking.check(watched(1, 40, header=5))

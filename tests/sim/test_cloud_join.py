@@ -31,7 +31,7 @@ class Cloud:
 
 
 @pytest.mark.heavy
-def test_servers_that_first_find_only_themselves_become_a_cluster_and_then_ask_no_more():
+def test_servers_poll_provider_until_cluster_forms():
     async def scenario(site):
         cloud, ips = Cloud(site), ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
         for number, ip in enumerate(ips):
@@ -50,7 +50,7 @@ def test_servers_that_first_find_only_themselves_become_a_cluster_and_then_ask_n
     simulate(scenario)
 
 
-def test_a_client_waits_for_the_cloud_and_follows_servers_that_were_replaced():
+def test_client_waits_for_provider_and_finds_replaced_servers():
     async def scenario(site):
         cloud = Cloud(site)
         client = cloud.start("client", "10.0.0.21")
@@ -66,7 +66,7 @@ def test_a_client_waits_for_the_cloud_and_follows_servers_that_were_replaced():
     simulate(scenario)
 
 
-def test_a_plain_address_is_joined_while_the_cloud_fails_and_the_wan_is_found_too():
+def test_static_address_joins_despite_provider_failure_and_wan_joins():
     async def scenario(site):
         cloud = Cloud(site)
         first = cloud.start("a", "10.0.0.11", server=True, bootstrap=True, retry_join=[], retry_join_wan=[STRING])

@@ -20,7 +20,7 @@ from tests.sim.cluster_support import FAST, another_leader, run_example
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_walk_of_the_example_cluster():
+def test_example_cluster_walkthrough_passes():
     async def walk(run):
         leader = run.cluster.leader
         assert leader is not None
@@ -57,7 +57,7 @@ def test_the_walk_of_the_example_cluster():
     run_example(walk)
 
 
-def test_kill_of_the_leader_loses_nothing_that_was_acknowledged():
+def test_leader_crash_loses_no_acknowledged_write():
     async def scenario(run):
         old = await run.cluster.ready()
         for number in range(20):
@@ -78,7 +78,7 @@ def test_kill_of_the_leader_loses_nothing_that_was_acknowledged():
 
 
 @pytest.mark.heavy
-def test_a_leader_cut_off_answers_no_default_read_once_another_may_lead():
+def test_partitioned_leader_stops_serving_default_reads():
     async def scenario(run):
         old = await run.cluster.ready()
         await run.put(old.name, "key", "before")
@@ -102,7 +102,7 @@ def test_a_leader_cut_off_answers_no_default_read_once_another_may_lead():
 
 
 @pytest.mark.parametrize("power_loss", [False, True], ids=["kill", "power"])
-def test_restart_of_all_three_keeps_everything(power_loss):
+def test_full_restart_keeps_all_data(power_loss):
     async def scenario(run):
         await run.put("client1", "key", "value")
         for node in run.cluster.servers:
@@ -119,7 +119,7 @@ def test_restart_of_all_three_keeps_everything(power_loss):
     run_example(scenario, seed=4)
 
 
-def test_a_killed_client_becomes_failed_and_critical_and_comes_back():
+def test_killed_client_is_marked_failed_and_recovers():
     async def scenario(run):
         run.nodes["client1"].kill()
         began = run.world.loop.time()
@@ -133,7 +133,7 @@ def test_a_killed_client_becomes_failed_and_critical_and_comes_back():
     run_example(scenario, seed=5)
 
 
-def test_the_date_of_http_answers_is_virtual():
+def test_date_header_uses_virtual_time():
     async def scenario(run):
         answer = await run.ask("server1", "GET", "/v1/status/leader")
         assert answer.headers["date"].startswith("Thu, 01 Jan 2026 00:16:")
@@ -143,7 +143,7 @@ def test_the_date_of_http_answers_is_virtual():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_a_random_cluster_keeps_its_promises(seed):
+def test_random_cluster_keeps_invariants(seed):
     outcome = run_seed(seed, PROFILES["quick"])
     assert not outcome.failure, outcome.line()
     assert outcome.history.count("ok") > 20
@@ -157,13 +157,13 @@ def test_a_random_cluster_keeps_its_promises(seed):
         40799,  # a session renewed while its end was on its way to the log
     ],
 )
-def test_a_seed_that_found_something_finds_it_no_more(seed):
+def test_regression_seeds_pass(seed):
     outcome = run_seed(seed, PROFILES["article"])
     assert not outcome.failure, outcome.line()
 
 
 @pytest.mark.heavy
-def test_the_same_seed_is_the_same_run_in_every_process():
+def test_seed_is_deterministic_across_processes():
     lines = set()
     for hash_seed in ("0", "77"):
         run = subprocess.run(
@@ -177,11 +177,11 @@ def test_the_same_seed_is_the_same_run_in_every_process():
 
 
 @pytest.mark.heavy
-def test_another_seed_is_another_run():
+def test_different_seeds_give_different_runs():
     assert run_seed(1, PROFILES["quick"]).digest != run_seed(2, PROFILES["quick"]).digest
 
 
-def test_the_catalog_has_a_change_when_the_agent_confirms_it():
+def test_acknowledged_change_is_in_catalog():
     async def scenario(run):
         changes = [
             ("service/register", b'{"Name": "web", "Check": {"TTL": "1h"}}', ["critical"]),
@@ -199,7 +199,7 @@ def test_the_catalog_has_a_change_when_the_agent_confirms_it():
     run_example(scenario)
 
 
-def test_who_may_write_may_have_sessions():
+def test_session_can_be_created_as_soon_as_writes_succeed():
     """In the first moment too, when the leader has yet to come to the node's registration."""
 
     async def scenario(world):
@@ -224,7 +224,7 @@ def test_who_may_write_may_have_sessions():
 
 
 @pytest.mark.heavy
-def test_a_server_without_join_addresses_finds_the_cluster_after_a_power_failure():
+def test_server_rejoins_after_power_loss_without_join_addresses():
     async def scenario(run):
         first = run.nodes["server1"]
         await asyncio.sleep(1)
@@ -238,7 +238,7 @@ def test_a_server_without_join_addresses_finds_the_cluster_after_a_power_failure
 
 
 @pytest.mark.heavy
-def test_a_server_that_saw_everybody_fail_finds_the_cluster_after_a_restart():
+def test_server_rejoins_after_seeing_all_members_fail():
     async def scenario(run):
         first = run.nodes["server1"]
         run.cluster.isolate(first)
@@ -255,7 +255,7 @@ def test_a_server_that_saw_everybody_fail_finds_the_cluster_after_a_restart():
 
 
 @pytest.mark.heavy
-def test_a_suspicion_is_logged_under_its_own_pool(monkeypatch):
+def test_suspicion_is_logged_with_its_pool(monkeypatch):
     async def scenario(run):
         lines = []
         monkeypatch.setattr(run.cluster, "log", lambda node, text: lines.append(text))

@@ -3,7 +3,7 @@
 from tests.sim.single import send, with_agents
 
 
-def test_entries_of_all_kinds_are_listed_at_any_agent_as_far_as_the_token_may_read():
+def test_listing_all_kinds_is_filtered_by_token_on_any_agent():
     async def scenario(run):
         kinds = ["service-defaults", "service-resolver"]
         for kind in kinds:

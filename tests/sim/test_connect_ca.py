@@ -39,7 +39,7 @@ async def successor(api, leaf):
     raise AssertionError("never renewed")
 
 
-def test_a_client_keeps_one_leaf_per_token_and_only_while_the_token_may_have_it():
+def test_client_caches_leaf_per_token_while_authorized():
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)
@@ -57,7 +57,7 @@ def test_a_client_keeps_one_leaf_per_token_and_only_while_the_token_may_have_it(
 
 
 @pytest.mark.heavy
-def test_a_leaf_is_renewed_late_in_its_life():
+def test_leaf_is_renewed_near_expiry():
     async def scenario(site):
         api = await site.server(connect=HOURLY, **QUIET)
         old = await api.ok(LEAF)
@@ -68,7 +68,7 @@ def test_a_leaf_is_renewed_late_in_its_life():
     simulate(scenario)
 
 
-def test_a_leaf_outlasts_the_servers_until_it_expires():
+def test_leaf_is_served_during_outage_until_expiry():
     async def scenario(site):
         server = await site.server(connect=HOURLY)
         client = await site.client(server)
@@ -88,7 +88,7 @@ def is_valid_at(site, leaf):
 
 
 @pytest.mark.parametrize("is_client_ahead_too", [False, True])
-def test_a_leaf_from_the_future_is_replaced_once_the_clocks_are_right(is_client_ahead_too):
+def test_future_dated_leaf_is_replaced_after_clock_correction(is_client_ahead_too):
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)
@@ -105,7 +105,7 @@ def test_a_leaf_from_the_future_is_replaced_once_the_clocks_are_right(is_client_
     simulate(scenario)
 
 
-def test_a_leaf_from_the_future_replaces_a_valid_one_only_when_that_ends_by_the_clock_of_the_ca():
+def test_future_dated_leaf_replaces_valid_one_only_on_expiry():
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)
@@ -120,7 +120,7 @@ def test_a_leaf_from_the_future_replaces_a_valid_one_only_when_that_ends_by_the_
     simulate(scenario)
 
 
-def test_a_leaf_that_was_fetched_while_the_clock_was_ahead_is_renewed_in_time():
+def test_leaf_fetched_with_fast_clock_is_renewed_in_time():
     async def scenario(site):
         server = await site.server(connect=HOURLY)
         client = await site.client(server)
@@ -136,7 +136,7 @@ def test_a_leaf_that_was_fetched_while_the_clock_was_ahead_is_renewed_in_time():
 
 
 @pytest.mark.parametrize(("kind", "bits"), [("ec", 384), ("rsa", 2048)])
-def test_another_kind_of_key_rotates_the_root_and_new_leaves_are_valid_under_both(kind, bits):
+def test_key_type_change_rotates_root_with_cross_signing(kind, bits):
     async def scenario(site):
         api = await site.server(connect=ON)
         old, leaf = await active(api), await api.ok(LEAF)
@@ -155,7 +155,7 @@ def test_another_kind_of_key_rotates_the_root_and_new_leaves_are_valid_under_bot
     simulate(scenario)
 
 
-def test_a_leaf_that_another_caller_renews_reaches_its_watcher_at_once():
+def test_leaf_renewal_wakes_other_watchers():
     async def scenario(site):
         api = await site.server(connect=ON)
         lines = {f"{LEAF}{n}": (await api.ok(f"{LEAF}{n}"))["ModifyIndex"] for n in range(4)}
@@ -168,7 +168,7 @@ def test_a_leaf_that_another_caller_renews_reaches_its_watcher_at_once():
     simulate(scenario)
 
 
-def test_a_rotation_can_be_forced_in_snake_case():
+def test_forced_rotation_accepts_snake_case():
     async def scenario(site):
         api = await site.server(connect=ON)
         await api.ok(CONFIGURE, builtin(PrivateKeyBits=384) | {"force_without_cross_signing": True})
@@ -177,7 +177,7 @@ def test_a_rotation_can_be_forced_in_snake_case():
     simulate(scenario)
 
 
-def test_a_restore_that_takes_a_root_away_replaces_roots_and_leaves_within_seconds():
+def test_restore_refreshes_roots_and_leaves_quickly():
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)
@@ -197,7 +197,7 @@ def test_a_restore_that_takes_a_root_away_replaces_roots_and_leaves_within_secon
 
 
 @pytest.mark.heavy
-def test_an_old_root_goes_after_two_lives_of_a_leaf():
+def test_old_root_is_pruned_after_two_leaf_ttls():
     async def scenario(site):
         api = await site.server(connect=ON, **QUIET)
         await api.ok(CONFIGURE, builtin(PrivateKeyBits=384, LeafCertTTL="1h"))
@@ -210,7 +210,7 @@ def test_an_old_root_goes_after_two_lives_of_a_leaf():
 
 
 @pytest.mark.heavy
-def test_the_end_of_the_root_is_logged_once_a_day_from_four_weeks_before():
+def test_root_expiry_is_logged_daily_for_last_four_weeks():
     async def scenario(site):
         api = await site.server(connect={**ON, "ca_config": {"root_cert_ttl": "720h"}}, **QUIET)
         for days in (1, 1, 28):
@@ -224,7 +224,7 @@ def test_the_end_of_the_root_is_logged_once_a_day_from_four_weeks_before():
     simulate(scenario)
 
 
-def test_a_refused_configuration_changes_nothing():
+def test_rejected_config_changes_nothing():
     async def scenario(site):
         api = await site.server(connect=ON)
         before, leaf = await api.ok(ROOTS), await api.ok(LEAF)
@@ -258,7 +258,7 @@ def own_root(*extensions, curve=ec.SECP256R1):
     return builtin(PrivateKey=issuing.key_pem(key), RootCert=root)
 
 
-def test_a_root_is_refused_if_peers_would_refuse_its_leaves():
+def test_root_with_unverifiable_leaves_is_rejected():
     async def scenario(site):
         api = await site.server(connect=ON)
         before = await api.ok(ROOTS)
@@ -284,7 +284,7 @@ def test_a_root_is_refused_if_peers_would_refuse_its_leaves():
     simulate(scenario)
 
 
-def test_the_next_leader_keeps_the_ca_whatever_its_own_configuration_says():
+def test_new_leader_keeps_stored_ca_config():
     async def scenario(site):
         api = await site.server(connect=ON)
         before, first = await api.ok(ROOTS), await api.ok(LEAF)
@@ -301,7 +301,7 @@ def test_the_next_leader_keeps_the_ca_whatever_its_own_configuration_says():
 
 
 @pytest.mark.parametrize("broken", [{"ca_provider": "vault"}, {"ca_config": {"private_key": "x"}}])
-def test_a_server_whose_ca_fails_leads_and_can_be_given_one(broken):
+def test_leader_with_failed_ca_can_be_reconfigured(broken):
     async def scenario(site):
         api = await site.server(connect={**ON, **broken})
         await api.ok("GET /v1/catalog/nodes?consistent")
@@ -316,7 +316,7 @@ def test_a_server_whose_ca_fails_leads_and_can_be_given_one(broken):
     simulate(scenario)
 
 
-def test_servers_sign_only_identities_of_their_own_that_the_token_may_write():
+def test_servers_sign_only_authorized_local_identities():
     async def scenario(site):
         api = await site.server(connect=ON)
         token = await api.token(rule("service", "web", "write") + rule("node", "n1", "write"))
@@ -338,7 +338,7 @@ def test_servers_sign_only_identities_of_their_own_that_the_token_may_write():
     simulate(scenario)
 
 
-def test_signing_is_limited_and_agents_wait_for_their_turn():
+def test_signing_is_rate_limited_and_agents_retry():
     async def scenario(site):
         api = await site.server(connect={**ON, "ca_config": {"csr_max_per_second": 1}})
         uri = (await api.ok(LEAF))["ServiceURI"]
@@ -361,12 +361,12 @@ def test_signing_is_limited_and_agents_wait_for_their_turn():
         (x509.DNSName("web,server.dc1.consul"), "invalid name"),
     ],
 )
-def test_a_csr_with_a_second_identity_is_refused(name, reason):
+def test_csr_with_two_identities_is_rejected(name, reason):
     with pytest.raises(ValueError, match=reason):
         read_request(issuing.signing_request(issuing.make_key(), WEB, [name]))
 
 
-def test_a_csr_needs_an_identity_and_its_own_signature():
+def test_csr_requires_identity_and_valid_signature():
     builder = x509.CertificateSigningRequestBuilder().subject_name(issuing.common_name("original"))
     csr = builder.sign(issuing.make_key(), hashes.SHA256())
     with pytest.raises(ValueError, match="number of URIs: 0"):
@@ -376,7 +376,7 @@ def test_a_csr_needs_an_identity_and_its_own_signature():
         read_request(changed.public_bytes(Encoding.PEM).decode())
 
 
-def test_topology_follows_redirects_and_intentions_and_hides_what_the_token_may_not_read():
+def test_topology_honors_redirects_intentions_and_acls():
     async def scenario(site):
         api = await site.server(connect=ON)
         proxies = {
@@ -404,7 +404,7 @@ def test_topology_follows_redirects_and_intentions_and_hides_what_the_token_may_
     simulate(scenario)
 
 
-def test_the_upstreams_by_intentions_are_the_other_allowed_services_that_the_token_may_read():
+def test_intention_upstreams_are_allowed_readable_services():
     async def scenario(site):
         async def upstreams(token=ROOT):
             asked = ServiceSpecificRequest(datacenter="dc1", service_name="web", token=token)

@@ -31,7 +31,7 @@ def keys(api):
     return api.node.server.machine.store.tables.ca_provider.scan()
 
 
-def test_a_secondary_follows_a_rotation_and_signs_on_without_the_primary():
+def test_secondary_follows_rotation_and_signs_without_primary():
     async def scenario(site):
         primary = await site.server(connect=ON)
         api, old = await secondary_of(site, primary), await active(primary)
@@ -61,7 +61,7 @@ def test_servers_of_two_datacenters_may_have_the_same_node_name():
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("where", ["secondary", "vault", "secondary on vault"])
-def test_an_intermediate_is_renewed_after_half_of_its_life(where):
+def test_intermediate_is_renewed_at_half_lifetime(where):
     async def scenario(site):
         await vault_of(site)
         api = primary = await site.server(connect=ON_VAULT if where == "vault" else ON)
@@ -78,7 +78,7 @@ def test_an_intermediate_is_renewed_after_half_of_its_life(where):
     simulate(scenario)
 
 
-def test_a_secondary_says_what_its_token_lacks_and_begins_when_it_has_that():
+def test_secondary_reports_missing_permission_and_recovers():
     async def scenario(site):
         primary = await site.server(connect=ON)
         api = await secondary_of(site, primary, await primary.token('acl = "write"'))
@@ -93,7 +93,7 @@ def test_a_secondary_says_what_its_token_lacks_and_begins_when_it_has_that():
     simulate(scenario)
 
 
-def test_only_operators_get_an_intermediate_from_the_primary_and_for_its_trust_domain():
+def test_signing_intermediate_requires_operator_and_same_trust_domain():
     async def scenario(site):
         api = await site.server(connect=ON)
         await secondary_of(site, api)
@@ -112,7 +112,7 @@ def test_only_operators_get_an_intermediate_from_the_primary_and_for_its_trust_d
     simulate(scenario)
 
 
-def test_the_ca_moves_to_vault_and_back_and_leaves_stay_valid_under_the_root_before():
+def test_leaves_stay_valid_across_migration_to_vault_and_back():
     async def scenario(site):
         vault, api = await vault_of(site), await site.server(connect=ON)
         first = await active(api)
@@ -126,7 +126,7 @@ def test_the_ca_moves_to_vault_and_back_and_leaves_stay_valid_under_the_root_bef
     simulate(scenario)
 
 
-def test_vault_signs_shorter_leaves_when_its_intermediate_ends_before_them():
+def test_vault_caps_leaf_ttl_at_intermediate_expiry():
     async def scenario(site):
         await vault_of(site)
         short = VAULT | {"LeafCertTTL": "1h", "IntermediateCertTTL": "3h"}
@@ -139,7 +139,7 @@ def test_vault_signs_shorter_leaves_when_its_intermediate_ends_before_them():
     simulate(scenario)
 
 
-def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
+def test_sealed_vault_is_retried_and_invalid_config_ignored():
     async def scenario(site):
         vault = await vault_of(site)
         vault.sealed = True
@@ -168,7 +168,7 @@ def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
 
 
 @pytest.mark.heavy
-def test_intentions_and_entries_of_the_primary_hold_in_a_secondary():
+def test_intentions_and_entries_replicate_to_secondary():
     async def scenario(site):
         primary = await site.server(connect=ON)
         await primary.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
@@ -203,7 +203,7 @@ def test_intentions_and_entries_of_the_primary_hold_in_a_secondary():
     simulate(scenario)
 
 
-def test_a_secondary_asks_a_primary_of_an_earlier_release_only_for_the_kinds_that_it_has(monkeypatch):
+def test_secondary_requests_only_kinds_older_primary_supports(monkeypatch):
     list_all, refused = ConfigEntries.list_all, []
 
     def as_earlier(self, request, store, watch, *, caller):

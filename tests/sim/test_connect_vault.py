@@ -24,7 +24,7 @@ def errors(site):
     return [line for line in site.log if "[ERROR]" in line and "Connect CA" in line]
 
 
-def test_a_token_with_a_short_period_is_renewed_in_time_also_when_the_api_brought_it():
+def test_short_period_token_is_renewed_in_time():
     async def scenario(site):
         api = await site.server(connect=ON)
         first, vault = await active(api), await vault_of(site)
@@ -37,7 +37,7 @@ def test_a_token_with_a_short_period_is_renewed_in_time_also_when_the_api_brough
     simulate(scenario)
 
 
-def test_an_auth_method_logs_in_once_and_again_when_its_token_ends_or_is_revoked():
+def test_auth_method_logs_in_again_only_on_expiry_or_revocation():
     async def scenario(site):
         vault = await vault_of(site)
         vault.period_s, vault.lifetime_s = 60, 200
@@ -55,7 +55,7 @@ def test_an_auth_method_logs_in_once_and_again_when_its_token_ends_or_is_revoked
     simulate(scenario)
 
 
-def test_requests_for_leaves_do_not_repeat_a_refused_login():
+def test_leaf_requests_do_not_retry_denied_login():
     async def scenario(site):
         vault = await vault_of(site)
         api = await site.server(connect=ON_VAULT | {"ca_config": APPROLE})
@@ -71,7 +71,7 @@ def test_requests_for_leaves_do_not_repeat_a_refused_login():
     simulate(scenario)
 
 
-def test_refused_logins_of_one_role_are_counted_across_changes_of_the_configuration():
+def test_denied_login_count_survives_config_changes():
     async def scenario(site):
         vault = await vault_of(site)
         api = await site.server(connect=ON_VAULT | {"ca_config": APPROLE})
@@ -89,7 +89,7 @@ def test_refused_logins_of_one_role_are_counted_across_changes_of_the_configurat
     simulate(scenario)
 
 
-def test_requests_for_leaves_back_off_from_a_login_that_fails_for_another_cause():
+def test_leaf_requests_back_off_after_login_error():
     async def scenario(site):
         vault = await vault_of(site)
         api = await site.server(connect=ON_VAULT | {"ca_config": APPROLE})
@@ -109,7 +109,7 @@ def test_requests_for_leaves_back_off_from_a_login_that_fails_for_another_cause(
     simulate(scenario)
 
 
-def test_no_five_logins_fail_within_the_time_for_which_vault_counts_them():
+def test_failed_logins_stay_below_vault_lockout_threshold():
     refusals, tried = LoginFailures("approle"), []
     for now in range(0, 7200, 5):
         body = b"%d" % (now // 100)  # ever other credentials, and all are wrong
@@ -120,7 +120,7 @@ def test_no_five_logins_fail_within_the_time_for_which_vault_counts_them():
     assert all(max(b - a for a, b in pairwise(tried[at : at + 5])) > 900 for at in range(len(tried) - 4))
 
 
-def test_the_api_cannot_have_any_file_of_a_server_sent_to_vault():
+def test_api_cannot_send_arbitrary_file_to_vault():
     async def scenario(site):
         vault, api = await vault_of(site), await site.server(connect=ON)
         files = SimFiles(api.node.host.disk)
@@ -140,7 +140,7 @@ def test_the_api_cannot_have_any_file_of_a_server_sent_to_vault():
     simulate(scenario)
 
 
-def test_a_file_that_the_servers_own_configuration_names_may_be_read():
+def test_file_named_in_server_config_is_allowed():
     block = {"auth_method": [{"type": "approle", "params": [{"role_id_file_path": "/etc/role"}]}]}
     stored = initial_configuration("vault", block, None).config["AuthMethod"]
     assert stored == {"Type": "approle", "MountPath": "approle", "Params": {"role_id_file_path": "/etc/role"}}
@@ -149,7 +149,7 @@ def test_a_file_that_the_servers_own_configuration_names_may_be_read():
     assert auth_method(stored).login({"/etc/role": "id\n"}.get) == ("auth/approle/login", {"role_id": "id"})
 
 
-def test_variables_of_vault_fill_what_is_not_set_and_never_weaken_what_is():
+def test_vault_environment_only_fills_unset_options():
     environ = {"VAULT_ADDR": "https://v", "VAULT_CACERT": "/ca.pem", "VAULT_SKIP_VERIFY": "true", "VAULT_TOKEN": "t"}
     assert vault_settings(CASettings(), {}, environ) == CASettings(
         address="https://v", ca_file="/ca.pem", tls_skip_verify=True
@@ -160,7 +160,7 @@ def test_variables_of_vault_fill_what_is_not_set_and_never_weaken_what_is():
         vault_settings(CASettings(), {}, {})
 
 
-def test_a_standby_is_followed_to_the_active_node():
+def test_standby_redirect_is_followed():
     async def scenario(site):
         await vault_of(site, 8210)
         standby = await vault_of(site)
@@ -171,12 +171,12 @@ def test_a_standby_is_followed_to_the_active_node():
     simulate(scenario)
 
 
-def test_no_redirect_takes_a_token_out_of_tls():
+def test_redirect_never_sends_token_without_tls():
     with pytest.raises(BadRequest, match="from https to http"):
         follow_redirect(Request(url="", keeps_tls=True), parse("https://vault/v1/a"), 307, "http://vault/v1/a")
 
 
-def test_a_root_rotated_inside_its_mount_is_followed_and_cross_signed_by_the_old_issuer():
+def test_root_rotated_in_mount_is_adopted_and_cross_signed():
     async def scenario(site):
         vault, api = await vault_of(site), await site.server(connect=ON_VAULT)
         old, mount = await active(api), vault.mounts["root"]
@@ -189,7 +189,7 @@ def test_a_root_rotated_inside_its_mount_is_followed_and_cross_signed_by_the_old
     simulate(scenario)
 
 
-def test_a_root_below_a_companys_root_is_published_with_its_chain_and_rotates_without_cross_signing():
+def test_externally_signed_root_has_chain_and_skips_cross_signing():
     async def scenario(site):
         vault = await vault_of(site)
         company = Mount(vault.now)
@@ -209,7 +209,7 @@ def test_a_root_below_a_companys_root_is_published_with_its_chain_and_rotates_wi
     simulate(scenario)
 
 
-def test_a_raised_lifetime_reaches_the_mount():
+def test_increased_ttl_is_applied_to_mount():
     async def scenario(site):
         vault, api = await vault_of(site), await site.server(connect=ON_VAULT)
         await active(api)
@@ -220,7 +220,7 @@ def test_a_raised_lifetime_reaches_the_mount():
 
 
 @pytest.mark.heavy
-def test_a_long_outage_of_vault_is_one_line_and_its_end_another():
+def test_vault_outage_and_recovery_are_each_logged_once():
     async def scenario(site):
         vault, api = await vault_of(site), await site.server(connect=ON_VAULT)
         root = await active(api)
@@ -236,7 +236,7 @@ def test_a_long_outage_of_vault_is_one_line_and_its_end_another():
     simulate(scenario)
 
 
-def test_the_configured_cluster_id_is_the_trust_domain():
+def test_configured_cluster_id_sets_trust_domain():
     cluster_id = "11111111-2222-3333-4444-555555555555"
 
     async def scenario(site):

@@ -40,7 +40,7 @@ def copy_of(cluster, original, **changes):
 @pytest.mark.parametrize("joins", [[], ["10.0.0.11"]], ids=["by memory", "retry_join"])
 @pytest.mark.parametrize("renamed", [False, True], ids=["same name", "another name"])
 @pytest.mark.parametrize("name", ["server3", "client1"])
-def test_the_copy_stops_within_30_seconds_and_says_why(name, renamed, joins):
+def test_clone_stops_within_30s_with_reason(name, renamed, joins):
     async def scenario(world):
         lines = []
         cluster = await example(world, lines)
@@ -61,7 +61,7 @@ def test_the_copy_stops_within_30_seconds_and_says_why(name, renamed, joins):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("name", ["server1", "other"])
-def test_the_original_runs_on_when_it_is_told_to_join_its_copy(name):
+def test_original_survives_joining_its_clone(name):
     async def scenario(world):
         cluster = await example(world, [])
         original = cluster.nodes["server1"]
@@ -79,7 +79,7 @@ def test_the_original_runs_on_when_it_is_told_to_join_its_copy(name):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("renamed", [False, True], ids=["same name", "another name"])
-def test_an_agent_that_moved_with_its_volume_runs_on(renamed):
+def test_agent_moved_with_volume_keeps_running(renamed):
     async def scenario(world):
         cluster = await example(world, [])
         original = cluster.nodes["client1"]

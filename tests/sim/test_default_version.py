@@ -21,7 +21,7 @@ LOCALITY = {"Name": "web", "Locality": {"Region": "r"}}
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
 
 
-def test_the_default_has_every_stored_addition_and_the_reference_version_none():
+def test_stored_additions_are_on_by_default_and_off_in_reference_version():
     assert all(getattr(DEFAULT, row) and not getattr(REFERENCE, row) for row in STORED_FEATURES)
     assert DEFAULT.build == REFERENCE.build and not (DEFAULT.no_bad_request_prefix or DEFAULT.validates_keys)
     assert (
@@ -30,7 +30,7 @@ def test_the_default_has_every_stored_addition_and_the_reference_version_none():
     assert not VersionGate(PRESENTABLE_VERSIONS["1.16.4"]).refusal("locality", "x")
 
 
-def test_a_later_parameter_is_obeyed_or_refused():
+def test_newer_parameter_is_honored_or_rejected():
     async def scenario(run):
         for name in ("web", "db"):
             await register(run, Service={"Service": name})
@@ -50,7 +50,7 @@ def test_a_later_parameter_is_obeyed_or_refused():
     with_agents(scenario, "")
 
 
-def test_an_addition_waits_for_a_server_of_consul_and_names_it(monkeypatch):
+def test_addition_is_blocked_by_named_consul_server(monkeypatch):
     async def scenario(run):
         await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "web"})
         monkeypatch.setattr("pyconsul_agent.version.CONSUL_REVISION", "abc")  # as in the build tag of Consul
@@ -78,7 +78,7 @@ def test_an_addition_waits_for_a_server_of_consul_and_names_it(monkeypatch):
 
 
 @pytest.mark.parametrize(("version", "status"), [("", 200), ("1.10.11", 500)])
-def test_a_token_lives_longer_than_a_day_and_a_client_agent_lists_keys_unless_the_reference_is_chosen(version, status):
+def test_long_token_ttl_and_client_key_listing_depend_on_version(version, status):
     async def scenario(run):
         assert (await send(run, "/v1/acl/token?token=root", {"ExpirationTTL": "720h"}))[0] == status
         assert (await send(run, "/v1/operator/keyring?token=root", method="GET", node="client1"))[0] == status
@@ -86,7 +86,7 @@ def test_a_token_lives_longer_than_a_day_and_a_client_agent_lists_keys_unless_th
     with_agents(scenario, version, acl=ACLS, encrypt="pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=")
 
 
-def test_force_leave_with_wan_looks_only_in_that_pool():
+def test_force_leave_wan_affects_only_wan_pool():
     async def scenario(run):
         path = "/v1/agent/force-leave/"
         assert "No node found" in (await send(run, f"{path}client1?wan"))[1]
@@ -106,7 +106,7 @@ def test_force_leave_with_wan_looks_only_in_that_pool():
 
 
 @pytest.mark.parametrize("asked", ["client1", "follower"])
-def test_a_leader_that_lacks_our_rpc_is_asked_to_hand_over_by_grpc(monkeypatch, asked):
+def test_leader_transfer_falls_back_to_grpc(monkeypatch, asked):
     transfer, tokens = RaftOperator.transfer_leader, []
 
     async def unknown_at_first(self, request):
@@ -125,7 +125,7 @@ def test_a_leader_that_lacks_our_rpc_is_asked_to_hand_over_by_grpc(monkeypatch, 
     run_example(scenario)
 
 
-def test_a_later_version_drops_the_prefix_of_a_bad_request_but_not_the_same_words_in_a_name():
+def test_newer_version_strips_only_leading_bad_request_prefix():
     async def scenario(run):
         assert await send(run, "/v1/discovery-chain/", method="GET") == (400, "Missing chain name")
         assert 'ID "Bad request: x"' in (await send(run, "/v1/agent/check/pass/Bad%20request:%20x"))[1]
@@ -134,7 +134,7 @@ def test_a_later_version_drops_the_prefix_of_a_bad_request_but_not_the_same_word
 
 
 @pytest.mark.parametrize(("version", "words"), [("1.10.11", "Connect proxy"), ("1.16.4", "connect-proxy")])
-def test_a_server_words_its_errors_itself_since_an_agent_of_consul_passes_them_on(version, words):
+def test_server_formats_errors_for_consul_agents(version, words):
     async def scenario(run):
         client, text = run.nodes["client1"], f"Port or SocketPath must be set for a {words}"
         proxy = NodeService(service="p", kind="connect-proxy", proxy=ConnectProxyConfig(destination_service_name="db"))

@@ -16,7 +16,7 @@ async def register(run, node, last):
     assert answer.status == 200, answer
 
 
-def test_names_with_names_below_them_exist_without_records():
+def test_empty_non_terminals_return_nodata():
     async def scenario(run):
         exist = ("", "service.", "node.", "dc1.", "service.dc1.", "_tcp.service.", "_tcp.", "nearest.", "addr.dc1.")
         for node in ("server1", "client1"):
@@ -27,7 +27,7 @@ def test_names_with_names_below_them_exist_without_records():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
-def test_a_resolver_that_asks_label_by_label_reaches_short_and_tagged_names():
+def test_qname_minimization_resolves_short_and_tagged_names():
     async def scenario(run):
         for node in ("server1", "client1"):
             for name in ("_web._tcp", "_v1", "_web._v1", "_v1.dc1", "_web._tcp.dc1", "web.tagged", "web.tagged.dc1"):
@@ -38,7 +38,7 @@ def test_a_resolver_that_asks_label_by_label_reaches_short_and_tagged_names():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
-def test_a_reverse_name_passes_over_what_dns_cannot_name():
+def test_reverse_lookup_skips_invalid_dns_names():
     async def scenario(run):
         for node, service in (("a" * 64, "s" * 64), ("b", "web")):
             row = {"Node": node, "Address": "10.9.0.1", "Service": {"Service": service, "Address": "10.9.0.2"}}
@@ -51,7 +51,7 @@ def test_a_reverse_name_passes_over_what_dns_cannot_name():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
-def test_an_instance_that_dns_cannot_name_does_not_silence_its_service():
+def test_invalid_instance_name_does_not_hide_service():
     async def scenario(run):
         long = "x" * 64
         for number, (node, address) in enumerate((("a", ""), ("b", f"{long}.example.com"), (long, "")), 1):
@@ -68,7 +68,7 @@ def test_an_instance_that_dns_cannot_name_does_not_silence_its_service():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
-def test_a_change_is_in_the_leader_s_next_answer_and_soon_in_everybody_s():
+def test_change_is_visible_on_leader_immediately_and_elsewhere_soon():
     async def scenario(run):
         leader = run.cluster.leader.name
         for last in range(1, 6):
@@ -86,7 +86,7 @@ def test_a_change_is_in_the_leader_s_next_answer_and_soon_in_everybody_s():
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("max_stale", ["87600h", "5s"])
-def test_without_a_leader_stale_answers_go_on_as_long_as_max_stale_allows(max_stale):
+def test_leaderless_responses_honor_max_stale(max_stale):
     async def scenario(run):
         await register(run, run.cluster.leader.name, 7)
         await run.equal("server1", "server2", "server3")
@@ -113,7 +113,7 @@ def test_without_a_leader_stale_answers_go_on_as_long_as_max_stale_allows(max_st
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"max_stale": max_stale})
 
 
-def test_a_client_agent_with_a_cache_answers_while_no_server_is_left():
+def test_client_cache_answers_without_servers():
     async def scenario(run):
         await register(run, run.cluster.leader.name, 7)
         await run.equal("server1", "server2", "server3")
@@ -154,7 +154,7 @@ async def fails_at_once(run, node):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("use_cache", [False, True])
-def test_a_survivor_that_was_restarted_fails_at_once_and_denies_nothing(use_cache):
+def test_restarted_survivor_fails_fast_without_nxdomain(use_cache):
     async def scenario(run):
         left = await only_survivor(run)
         left.kill()
@@ -179,7 +179,7 @@ def test_a_survivor_that_was_restarted_fails_at_once_and_denies_nothing(use_cach
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("config", [{"allow_stale": False}, {"max_stale": "5s"}], ids=["not stale", "too stale"])
-def test_questions_that_need_a_leader_do_not_wait_for_one_that_is_long_gone(config):
+def test_queries_fail_fast_after_long_leader_loss(config):
     async def scenario(run):
         left = await only_survivor(run)
         await asyncio.sleep(6)
@@ -197,7 +197,7 @@ def test_questions_that_need_a_leader_do_not_wait_for_one_that_is_long_gone(conf
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config=config)
 
 
-def test_a_question_that_needs_a_leader_waits_for_an_election():
+def test_consistent_query_waits_for_election():
     async def scenario(run):
         await register(run, run.cluster.leader.name, 7)
         left = run.follower()
@@ -211,7 +211,7 @@ def test_a_question_that_needs_a_leader_waits_for_an_election():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("who", ["a follower", "a replacement", "all"])
-def test_a_server_that_replays_its_log_denies_no_name(who):
+def test_log_replay_causes_no_nxdomain(who):
     async def scenario(run):
         for number in range(150):  # more than one message of raft holds
             await run.put("server1", "key", str(number))

@@ -102,7 +102,7 @@ def counted(monkeypatch):
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("secured", [False, True])
-def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypatch):
+def test_direct_response_matches_general_path(place, secured, monkeypatch):
     draw, soa = random.Random(f"{place} {secured}"), resolve.soa
     monkeypatch.setattr(resolve, "soa", lambda zone, config, now: soa(zone, config, 1))
     for module in (direct, lookup):
@@ -135,7 +135,7 @@ def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypa
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", PLACES)
-def test_usual_questions_are_answered_without_the_handlers_and_counted_alike(place, counted):
+def test_common_queries_bypass_handlers_with_same_metrics(place, counted):
     async def scenario(site):
         wanted = {}
         await site.restart(shortcuts=False)
@@ -155,7 +155,7 @@ def test_usual_questions_are_answered_without_the_handlers_and_counted_alike(pla
     example(scenario)
 
 
-def test_the_address_of_a_node_follows_the_catalog_and_the_token_at_once():
+def test_node_address_tracks_catalog_and_token():
     async def scenario(site):
         secret, data = await site.api.token(SOME), question("N1.node.consul.")
         await site.api.ok("PUT /v1/agent/token/default", {"Token": secret})
@@ -170,7 +170,7 @@ def test_the_address_of_a_node_follows_the_catalog_and_the_token_at_once():
 
 
 @pytest.mark.parametrize("place", ["follower", "client before follower"])
-def test_an_old_catalog_is_counted_as_stale_and_one_too_old_is_not_used(place, counted):
+def test_stale_catalog_is_counted_and_limited_by_max_stale(place, counted):
     async def scenario(site):
         node = site.place(place)
         await ask(node, question("none.node.consul."))
@@ -187,7 +187,7 @@ def test_an_old_catalog_is_counted_as_stale_and_one_too_old_is_not_used(place, c
 
 
 @pytest.mark.heavy
-def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_that():
+def test_malformed_query_matches_or_falls_back_to_general_parser():
     async def scenario(site):
         draw, read, answered = random.Random(1), 0, []
         for _ in range(10_000):
@@ -208,7 +208,7 @@ def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_th
     example(scenario)
 
 
-def test_the_streams_of_a_burst_stay_open_for_a_moment_only():
+def test_burst_streams_close_promptly():
     async def scenario(site):
         node = site.place("client before leader")
         await ask(node, question("n1.node.consul."))

@@ -20,7 +20,7 @@ FLAGS = {"servers": 1, "ports": {"dns": DNS_PORT}}
 
 
 @pytest.mark.parametrize("presented", [REFERENCE, DEFAULT])
-def test_names_that_mean_something_to_consul_keep_their_meaning(presented):
+def test_consul_names_take_precedence(presented):
     names = {
         "web.service.local": ServiceLookup("web", "", "local"),
         "v1.web.service.tagged": ServiceLookup("web", "v1", "tagged"),
@@ -76,7 +76,7 @@ async def place(run, node, x):
 
 
 @pytest.mark.parametrize("use_cache", [False, True])
-def test_local_and_tagged_select_among_the_healthy(use_cache):
+def test_local_and_tagged_names_return_healthy_instances(use_cache):
     async def scenario(run):
         await run.offer("client1", "web", 80)
         await instance(run, 1, Tags=["a", "B"])
@@ -119,7 +119,7 @@ def test_nearest_follows_the_coordinates(use_cache):
     run_example(scenario, **FLAGS, dns_config={"use_cache": use_cache})
 
 
-def test_repeated_questions_are_cached_and_coordinates_end_only_those_by_distance():
+def test_coordinate_update_invalidates_only_distance_queries():
     async def scenario(run):
         await instance(run, 1, Tags=["a"])
         await run.offer("server1", "web", 80)
@@ -160,7 +160,7 @@ def test_nearest_fails_over_to_another_datacenter_and_returns():
 
 
 @pytest.mark.heavy
-def test_a_prepared_query_is_denied_only_if_its_failover_has_answered():
+def test_prepared_query_nxdomain_requires_failover_response():
     async def scenario(run):
         far = run.cluster.add(
             "far", "10.0.1.11", server=True, bootstrap=True, datacenter="dc2", retry_join_wan=["10.0.0.11"]
@@ -179,7 +179,7 @@ def test_a_prepared_query_is_denied_only_if_its_failover_has_answered():
     run_example(scenario, **FLAGS)
 
 
-def test_a_recursors_denial_of_a_reverse_name_is_passed_on_only_if_the_catalog_was_asked(monkeypatch):
+def test_recursor_reverse_nxdomain_requires_catalog_lookup(monkeypatch):
     async def deny(recursor, data, query, peer, *, tcp):
         return data[:2] + bytes([0x81, 0x80 | dns.NXDOMAIN]) + data[4:]
 
@@ -195,7 +195,7 @@ def test_a_recursors_denial_of_a_reverse_name_is_passed_on_only_if_the_catalog_w
     run_example(scenario, **FLAGS, recursors=["10.9.0.53"])
 
 
-def test_names_by_place_show_what_the_token_of_dns_may_read():
+def test_locality_names_are_filtered_by_dns_token():
     async def scenario(site):
         server = await site.server()
         secret = await server.token(rule("node_prefix", "", "read") + rule("service", "web", "read"))

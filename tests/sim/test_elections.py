@@ -9,7 +9,7 @@ from tests.sim.named_moves_support import IMAGE, one_cluster
 
 
 @pytest.mark.parametrize("disabled", [False, True])
-def test_a_server_that_was_cut_off_costs_an_election_only_with_raft_prevote_disabled(disabled):
+def test_rejoining_server_forces_election_only_without_prevote(disabled):
     async def scenario(run):
         leader = run.cluster.leader
         term = leader.raft.term
@@ -26,7 +26,7 @@ def test_a_server_that_was_cut_off_costs_an_election_only_with_raft_prevote_disa
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_when_the_leader_and_another_leave_together_the_third_leads_on(which):
+def test_third_server_leads_when_two_leave_together(which):
     async def scenario(run):
         stays = [node for node in run.cluster.servers if not node.is_leader][which]
         elected = []
@@ -40,7 +40,7 @@ def test_when_the_leader_and_another_leave_together_the_third_leads_on(which):
 
 
 @pytest.mark.heavy
-def test_servers_that_all_leave_at_once_elect_nobody_and_return_as_one_cluster():
+def test_servers_leaving_together_restart_as_one_cluster():
     async def scenario(run):
         await run.put("client1", "key", "value")
         elected = []

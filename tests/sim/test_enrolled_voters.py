@@ -8,7 +8,7 @@ from tests.sim.enrollment_support import simulate
 
 
 @pytest.mark.heavy
-def test_a_server_that_returns_forms_a_quorum_with_the_one_that_survived():
+def test_returning_server_forms_quorum_with_survivor():
     async def scenario(site):
         first, second, third, _ = await site.whole()
         third.kill()

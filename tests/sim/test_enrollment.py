@@ -19,7 +19,7 @@ from tests.sim.enrollment_support import ROUTES, simulate
 
 
 @pytest.mark.heavy
-def test_an_enrolled_cluster_denies_strangers_and_survives_its_first_server():
+def test_enrolled_cluster_denies_outsiders_and_survives_founder_loss():
     async def scenario(site):
         first, *_, client = await site.whole()
         assert (await site.said("PUT /v1/kv/a", "1", at=client, token=""))[0] == 403
@@ -36,7 +36,7 @@ def test_an_enrolled_cluster_denies_strangers_and_survives_its_first_server():
     simulate(scenario)
 
 
-def test_a_client_has_no_secret_of_the_servers_and_no_answer_shows_one():
+def test_server_secrets_never_reach_clients_or_responses():
     async def scenario(site):
         server = await site.found()
         token = await site.token()
@@ -63,7 +63,7 @@ def test_a_client_has_no_secret_of_the_servers_and_no_answer_shows_one():
 
 
 @pytest.mark.heavy
-def test_each_bad_token_ends_the_start_with_its_cause_and_blocks_no_later_one():
+def test_invalid_token_fails_startup_and_allows_retry():
     async def scenario(site):
         await site.found()
         expired, used, revoked, good = [await site.token(**more) for more in ({"TTL": 1}, {"Uses": 1}, {}, {})]
@@ -99,7 +99,7 @@ def test_each_bad_token_ends_the_start_with_its_cause_and_blocks_no_later_one():
     simulate(scenario)
 
 
-def test_a_clients_token_makes_no_server_whatever_it_is_called():
+def test_client_token_cannot_enroll_server():
     async def scenario(site):
         await site.found()
         node = site.add(replace(parse_join_token(await site.token()), role="server").text())
@@ -109,7 +109,7 @@ def test_a_clients_token_makes_no_server_whatever_it_is_called():
     simulate(scenario)
 
 
-def test_a_wrong_secret_writes_nothing_and_a_request_is_good_at_one_server_only(monkeypatch):
+def test_wrong_secret_writes_nothing_and_request_is_bound_to_server(monkeypatch):
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())
@@ -136,7 +136,7 @@ def test_a_wrong_secret_writes_nothing_and_a_request_is_good_at_one_server_only(
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("role", ["founder", "server", "client"])
-def test_a_power_loss_at_any_step_is_made_good_by_the_next_start(role):
+def test_enrollment_recovers_from_power_loss_at_any_step(role):
     async def scenario(site):
         if role != "founder":
             await site.found()

@@ -5,7 +5,7 @@ import asyncio
 from tests.sim.enrollment_support import ROUTES, simulate
 
 
-def test_the_copy_follows_a_rotation_and_waits_for_its_folder():
+def test_ca_copy_tracks_rotation_and_waits_for_directory():
     async def scenario(site):
         server = await site.found(enrollment={"ca_copy": "/ca.pem"})
         client = await site.join(await site.token(), enrollment={"ca_copy": "/public/ca.pem"})

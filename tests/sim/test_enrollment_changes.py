@@ -16,7 +16,7 @@ from tests.sim.takeover_support import QUIET, leading, restore
 
 
 @pytest.mark.heavy
-def test_a_new_admin_token_outlasts_a_restart_and_a_restore_and_nothing_else_changes():
+def test_rotated_admin_token_survives_restart_and_restore():
     async def scenario(site):
         server = await site.found(**QUIET)
         client = await site.join(token := await site.token())
@@ -43,7 +43,7 @@ def test_a_new_admin_token_outlasts_a_restart_and_a_restore_and_nothing_else_cha
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("terms", [{}, {"RetireAfter": 60}], ids=["ordinary", "ephemeral"])
-def test_a_server_token_promotes_a_client_in_place(terms):
+def test_server_token_promotes_client_in_place(terms):
     async def scenario(site):
         await site.found(**QUIET)
         await site.join(await site.token("server"))
@@ -72,7 +72,7 @@ def test_a_server_token_promotes_a_client_in_place(terms):
 
 
 @pytest.mark.heavy
-def test_a_promoted_server_stays_one_after_a_restore_from_before_its_promotion():
+def test_promotion_survives_restore_of_older_snapshot():
     async def scenario(site):
         first = await site.found(**QUIET)
         node = await site.join(await site.token())
@@ -91,7 +91,7 @@ def test_a_promoted_server_stays_one_after_a_restore_from_before_its_promotion()
     simulate(scenario)
 
 
-def test_the_servers_choose_the_extra_names():
+def test_servers_control_extra_certificate_names():
     async def scenario(site):
         server = await site.found(enrollment={"https_names": ["consul.service.consul", "192.0.2.7"]})
         client = await site.join(await site.token(), enrollment={"https_names": ["bank.example"]})
@@ -115,7 +115,7 @@ def test_the_servers_choose_the_extra_names():
         *("", "a b", "a:8501", "bü.de", "10.0.0.256", "10.0.1", "fe80::1%eth0"),
     ],
 )
-def test_a_malformed_name_and_one_that_proves_a_role_are_refused(name):
+def test_malformed_and_reserved_names_are_rejected(name):
     check_https_names(["*.service.consul", "consul.service.dc1.consul", "::1"], "dc1", "consul.")
     with pytest.raises(ConfigError, match="https_names"):
         check_https_names([name], "dc1", "consul.")
@@ -123,7 +123,7 @@ def test_a_malformed_name_and_one_that_proves_a_role_are_refused(name):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("ahead_s", [7200, -7200], ids=["fast", "slow"])
-def test_a_leader_with_a_wrong_clock_dates_and_expires_join_tokens_by_the_other_servers(ahead_s):
+def test_join_token_expiry_ignores_skewed_leader_clock(ahead_s):
     async def scenario(site):
         leader, other, *_ = await site.whole(**QUIET)
         site.jump(86400)  # the certificates are valid by a slow clock too
@@ -140,7 +140,7 @@ def test_a_leader_with_a_wrong_clock_dates_and_expires_join_tokens_by_the_other_
 
 
 @pytest.mark.heavy
-def test_a_promotion_whose_response_was_lost_completes_without_the_token():
+def test_promotion_completes_after_lost_response():
     async def scenario(site):
         await site.found(**QUIET)
         node = await site.join(await site.token())
@@ -161,7 +161,7 @@ def test_a_promotion_whose_response_was_lost_completes_without_the_token():
     simulate(scenario)
 
 
-def test_a_restore_across_a_new_backup_key_revokes_the_join_tokens_and_says_so():
+def test_restore_across_backup_key_change_revokes_join_tokens():
     async def scenario(site):
         def warnings():
             return sum("revoked the join tokens" in line for line in site.log)

@@ -18,7 +18,7 @@ async def kinds(site):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("restarts", [False, True], ids=["a jump", "a start"])
-def test_a_lone_server_with_a_clock_years_ahead_keeps_its_ca_and_join_tokens(restarts):
+def test_single_server_with_fast_clock_keeps_ca_and_join_tokens(restarts):
     async def scenario(site):
         node = await site.found()
         token, before = await site.token(), secrets(site, node)
@@ -38,7 +38,7 @@ def test_a_lone_server_with_a_clock_years_ahead_keeps_its_ca_and_join_tokens(res
 
 
 @pytest.mark.heavy
-def test_a_leader_whose_clock_stays_ahead_of_the_others_replaces_no_ca_and_misdates_no_backup():
+def test_fast_leader_clock_affects_neither_ca_nor_backup_dates():
     async def scenario(site):
         await site.whole(backup={"interval": "60s"})
         leader = site.cluster.leader
@@ -53,7 +53,7 @@ def test_a_leader_whose_clock_stays_ahead_of_the_others_replaces_no_ca_and_misda
 
 
 @pytest.mark.heavy
-def test_a_jump_of_all_clocks_past_the_cas_expiry_delays_its_replacement_only_for_the_hold():
+def test_clock_jump_past_ca_expiry_delays_rotation_only_briefly():
     async def scenario(site):
         nodes = await site.whole()
 
@@ -71,7 +71,7 @@ def test_a_jump_of_all_clocks_past_the_cas_expiry_delays_its_replacement_only_fo
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("ahead_s", [3 * DAY_S, 30 * DAY_S, 6 * YEAR_S])
-def test_a_cluster_founded_with_a_fast_clock_works_once_the_clock_is_corrected(ahead_s):
+def test_cluster_created_with_fast_clock_works_after_correction(ahead_s):
     async def scenario(site):
         site.offset_s = ahead_s
         node = await site.found()
@@ -93,7 +93,7 @@ def test_a_cluster_founded_with_a_fast_clock_works_once_the_clock_is_corrected(a
     simulate(scenario)
 
 
-def test_a_finding_announces_the_replacement_of_the_ca_until_it_is_rotated():
+def test_upcoming_ca_replacement_is_reported_until_rotation():
     async def scenario(site):
         node = await site.found()
         node.kill()

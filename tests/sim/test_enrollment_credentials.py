@@ -45,7 +45,7 @@ async def current(site):
     return {each["Name"]: each["Current"] for each in machines if "Ends" in each}
 
 
-def test_an_agents_credentials_are_those_of_a_client_until_it_is_removed():
+def test_agent_credentials_grant_client_access_until_removed():
     async def scenario(site):
         server = await site.found()
         issued = await issue(site, "real", "consul")
@@ -65,7 +65,7 @@ def test_an_agents_credentials_are_those_of_a_client_until_it_is_removed():
     simulate(scenario)
 
 
-def test_a_users_credentials_open_https_alone_and_their_removal_costs_nobody_else_anything():
+def test_user_credentials_grant_only_https_and_are_removed_in_isolation():
     async def scenario(site):
         site.flags = {"ports": {"dns": -1, "https": 8501}, "tls": {"https": {"verify_incoming": True}}}
         nodes = [await site.found(), await site.join(await site.token())]
@@ -85,7 +85,7 @@ def test_a_users_credentials_open_https_alone_and_their_removal_costs_nobody_els
     simulate(scenario)
 
 
-def test_a_rotation_does_not_wait_for_credentials_and_says_which_it_ends():
+def test_rotation_lists_invalidated_credentials_without_waiting():
     async def scenario(site):
         await site.found()
         real, _ = await issue(site, "real", "consul"), await issue(site, "ann", "https")
@@ -109,7 +109,7 @@ def test_a_rotation_does_not_wait_for_credentials_and_says_which_it_ends():
 
 
 @pytest.mark.heavy
-def test_credentials_end_no_later_than_the_ca_is_replaced():
+def test_credentials_expire_before_ca_replacement():
     async def scenario(site):
         await site.found()
         ends = (await issue(site, "ann", "https", ttl_s=9 * YEAR_S))["Ends"]
@@ -123,7 +123,7 @@ def test_credentials_end_no_later_than_the_ca_is_replaced():
     simulate(scenario)
 
 
-def test_credentials_take_no_name_key_or_role_of_another_and_enroll_nothing():
+def test_credentials_cannot_impersonate_or_enroll():
     async def scenario(site):
         server = await site.found()
         key, new = (await issue(site, "ann", "https"))["Key"], issuing.make_key()

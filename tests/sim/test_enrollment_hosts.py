@@ -12,7 +12,7 @@ COPIED_FILES = ("node-id", "enrollment.json", "enrollment.key", "serf/local.snap
 
 
 @pytest.mark.parametrize("is_stopped_early", [False, True])
-def test_a_clone_changes_nothing_in_the_catalog(is_stopped_early):
+def test_clone_does_not_change_catalog(is_stopped_early):
     async def scenario(site):
         await site.found()
         token = await site.token()
@@ -40,7 +40,7 @@ def test_a_clone_changes_nothing_in_the_catalog(is_stopped_early):
     simulate(scenario)
 
 
-def test_a_join_token_that_is_not_used_is_reported():
+def test_unused_join_token_is_reported():
     async def scenario(site):
         await site.found()
         client = await site.join(await site.token())
@@ -59,7 +59,7 @@ def test_a_join_token_that_is_not_used_is_reported():
     simulate(scenario)
 
 
-def test_a_join_address_with_a_port_gets_advice_on_the_server_port():
+def test_join_address_with_port_gets_server_port_hint():
     async def scenario(site):
         await site.found()
         node = site.add(await site.token(), retry_join=["10.0.0.77:9300"], retry_max=1)

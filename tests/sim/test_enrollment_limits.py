@@ -34,7 +34,7 @@ def sent(monkeypatch):
     return calls
 
 
-def test_the_secret_goes_to_no_server_that_the_token_does_not_vouch_for_and_no_key_leaves_its_machine(sent):
+def test_secret_goes_only_to_verified_server_and_keys_stay_local(sent):
     async def scenario(site):
         server = await site.found()
         token = await site.token()
@@ -55,7 +55,7 @@ def test_the_secret_goes_to_no_server_that_the_token_does_not_vouch_for_and_no_k
 
 
 @pytest.mark.heavy
-def test_a_client_that_poses_as_a_server_gets_no_raft_no_call_and_no_place():
+def test_client_impersonating_server_is_rejected():
     async def scenario(site):
         server = await site.found()
         stolen, client = await site.join(await site.token()), await site.join(await site.token())
@@ -88,7 +88,7 @@ def test_a_client_that_poses_as_a_server_gets_no_raft_no_call_and_no_place():
     simulate(scenario)
 
 
-def test_a_stolen_clients_tokens_read_the_catalog_and_write_its_own_node_and_no_more():
+def test_client_tokens_only_read_catalog_and_write_own_node():
     async def scenario(site):
         await site.found()
         grant = site.grant(await site.join(await site.token()))
@@ -112,7 +112,7 @@ def test_a_stolen_clients_tokens_read_the_catalog_and_write_its_own_node_and_no_
 
 
 @pytest.mark.heavy
-def test_hundreds_of_wrong_tokens_write_nothing_log_nothing_and_keep_nobody_out():
+def test_invalid_token_flood_causes_no_writes_logs_or_lockout():
     async def scenario(site):
         server = await site.found()
         token, key = await site.token(), issuing.make_key()
@@ -135,7 +135,7 @@ def test_hundreds_of_wrong_tokens_write_nothing_log_nothing_and_keep_nobody_out(
 
 
 @pytest.mark.parametrize("end", ["revoked", "used up"])
-def test_a_restore_brings_back_no_join_token_that_has_ended_since(end):
+def test_restore_does_not_revive_ended_join_token(end):
     async def scenario(site):
         await site.found()
         token = await site.token(Uses=1)
@@ -150,7 +150,7 @@ def test_a_restore_brings_back_no_join_token_that_has_ended_since(end):
     simulate(scenario)
 
 
-def test_a_restore_that_follows_a_removal_at_once_does_not_take_it_back():
+def test_immediate_restore_does_not_undo_removal():
     async def scenario(site):
         await site.found()
         client = await site.join(await site.token())
@@ -164,7 +164,7 @@ def test_a_restore_that_follows_a_removal_at_once_does_not_take_it_back():
 
 
 @pytest.mark.heavy
-def test_a_server_whose_clock_is_behind_gives_no_client_an_expired_certificate():
+def test_slow_server_clock_issues_no_expired_certificate():
     async def scenario(site):
         _, second, third, client = await site.whole(enrollment={"certificate_ttl": "30s"}, log_level="INFO")
         second.host.wall_offset_s = third.host.wall_offset_s = site.offset_s - 3600
@@ -177,7 +177,7 @@ def test_a_server_whose_clock_is_behind_gives_no_client_an_expired_certificate()
 
 
 @pytest.mark.heavy
-def test_a_client_whose_disk_was_full_throughout_a_rotation_returns_after_a_restart():
+def test_client_with_full_disk_during_rotation_rejoins():
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())
@@ -196,7 +196,7 @@ def test_a_client_whose_disk_was_full_throughout_a_rotation_returns_after_a_rest
 
 
 @pytest.mark.heavy
-def test_a_silent_leader_is_replaced_within_one_and_a_half_seconds():
+def test_unresponsive_leader_is_replaced_within_1500ms():
     async def scenario(site):
         await site.whole(log_level="INFO")
         for _ in range(5):
@@ -210,7 +210,7 @@ def test_a_silent_leader_is_replaced_within_one_and_a_half_seconds():
 
 
 @pytest.mark.heavy
-def test_a_server_that_autopilot_has_cleaned_up_stays_enrolled_until_it_is_removed():
+def test_autopilot_cleanup_keeps_server_enrolled():
     async def scenario(site):
         dead, *_ = await site.whole(log_level="INFO")
         dead.kill()
@@ -227,7 +227,7 @@ def test_a_server_that_autopilot_has_cleaned_up_stays_enrolled_until_it_is_remov
     simulate(scenario)
 
 
-def test_a_second_init_changes_nothing():
+def test_init_is_idempotent():
     async def scenario(site):
         server = await site.found()
         await site.serving(server)

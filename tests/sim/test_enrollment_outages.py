@@ -11,7 +11,7 @@ from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 
 
 @pytest.mark.heavy
-def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
+def test_leader_replaying_log_returns_no_stale_state():
     async def scenario(site):
         *servers, client = await site.whole()
         admin, told = site.admin, set()
@@ -36,7 +36,7 @@ def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
 
 
 @pytest.mark.heavy
-def test_a_transfer_of_the_lead_fails_no_write_and_makes_none_twice():
+def test_leader_transfer_neither_fails_nor_duplicates_writes():
     async def scenario(site):
         nodes = await site.whole()
         admin, answers = site.admin, Counter()
@@ -66,7 +66,7 @@ async def found_at(site, node):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("is_removed", [False, True], ids=["missed a rotation", "removed"])
-def test_a_machine_that_comes_once_with_an_old_gossip_key_is_no_finding(is_removed):
+def test_single_use_of_old_gossip_key_is_not_reported(is_removed):
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())
@@ -81,7 +81,7 @@ def test_a_machine_that_comes_once_with_an_old_gossip_key_is_no_finding(is_remov
     simulate(scenario)
 
 
-def test_an_agent_that_keeps_a_wrong_gossip_key_is_named_with_a_cure_that_enrollment_allows():
+def test_persistent_wrong_gossip_key_is_reported_with_fix():
     async def scenario(site):
         server = await site.found()
         site.cluster.add("stranger", "10.0.0.9", server=False, retry_join=["10.0.0.1"]).start()
@@ -93,7 +93,7 @@ def test_an_agent_that_keeps_a_wrong_gossip_key_is_named_with_a_cure_that_enroll
 
 
 @pytest.mark.heavy
-def test_a_removal_names_the_join_tokens_that_it_revokes():
+def test_removal_lists_revoked_join_tokens():
     async def scenario(site):
         await site.found()
         shared, _ = await site.token(), await site.token()
@@ -106,7 +106,7 @@ def test_a_removal_names_the_join_tokens_that_it_revokes():
 
 
 @pytest.mark.heavy
-def test_a_login_address_outlasts_a_try_without_a_leader():
+def test_login_url_survives_attempt_without_leader():
     async def scenario(site):
         first, *others, _ = await site.whole()
         code = (await site.ok("POST /v1/internal/ui/login-code", at=first))["Code"].encode()

@@ -38,7 +38,7 @@ async def started_at_once(site):
 
 
 @pytest.mark.heavy
-def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster():
+def test_prepared_machines_start_and_init_file_creates_one_cluster():
     async def scenario(site):
         prepared, (first, *others) = await started_at_once(site)
         assert prepared.authority.key not in [each["Key"] for each in site.grant(first)["Trust"]["Authorities"]]
@@ -62,7 +62,7 @@ def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster()
     simulate(scenario)
 
 
-def test_a_bad_init_file_ends_the_start_with_its_cause_and_blocks_no_later_one():
+def test_invalid_init_file_fails_startup_and_allows_retry():
     async def scenario(site):
         now = now_at(site)
         good = generate_init_secret("dc1", "consul", now, 3600, os.urandom)

@@ -42,7 +42,7 @@ def as_0_3_0(patch):
     patch.setattr(renewal, "PROOF_TAG", "other")
 
 
-def test_a_captured_request_is_refused_on_another_connection(monkeypatch):
+def test_replayed_request_is_rejected(monkeypatch):
     async def scenario(site):
         server = await site.found(**QUIET)
         client = await site.join(await site.token())
@@ -62,7 +62,7 @@ def test_a_captured_request_is_refused_on_another_connection(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_the_old_proof_works_until_a_machine_uses_the_new_one_and_again_after_a_rollback(monkeypatch):
+def test_legacy_proof_works_only_before_upgrade_or_after_rollback(monkeypatch):
     async def scenario(site):
         server = await site.found(**QUIET)
         with monkeypatch.context() as patch:
@@ -87,7 +87,7 @@ def test_the_old_proof_works_until_a_machine_uses_the_new_one_and_again_after_a_
     simulate(scenario)
 
 
-def test_a_machine_enrolls_at_a_server_that_sends_no_nonce(monkeypatch):
+def test_enrollment_works_without_server_nonce(monkeypatch):
     greeting = GrantService._greeting
     monkeypatch.setattr(GrantService, "_greeting", lambda self, peer: replace(greeting(self, peer), nonce=""))
 
@@ -98,7 +98,7 @@ def test_a_machine_enrolls_at_a_server_that_sends_no_nonce(monkeypatch):
     simulate(scenario)
 
 
-def test_a_restored_server_stores_nothing_that_0_3_0_refuses_to_read():
+def test_restored_state_is_readable_by_0_3_0():
     async def scenario(site):
         server = await site.found(**QUIET)
         archive = await site.snapshot()
@@ -120,7 +120,7 @@ def test_a_restored_server_stores_nothing_that_0_3_0_refuses_to_read():
     simulate(scenario)
 
 
-def test_a_newer_format_is_refused_by_name_in_the_file_in_the_state_and_in_an_archive():
+def test_newer_format_is_rejected_in_file_state_and_archive():
     async def scenario(site):
         server = await site.found(**QUIET)
         await server.server._enrolling._rows.put(Trust(format=2))

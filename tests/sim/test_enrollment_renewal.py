@@ -30,7 +30,7 @@ def test_certificates_are_renewed_in_time_and_no_request_fails():
 
 
 @pytest.mark.heavy
-def test_a_server_without_a_quorum_renews_its_own_certificate_and_a_clients():
+def test_server_renews_certificates_without_quorum():
     async def scenario(site):
         first, second, third, client = await site.whole(**SHORT)
         first.kill()
@@ -43,7 +43,7 @@ def test_a_server_without_a_quorum_renews_its_own_certificate_and_a_clients():
 
 
 @pytest.mark.heavy
-def test_a_client_that_left_returns_without_the_one_server_that_it_names():
+def test_client_rejoins_without_its_configured_server():
     async def scenario(site):
         named, *_, client = await site.whole()
         assert await client.leave()
@@ -56,7 +56,7 @@ def test_a_client_that_left_returns_without_the_one_server_that_it_names():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("years", [1, 6], ids=["certificates ended", "the CA too"])
-def test_a_cluster_returns_after_years_switched_off(years):
+def test_cluster_restarts_after_years_offline(years):
     async def scenario(site):
         nodes = await site.whole()
         for node in nodes:
@@ -74,7 +74,7 @@ def test_a_cluster_returns_after_years_switched_off(years):
     simulate(scenario)
 
 
-def test_a_client_returns_with_an_expired_certificate():
+def test_client_rejoins_with_expired_certificate():
     async def scenario(site):
         await site.found()
         client = await site.join(await site.token())
@@ -88,7 +88,7 @@ def test_a_client_returns_with_an_expired_certificate():
 
 
 @pytest.mark.heavy
-def test_a_wrong_clock_is_named_and_does_not_flood_the_servers():
+def test_clock_skew_is_reported_without_flooding_servers():
     async def scenario(site):
         await site.found()
         client = await site.join(await site.token())
@@ -104,7 +104,7 @@ def test_a_wrong_clock_is_named_and_does_not_flood_the_servers():
 
 
 @pytest.mark.heavy
-def test_a_full_disk_stops_no_renewal_and_the_file_follows_later():
+def test_renewal_succeeds_on_full_disk_and_is_saved_later():
     async def scenario(site):
         await site.found(**SHORT)
         client = await site.join(await site.token())
@@ -119,7 +119,7 @@ def test_a_full_disk_stops_no_renewal_and_the_file_follows_later():
 
 
 @pytest.mark.heavy
-def test_the_finding_quotes_a_servers_refusal_before_the_network_errors_of_the_others(monkeypatch):
+def test_finding_prefers_rejection_over_network_errors(monkeypatch):
     async def fail(self, host, *_, **__):
         raise RPCError("refused") if host == "10.0.0.2" else NetError("i/o timeout")
 

@@ -28,7 +28,7 @@ def stubborn(monkeypatch):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("subject", ["gossip", "ca"])
-def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject):
+def test_rotation_replaces_secret_without_failed_requests(subject):
     async def scenario(site):
         nodes = await site.whole()
         before, token, logged = secrets(site, nodes[0]), await site.token(), len(site.log)
@@ -50,7 +50,7 @@ def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject)
 
 
 @pytest.mark.heavy
-def test_a_new_ca_signs_only_when_every_living_machine_has_it():
+def test_new_ca_signs_only_after_all_live_machines_trust_it():
     async def scenario(site):
         server = await site.found()
         slow = await site.join(await site.token())
@@ -66,7 +66,7 @@ def test_a_new_ca_signs_only_when_every_living_machine_has_it():
 
 
 @pytest.mark.heavy
-def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
+def test_join_token_works_at_every_rotation_stage():
     async def scenario(site):
         server = await site.found()
         await rotate(site, "ca")
@@ -82,7 +82,7 @@ def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
 
 
 @pytest.mark.heavy
-def test_machines_that_missed_rotations_return_even_where_the_quorum_needs_them():
+def test_machines_rejoin_after_missed_rotations_without_quorum():
     async def scenario(site):
         first, second, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
         third.kill()
@@ -103,7 +103,7 @@ def test_machines_that_missed_rotations_return_even_where_the_quorum_needs_them(
 
 
 @pytest.mark.heavy
-def test_the_next_leader_finishes_a_rotation():
+def test_new_leader_finishes_rotation():
     async def scenario(site):
         nodes = await site.whole()
         before, leader = secrets(site, nodes[0]), site.cluster.leader
@@ -118,7 +118,7 @@ def test_the_next_leader_finishes_a_rotation():
 
 
 @pytest.mark.heavy
-def test_the_ca_is_replaced_before_its_end_again_and_again():
+def test_ca_is_repeatedly_replaced_before_expiry():
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())
@@ -136,7 +136,7 @@ def test_the_ca_is_replaced_before_its_end_again_and_again():
 
 
 @pytest.mark.heavy
-def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubborn):
+def test_removed_client_cannot_reconnect(stubborn):
     async def scenario(site):
         server = await site.found()
         token = await site.token()
@@ -164,7 +164,7 @@ def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubbo
 
 
 @pytest.mark.heavy
-def test_a_machine_that_missed_a_removal_leaves_no_trace_of_the_removed_one(stubborn):
+def test_machine_catches_up_on_missed_removal(stubborn):
     async def scenario(site):
         server = await site.found()
         removed, absent = await site.join(await site.token()), await site.join(await site.token())
@@ -186,7 +186,7 @@ def test_a_machine_that_missed_a_removal_leaves_no_trace_of_the_removed_one(stub
     simulate(scenario)
 
 
-def test_a_services_certificate_does_not_pass_for_an_agents():
+def test_service_certificate_is_not_accepted_as_agent():
     async def scenario(site):
         server = await site.found()
         trust = stored_identity(site.files(server), DATA_DIR).grant.trust
@@ -198,7 +198,7 @@ def test_a_services_certificate_does_not_pass_for_an_agents():
 
 
 @pytest.mark.heavy
-def test_a_removed_machine_stops_and_its_name_is_free_again():
+def test_removed_machine_stops_and_frees_its_name():
     async def scenario(site):
         await site.found()
         client = await site.join(await site.token())
@@ -212,7 +212,7 @@ def test_a_removed_machine_stops_and_its_name_is_free_again():
 
 
 @pytest.mark.heavy
-def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubborn):
+def test_removed_leader_gets_no_new_secret_and_loses_ca(stubborn):
     async def scenario(site):
         first, second, third, client = await site.whole()
         assert site.cluster.leader is first
@@ -250,7 +250,7 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
 
 
 @pytest.mark.heavy
-def test_the_removal_of_the_leader_is_answered_though_the_answer_passes_through_it():
+def test_removing_leader_returns_response():
     async def scenario(site):
         leader, second, *_ = await site.whole()
         assert site.cluster.leader is leader
@@ -261,7 +261,7 @@ def test_the_removal_of_the_leader_is_answered_though_the_answer_passes_through_
 
 
 @pytest.mark.heavy
-def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
+def test_removal_rejects_quorum_loss_and_unknown_name():
     async def scenario(site):
         _, _, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
         third.kill()
@@ -278,7 +278,7 @@ def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
 
 
 @pytest.mark.heavy
-def test_a_dead_server_that_gossip_has_forgotten_loses_its_vote_when_it_is_removed():
+def test_removing_reaped_server_drops_its_vote():
     async def scenario(site):
         *living, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
         for node in (*living, dead, client):
@@ -295,7 +295,7 @@ def test_a_dead_server_that_gossip_has_forgotten_loses_its_vote_when_it_is_remov
 
 
 @pytest.mark.heavy
-def test_machines_that_are_younger_than_a_restored_snapshot_stay_members():
+def test_machines_enrolled_after_snapshot_survive_restore():
     async def scenario(site):
         await site.found()
         archive = await site.snapshot()
@@ -310,7 +310,7 @@ def test_machines_that_are_younger_than_a_restored_snapshot_stay_members():
     simulate(scenario)
 
 
-def test_a_machines_certificate_cannot_stand_in_the_succession_of_cas():
+def test_machine_certificate_cannot_act_as_successor_ca():
     authority, key, forged_key = certificates.make_authority(0, 1), issuing.make_key(), issuing.make_key()
     trust = Trust(datacenter="dc1", domain="consul", authorities=(authority,))
     own = certificates.sign(trust, "client", key.public_key(), 9)

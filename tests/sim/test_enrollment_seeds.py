@@ -204,7 +204,7 @@ class Run:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, *seeds([5, 634632009, 794965019], pytest.mark.long, long=40)])
-def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine_returns(seed, monkeypatch):
+def test_enrollment_invariants_hold_under_random_faults(seed, monkeypatch):
     async def scenario(site):
         run = Run(site, [*await site.whole(**SETTINGS), await site.join(await site.token())])
         logged = len(site.log)

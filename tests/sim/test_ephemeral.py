@@ -12,7 +12,7 @@ from tests.sim.takeover_support import QUIET, cut_off, leading, restore
 
 
 @pytest.mark.heavy
-def test_a_machine_is_retired_after_its_time_and_returns_with_a_new_key_though_its_token_has_expired():
+def test_retired_machine_reenrolls_despite_expired_token():
     async def scenario(site):
         server = await site.found(**QUIET)
         node = await site.join(await site.token(RetireAfter=40, TTL=20))
@@ -35,7 +35,7 @@ def test_a_machine_is_retired_after_its_time_and_returns_with_a_new_key_though_i
     simulate(scenario)
 
 
-def test_a_name_passes_to_a_machine_of_the_same_token_only_when_its_holder_is_gone():
+def test_name_is_reusable_only_after_holder_is_gone():
     async def scenario(site):
         await site.found(**QUIET)
         token = await site.token(RetireAfter=3600, Uses=1)
@@ -56,7 +56,7 @@ def test_a_name_passes_to_a_machine_of_the_same_token_only_when_its_holder_is_go
     simulate(scenario)
 
 
-def test_of_two_machines_that_start_together_under_one_name_the_first_keeps_it():
+def test_first_machine_wins_name_conflict():
     async def scenario(site):
         await site.found(**QUIET)
         token = await site.token(RetireAfter=1)
@@ -71,7 +71,7 @@ def test_of_two_machines_that_start_together_under_one_name_the_first_keeps_it()
 
 
 @pytest.mark.heavy
-def test_no_wrong_clock_partition_or_outage_of_the_servers_retires_a_living_machine():
+def test_faults_never_retire_live_machine():
     async def scenario(site):
         *servers, _ = await site.whole(**QUIET)
         node = await site.join(await site.token(RetireAfter=20))
@@ -103,7 +103,7 @@ def test_no_wrong_clock_partition_or_outage_of_the_servers_retires_a_living_mach
 
 
 @pytest.mark.heavy
-def test_a_machine_that_was_cut_off_for_too_long_enrolls_again_without_a_restart():
+def test_long_partitioned_machine_reenrolls_without_restart():
     async def scenario(site):
         await site.found(**QUIET)
         node = await site.join(await site.token(RetireAfter=10))
@@ -116,7 +116,7 @@ def test_a_machine_that_was_cut_off_for_too_long_enrolls_again_without_a_restart
 
 
 @pytest.mark.heavy
-def test_a_snapshot_restore_keeps_the_token_and_the_living_machines_and_revives_no_retired_key():
+def test_restore_keeps_live_machines_and_revives_no_retired_key():
     async def scenario(site):
         await site.found(**QUIET)
         before_token = await site.snapshot()
@@ -143,7 +143,7 @@ def test_a_snapshot_restore_keeps_the_token_and_the_living_machines_and_revives_
 
 
 @pytest.mark.heavy
-def test_after_a_restore_anew_a_living_machine_takes_its_name_from_the_one_in_the_archive():
+def test_live_machine_reclaims_name_after_restore_to_new_cluster():
     async def scenario(site):
         server = await site.found(**QUIET)
         token = await site.token(RetireAfter=3600)
@@ -159,7 +159,7 @@ def test_after_a_restore_anew_a_living_machine_takes_its_name_from_the_one_in_th
     simulate(scenario)
 
 
-def test_a_removed_machine_does_not_enroll_again_and_a_restore_does_not_bring_its_token_back():
+def test_removed_machine_cannot_reenroll_even_after_restore():
     async def scenario(site):
         await site.found(**QUIET)
         token = await site.token(RetireAfter=60)
@@ -175,7 +175,7 @@ def test_a_removed_machine_does_not_enroll_again_and_a_restore_does_not_bring_it
     simulate(scenario)
 
 
-def test_what_a_server_of_0_3_0_could_not_honor_is_refused(monkeypatch):
+def test_unsupported_features_are_rejected_with_0_3_0_server(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "0.3.0")
 
     async def scenario(site):

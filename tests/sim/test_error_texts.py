@@ -90,7 +90,7 @@ def cases(intention):
 
 
 @pytest.mark.parametrize(("version", "is_later"), [("", False), ("1.10.11", False), ("1.16.4", True), ("1.22", True)])
-def test_an_error_has_the_words_of_the_presented_version(version, is_later):
+def test_error_messages_match_presented_version(version, is_later):
     async def scenario(run):
         async def written(path, body, **how):
             status, text = await send(run, f"{path}?token=root", body, **how)

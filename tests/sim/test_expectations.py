@@ -20,7 +20,7 @@ DEFINITION = {"HTTP": URL, "Interval": "5s", "Expect": EXPECT}
 ROW = {"CheckID": "c", "ServiceID": "db", "Definition": DEFINITION}
 
 
-def test_expectations_of_services_and_checks_outlive_a_restart():
+def test_expectations_survive_restart():
     async def scenario(run):
         service = {"Name": "web", "Check": DEFINITION}
         assert await send(run, "/v1/agent/service/register", service, node="client1") == (200, "")
@@ -36,7 +36,7 @@ def test_expectations_of_services_and_checks_outlive_a_restart():
     with_agents(scenario)
 
 
-def test_the_catalog_keeps_expectations_for_every_reader():
+def test_catalog_returns_expectations_to_all_readers():
     async def scenario(run):
         plain = {"CheckID": "d", "ServiceID": "db", "Definition": {"HTTP": URL}}
         await register(run, Service={"Service": "db"}, Checks=[ROW, plain])
@@ -51,7 +51,7 @@ def test_the_catalog_keeps_expectations_for_every_reader():
     with_agents(scenario, "")
 
 
-def test_every_route_refuses_a_wrong_expectation_by_name():
+def test_all_routes_reject_invalid_expectation():
     async def scenario(run):
         for expect, text in (({"Body": "("}, "Expect.Body: error parsing regexp"), ({"Code": 1}, 'field "Code"')):
             check = {**DEFINITION, "Expect": expect}
@@ -74,7 +74,7 @@ def test_every_route_refuses_a_wrong_expectation_by_name():
 
 
 @pytest.mark.parametrize("version", PRESENTABLE_VERSIONS)
-def test_beside_a_server_of_consul_the_catalog_refuses_expectations(version):
+def test_catalog_rejects_expectations_with_consul_server(version):
     request = decode(RegisterRequest, {"Node": "ext", "Checks": [ROW]})
     servers = [SimpleNamespace(name="ours", build=(1, 10, 11), is_ours=True)]
     gate = VersionGate(PRESENTABLE_VERSIONS[version], lambda: servers)

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.checks import CheckDefinition
 from tests.support.acl_cluster import simulate
 
 
-def test_passwords_of_checks_and_watches_are_in_no_answer_and_no_log():
+def test_check_and_watch_passwords_are_redacted():
     urls = ["http://user:tiger@{}/v1/status/leader", "http://user:tiger@{}/no?token=tiger", "http://u:tiger/x@{}/"]
 
     async def scenario(site):
@@ -35,7 +35,7 @@ def test_passwords_of_checks_and_watches_are_in_no_answer_and_no_log():
 @pytest.mark.parametrize(
     ("port", "tries"), [(8300, 110), (8301, 130), (8302, 130), (8400, 330), (8500, 210), (8502, 520), (8600, 110)]
 )
-def test_one_address_cannot_fill_a_port(port, tries):
+def test_one_address_cannot_exhaust_connections(port, tries):
     async def is_kept(net, address):
         reader, writer = await open_stream(net, address, port, timeout_s=1)
         try:

@@ -40,7 +40,7 @@ def with_target(scenario, **flags):
     run_example(whole, **{"servers": 1, **ON, **flags})
 
 
-def test_nothing_runs_unless_it_is_switched_on():
+def test_external_checks_are_off_by_default():
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Check=http("a"))
         await asyncio.sleep(30)
@@ -53,7 +53,7 @@ def test_nothing_runs_unless_it_is_switched_on():
     with_target(scenario, external_checks={})
 
 
-def test_checks_of_the_network_run_on_external_nodes_and_other_kinds_fail():
+def test_only_network_checks_run_on_external_nodes():
     async def scenario(run, target):
         script = {"ScriptArgs": ["true"], "Interval": "5s"}
         checks = [
@@ -96,7 +96,7 @@ async def attendance(run, query=""):
 
 
 @pytest.mark.heavy
-def test_the_servers_tell_when_and_by_whom_a_check_last_ran_for_a_write_a_minute():
+def test_last_run_is_reported_with_one_write_per_minute():
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Checks=[http("a", "1s"), {"CheckID": "by hand"}])
         await register(run, Node="other", Check=http("unmarked"))
@@ -118,7 +118,7 @@ def test_the_servers_tell_when_and_by_whom_a_check_last_ran_for_a_write_a_minute
     with_target(scenario)
 
 
-def test_a_new_status_is_written_at_once_and_a_new_output_late(monkeypatch):
+def test_status_is_written_immediately_and_output_deferred(monkeypatch):
     proposed, propose = [], txn.propose
     monkeypatch.setattr(txn, "propose", lambda *given, **more: proposed.append(given) or propose(*given, **more))
 
@@ -138,7 +138,7 @@ def test_a_new_status_is_written_at_once_and_a_new_output_late(monkeypatch):
 
 
 @pytest.mark.parametrize("gone", [{}, {"CheckID": "a"}, {"ServiceID": "db"}])
-def test_a_result_never_brings_back_what_was_deregistered(gone):
+def test_result_does_not_revive_deregistered_check(gone):
     async def scenario(run, target):
         async def deregister():
             target.before_answer = None
@@ -159,7 +159,7 @@ def test_a_result_never_brings_back_what_was_deregistered(gone):
     with_target(scenario)
 
 
-def test_a_changed_definition_replaces_the_old_one():
+def test_changed_definition_replaces_old_one():
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Check=http("old"))
         await asyncio.sleep(15)
@@ -174,7 +174,7 @@ def test_a_changed_definition_replaces_the_old_one():
     with_target(scenario)
 
 
-def test_an_agent_that_is_cut_off_stops_and_returns():
+def test_partitioned_runner_stops_and_resumes():
     async def scenario(run, target):
         for number in range(10):
             await register(run, Node=f"n{number}", NodeMeta=EXTERNAL, Check=http(f"c{number}", "2s"))
@@ -194,7 +194,7 @@ def test_an_agent_that_is_cut_off_stops_and_returns():
     with_target(scenario)
 
 
-def test_the_documented_rights_suffice_and_a_refused_row_holds_no_other_back():
+def test_documented_permissions_suffice_and_denials_are_isolated():
     async def scenario(site):
         server = await site.server()
         rights = rule("key_prefix", "_external-checks/", "write") + rule("session", "client", "write")
@@ -222,7 +222,7 @@ def test_the_documented_rights_suffice_and_a_refused_row_holds_no_other_back():
     simulate(scenario)
 
 
-def test_a_check_that_its_runner_cannot_read_or_write_turns_critical_and_says_why():
+def test_inaccessible_check_turns_critical_with_reason():
     async def scenario(site):
         server = await site.server()
         rights = rule("key_prefix", "_external-checks/", "write") + rule("session", "client", "write")
@@ -243,7 +243,7 @@ def test_a_check_that_its_runner_cannot_read_or_write_turns_critical_and_says_wh
     simulate(scenario)
 
 
-def test_checks_turn_critical_at_a_server_whose_token_cannot_even_take_part():
+def test_checks_turn_critical_when_server_token_cannot_participate():
     async def scenario(site):
         server = await site.server(external_checks={"enabled": True, "token": "anonymous"})
         check = {**http("a"), "Status": "passing"}
@@ -257,7 +257,7 @@ def test_checks_turn_critical_at_a_server_whose_token_cannot_even_take_part():
     simulate(scenario)
 
 
-def test_checks_turn_critical_when_their_last_runner_is_gone_until_its_keys_are_deleted():
+def test_checks_turn_critical_after_last_runner_is_gone():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, external_checks={"enabled": True, "token": await server.token(ALL_RIGHTS)})
@@ -280,7 +280,7 @@ def test_checks_turn_critical_when_their_last_runner_is_gone_until_its_keys_are_
     simulate(scenario)
 
 
-def test_the_report_of_an_agent_that_has_gone_is_deleted_while_another_is_at_work(monkeypatch):
+def test_active_runner_deletes_report_of_departed_one(monkeypatch):
     async def scenario(run, target):
         async def reports():
             return [
@@ -298,7 +298,7 @@ def test_the_report_of_an_agent_that_has_gone_is_deleted_while_another_is_at_wor
     with_target(scenario)
 
 
-def test_a_probed_node_has_a_check_of_its_own_while_it_asks_for_one():
+def test_node_probe_check_exists_only_while_requested():
     async def scenario(run, target):
         probed = {**EXTERNAL, "external-probe": "true"}
         for port in (80, 81):  # a refusal is an answer too
@@ -320,7 +320,7 @@ def test_a_probed_node_has_a_check_of_its_own_while_it_asks_for_one():
     with_target(scenario)
 
 
-def test_thresholds_hold_for_all_checks_and_those_of_a_definition_are_refused():
+def test_thresholds_are_global_and_rejected_per_check():
     async def scenario(run, target):
         async def runs_until(status):
             before = len(target.asked["/a"])
@@ -344,7 +344,7 @@ def test_thresholds_hold_for_all_checks_and_those_of_a_definition_are_refused():
 
 
 @pytest.mark.parametrize("enabled", [True, False])
-def test_a_write_without_the_marks_keeps_them_where_external_checks_run(enabled):
+def test_write_preserves_external_node_markers(enabled):
     async def scenario(run, target):
         marks, node = {**EXTERNAL, "external-probe": "true"}, {"Node": "ext", "Address": TARGET}
         await asyncio.sleep(5)
@@ -360,7 +360,7 @@ def test_a_write_without_the_marks_keeps_them_where_external_checks_run(enabled)
     with_target(scenario, external_checks={"enabled": enabled})
 
 
-def test_a_udp_check_is_refused_where_the_catalog_would_drop_its_address():
+def test_udp_check_is_rejected_if_catalog_drops_address():
     async def scenario(run, target):
         await asyncio.sleep(5)
         check = {"CheckID": "a", "Definition": {"UDP": f"{TARGET}:53"}}
@@ -372,7 +372,7 @@ def test_a_udp_check_is_refused_where_the_catalog_would_drop_its_address():
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_check_that_a_leader_of_consul_lists_without_its_expectation_is_not_written(monkeypatch, restarts):
+def test_check_stripped_by_consul_leader_is_not_written_back(monkeypatch, restarts):
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Check=http("a", Expect={"Status": [204]}))
         await asyncio.sleep(20)
@@ -396,7 +396,7 @@ def test_a_check_that_a_leader_of_consul_lists_without_its_expectation_is_not_wr
     with_target(scenario)
 
 
-def test_missing_rights_are_named_in_the_log():
+def test_missing_permissions_are_logged():
     async def scenario(site):
         server = await site.server()
         await site.client(server, external_checks={"enabled": True, "token": await server.token("")})
@@ -407,7 +407,7 @@ def test_missing_rights_are_named_in_the_log():
     simulate(scenario)
 
 
-def test_a_token_that_sees_no_external_node_is_told_once():
+def test_token_seeing_no_external_nodes_is_logged_once():
     async def scenario(site):
         server = await site.server()
         rights = rule("key_prefix", "_external-checks/", "write") + rule("session", "client", "write")
@@ -466,7 +466,7 @@ def shared_s(requests):
 @pytest.mark.heavy
 @pytest.mark.parametrize(("victim", "power_loss"), [("follower", False), ("leader", True)])
 @pytest.mark.parametrize("checks", [48, pytest.param(1000, marks=pytest.mark.long)])
-def test_the_checks_of_a_killed_agent_run_again_within_30_s_and_by_one_agent(checks, victim, power_loss):
+def test_checks_fail_over_to_one_agent_within_30s(checks, victim, power_loss):
     idle_s, twice_s = taken_over(checks, victim=victim, power_loss=power_loss)
     print(f"{checks} checks, the {victim} dies: all ran again after {idle_s:.1f} s, one by two for {twice_s:.1f} s")
     assert idle_s < 30 and twice_s < 5

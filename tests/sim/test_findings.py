@@ -352,7 +352,7 @@ async def named(site, asked, row, sick, deadline):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("table", TABLES)
-def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
+def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
     async def scenario(site):
         for title, row in TABLES[table].items():
             print(title)  # of a failure, the last one tells the row
@@ -378,7 +378,7 @@ def test_each_fault_is_named_in_time_and_gone_after_its_cure(table):
     simulate(scenario)
 
 
-def test_lost_packets_are_named_until_they_end():
+def test_packet_loss_is_reported_until_it_ends():
     async def scenario(site):
         network, sick, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader
         network.set_link(leader.host, sick, loss=0.4)
@@ -393,7 +393,7 @@ def test_lost_packets_are_named_until_they_end():
 
 
 @pytest.mark.heavy
-def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
+def test_separately_bootstrapped_server_is_reported_everywhere():
     async def scenario(site):
         leader = site.cluster.leader
         sick = next(node for node in site.cluster.servers if node is not leader)
@@ -429,7 +429,7 @@ def test_a_server_that_begins_a_cluster_of_its_own_is_named_everywhere():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("calm_s", [pytest.param(90, id="16-minutes"), in_full(420, id="an-hour")])
-def test_a_healthy_cluster_has_no_finding_but_for_its_restarts(calm_s, monkeypatch):
+def test_healthy_cluster_reports_only_restarts(calm_s, monkeypatch):
     """Raft and gossip send less often than by default: their idle packets would take minutes to simulate."""
     monkeypatch.setattr(replication, "HEARTBEAT_S", 1.0)
 

@@ -15,7 +15,7 @@ DAY_S = 86_400
 
 
 @pytest.mark.heavy
-def test_a_token_sees_the_findings_of_its_nodes_and_is_told_that_there_are_others():
+def test_findings_are_filtered_by_token_and_marked_partial():
     async def scenario(site):
         api = site.api("s1")
         site.nodes["c1"].host.disk.free_bytes = site.nodes["s2"].host.disk.free_bytes = 0
@@ -28,7 +28,7 @@ def test_a_token_sees_the_findings_of_its_nodes_and_is_told_that_there_are_other
 
 
 @pytest.mark.heavy
-def test_the_recovery_token_is_private_lasts_and_opens_only_its_own_agent(monkeypatch):
+def test_recovery_token_is_private_persistent_and_agent_local(monkeypatch):
     modes, write = {}, SimFiles.write_atomic
 
     def noted(files, path, data, **how):
@@ -55,7 +55,7 @@ def test_the_recovery_token_is_private_lasts_and_opens_only_its_own_agent(monkey
 
 
 @pytest.mark.heavy
-def test_a_leader_that_starts_with_its_clock_ahead_deletes_no_token():
+def test_leader_with_fast_clock_deletes_no_token():
     async def scenario(site):
         token = await site.api("c1").ok("PUT /v1/acl/token", {"ExpirationTTL": "12h"})
         ahead = next(node for node in site.cluster.servers if not node.is_leader)
@@ -73,7 +73,7 @@ def test_a_leader_that_starts_with_its_clock_ahead_deletes_no_token():
 
 
 @pytest.mark.heavy
-def test_a_single_server_believes_a_jump_of_its_clock_only_after_a_while():
+def test_single_server_accepts_clock_jump_after_delay():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/acl/token", {"ExpirationTTL": "12h"})
@@ -88,7 +88,7 @@ def test_a_single_server_believes_a_jump_of_its_clock_only_after_a_while():
     acl_cluster.simulate(scenario)
 
 
-def test_a_deleted_initial_management_token_stays_deleted():
+def test_deleted_initial_management_token_stays_deleted():
     async def scenario(site):
         api = await site.server()
         other = (await api.ok("PUT /v1/acl/token", {"Policies": [{"Name": "global-management"}]}))["SecretID"]
@@ -104,7 +104,7 @@ def test_a_deleted_initial_management_token_stays_deleted():
 
 
 @pytest.mark.heavy
-def test_a_former_leader_shows_no_failure_tolerance():
+def test_former_leader_reports_no_failure_tolerance():
     async def scenario(site):
         leader = site.cluster.leader
         api, line = site.api(leader.name), "GET /v1/agent/metrics?format=prometheus"

@@ -70,7 +70,7 @@ def run(scenario, *, is_enrolled=False, **layout):
     simulate(whole)
 
 
-def test_the_hung_disk_of_an_only_server_stalls_commits():
+def test_hung_disk_on_single_server_stalls_commits():
     async def scenario(idle):
         idle.leader.host.disk.sync_delay_s = math.inf
         await idle.found("commits-stalled", "critical")
@@ -82,7 +82,7 @@ def test_the_hung_disk_of_an_only_server_stalls_commits():
     run(scenario, servers=1)
 
 
-def test_the_hung_disk_of_an_idle_follower_ends_the_failure_tolerance():
+def test_hung_follower_disk_removes_failure_tolerance():
     async def scenario(idle):
         idle.follower.host.disk.sync_delay_s = math.inf
         assert "has not stored a log entry" in await idle.found("server-lagging", "warning", idle.follower, within_s=40)
@@ -100,7 +100,7 @@ def test_the_hung_disk_of_an_idle_follower_ends_the_failure_tolerance():
 
 
 @pytest.mark.parametrize(("delay_s", "is_slow"), [(0.5, False), (2.0, True)])
-def test_equally_slow_disks_are_a_finding_from_a_second_on(delay_s, is_slow):
+def test_uniformly_slow_disks_are_reported_from_one_second(delay_s, is_slow):
     async def scenario(idle):
         for node in idle.site.cluster.servers:
             node.host.disk.sync_delay_s = delay_s
@@ -120,7 +120,7 @@ def test_equally_slow_disks_are_a_finding_from_a_second_on(delay_s, is_slow):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize(("servers", "tolerance"), [(3, 0), (5, 1)])
-def test_one_direction_between_followers_that_refuses_new_connections_lowers_the_tolerance(servers, tolerance):
+def test_one_way_follower_connect_failure_lowers_tolerance(servers, tolerance):
     async def scenario(idle):
         idle.network.block_port(idle.witness.host, idle.follower.host, SERVER_PORT, established=False)
         assert (await idle.found("link-broken", "warning", idle.follower)).startswith(f"{idle.witness} cannot connect")
@@ -132,7 +132,7 @@ def test_one_direction_between_followers_that_refuses_new_connections_lowers_the
     run(scenario, servers=servers)
 
 
-def test_a_client_that_cannot_reach_the_server_it_uses_takes_another_and_is_named():
+def test_client_fails_over_from_unreachable_server_and_is_reported():
     async def scenario(idle):
         in_use = idle.site.cluster.nodes[idle.client.agent.delegate.servers_to_call()[0].name]
         api, now = API(idle.site.env.net, idle.client), idle.site.world.loop.time
@@ -157,7 +157,7 @@ def test_a_client_that_cannot_reach_the_server_it_uses_takes_another_and_is_name
     run(scenario)
 
 
-def test_a_client_never_turns_to_a_server_that_nobody_can_connect_to():
+def test_client_never_selects_unreachable_server():
     async def scenario(idle):
         router = idle.client.agent.delegate._router
         sick = idle.follower if router.first().name != idle.follower.name else idle.witness
@@ -175,7 +175,7 @@ def test_a_client_never_turns_to_a_server_that_nobody_can_connect_to():
 
 
 @pytest.mark.heavy
-def test_an_enrolled_server_that_raft_has_lost_is_missing():
+def test_enrolled_server_absent_from_raft_is_reported_missing():
     async def scenario(idle):
         gone, gone_id = idle.follower, idle.follower.agent.node_id
         await gone.leave()
@@ -188,7 +188,7 @@ def test_an_enrolled_server_that_raft_has_lost_is_missing():
     run(scenario, is_enrolled=True)
 
 
-def test_the_commit_probe_is_invisible_and_pauses_under_writes():
+def test_commit_probe_is_invisible_and_pauses_under_writes():
     async def scenario(idle):
         api, raft = API(idle.site.env.net, idle.leader), idle.leader.raft
         paths = ("/v1/kv/?recurse", "/v1/catalog/nodes?", "/v1/health/state/any?")
@@ -215,7 +215,7 @@ def test_the_commit_probe_is_invisible_and_pauses_under_writes():
     run(scenario, servers=1)
 
 
-def test_a_client_whose_disk_hangs_or_fails_is_named_and_queues_no_jobs():
+def test_client_disk_failure_is_reported_without_queuing_jobs():
     async def scenario(idle):
         disk, worker = idle.client.host.disk, idle.client.agent._findings._disk._worker
         disk.sync_delay_s = math.inf
@@ -233,7 +233,7 @@ def test_a_client_whose_disk_hangs_or_fails_is_named_and_queues_no_jobs():
     run(scenario, servers=1)
 
 
-def test_a_connect_ca_that_is_created_at_its_first_use_is_not_missing():
+def test_lazy_connect_ca_is_not_reported_missing():
     async def scenario(site):
         node = site.cluster.add("dev", "10.0.0.1", server=True, connect={"enabled": True})
         del node.flags["data_dir"]
@@ -246,7 +246,7 @@ def test_a_connect_ca_that_is_created_at_its_first_use_is_not_missing():
     simulate(scenario)
 
 
-def test_the_file_of_the_disk_probe_stays_small():
+def test_disk_probe_file_stays_small():
     async def scenario(idle):
         files, path = idle.site.files(idle.client), f"{DATA_DIR}/{PROBE_FILE}"
         files.append(path, bytes(PROBE_BYTES_MAX))
@@ -256,7 +256,7 @@ def test_the_file_of_the_disk_probe_stays_small():
     run(scenario, servers=1)
 
 
-def test_an_agent_that_returns_429_is_named_for_as_long_as_it_would():
+def test_agent_is_reported_while_returning_429():
     async def scenario(idle):
         held = [await open_stream(idle.site.env.net, idle.client.ip, HTTP_PORT) for _ in range(5)]
         for _, writer in held:
@@ -273,7 +273,7 @@ def test_an_agent_that_returns_429_is_named_for_as_long_as_it_would():
 
 
 @pytest.mark.parametrize("mode", ["enforcing", "permissive"])
-def test_a_rate_limit_is_a_finding_only_if_it_refuses(mode):
+def test_rate_limit_is_reported_only_when_rejecting(mode):
     async def scenario(idle):
         written = [await idle.oracle.write(idle.leader) for _ in range(60)]
         await asyncio.sleep(6)
@@ -284,7 +284,7 @@ def test_a_rate_limit_is_a_finding_only_if_it_refuses(mode):
     run(scenario, servers=1, limits={"request_limits": {"mode": mode, "write_rate": 2}})
 
 
-def test_an_agent_without_file_descriptors_is_named(monkeypatch):
+def test_file_descriptor_exhaustion_is_reported(monkeypatch):
     async def scenario(idle):
         with monkeypatch.context() as patch:
             patch.setattr(NoHost, "can_accept_clients", lambda host: not OWNER.get().name.startswith(idle.client.name))
@@ -294,7 +294,7 @@ def test_an_agent_without_file_descriptors_is_named(monkeypatch):
     run(scenario, servers=1)
 
 
-def test_an_event_loop_that_is_late_repeatedly_is_named():
+def test_repeated_event_loop_lag_is_reported():
     async def scenario(idle):
         idle.client.process.stall(2.5)
         await asyncio.sleep(10)
@@ -308,7 +308,7 @@ def test_an_event_loop_that_is_late_repeatedly_is_named():
     run(scenario, servers=1)
 
 
-def test_a_refused_reload_is_a_finding_until_one_succeeds_and_its_error_stays_local():
+def test_failed_reload_is_reported_without_sharing_error_text():
     async def scenario(idle):
         client = idle.client
         client.flags["log_level"] = "private"
@@ -324,7 +324,7 @@ def test_a_refused_reload_is_a_finding_until_one_succeeds_and_its_error_stays_lo
     run(scenario, servers=1)
 
 
-def test_files_that_a_start_would_refuse_are_a_finding_without_a_reload():
+def test_invalid_config_files_are_reported_without_reload():
     async def scenario(idle):
         client, path = idle.client, "/etc/pyconsul.d/site.json"
         files = SimFiles(client.host.disk)
@@ -351,7 +351,7 @@ def test_files_that_a_start_would_refuse_are_a_finding_without_a_reload():
 
 
 @pytest.mark.heavy
-def test_repeated_elections_are_a_finding_until_a_leader_lasts():
+def test_repeated_elections_are_reported_until_leader_is_stable():
     async def scenario(idle):
         for _ in range(4):
             assert "elections-repeated" not in [each["Kind"] for each in await idle.oracle.findings(idle.witness)]
@@ -364,7 +364,7 @@ def test_repeated_elections_are_a_finding_until_a_leader_lasts():
 
 
 @pytest.mark.heavy
-def test_a_client_that_no_server_renews_is_named(monkeypatch):
+def test_failing_client_renewal_is_reported(monkeypatch):
     async def refuse(*_, **__):
         raise RPCError("refused by the test")
 
@@ -380,7 +380,7 @@ def test_a_client_that_no_server_renews_is_named(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_one_failed_round_of_renewal_is_no_finding():
+def test_single_renewal_failure_is_not_reported():
     async def scenario(idle):
         await idle.leader.stop()  # cuts the request at which the client waits
         idle.leader.start()
@@ -391,7 +391,7 @@ def test_one_failed_round_of_renewal_is_no_finding():
     run(scenario, is_enrolled=True, servers=1)
 
 
-def test_an_agent_that_stops_examining_itself_does_not_stay_healthy():
+def test_agent_with_stalled_self_check_is_not_healthy():
     async def scenario(idle):
         async with idle.client.agent._findings._poll_lock:
             await idle.found("agent-silent", "unknown", idle.client, within_s=45)
@@ -400,7 +400,7 @@ def test_an_agent_that_stops_examining_itself_does_not_stay_healthy():
     run(scenario, servers=1)
 
 
-def test_a_log_that_was_set_aside_is_a_finding_until_its_directory_is_gone():
+def test_quarantined_log_is_reported_until_deleted():
     async def scenario(idle):
         files, directory = idle.site.files(idle.follower), f"{DATA_DIR}/raft/damaged-1"
         files.make_dirs(directory)

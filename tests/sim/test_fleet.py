@@ -151,15 +151,15 @@ def run_group(size, rounds, seed):
 
 
 @pytest.mark.heavy
-def test_a_small_group_is_replaced_through_each_fault():
+def test_small_group_is_replaced_under_each_fault():
     run_group(size=3, rounds=3, seed=1)
 
 
 @pytest.mark.heavy
-def test_all_servers_forget_a_group_that_outnumbers_them():
+def test_servers_forget_departed_group_larger_than_cluster():
     run_group(size=12, rounds=0, seed=1)
 
 
 @pytest.mark.long
-def test_a_group_of_20_is_replaced_100_times():
+def test_group_of_20_is_replaced_100_times():
     run_group(size=20, rounds=100, seed=1)

@@ -35,7 +35,7 @@ async def found_another_cluster(run, *, restarts=0, **flags):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("restarts", [0, 3], ids=["the same term", "a higher term"])
-def test_a_stray_founder_gets_no_vote_no_entry_and_no_traffic_also_after_a_restart(restarts):
+def test_stray_founder_stays_isolated_across_restart(restarts):
     async def scenario(run):
         await run.put("client1", "key", "ours")
         leader, term = run.cluster.leader, run.cluster.leader.raft.term
@@ -70,7 +70,7 @@ def test_a_stray_founder_gets_no_vote_no_entry_and_no_traffic_also_after_a_resta
     run_example(scenario)
 
 
-def test_a_stray_founder_joins_once_its_raft_directory_is_gone():
+def test_stray_founder_joins_after_raft_directory_is_deleted():
     async def scenario(run):
         stray = await found_another_cluster(run)
         await run.ask("stray", "PUT", "/v1/agent/join/10.0.0.11")
@@ -87,7 +87,7 @@ def test_a_stray_founder_joins_once_its_raft_directory_is_gone():
 
 
 @pytest.mark.heavy
-def test_a_disk_from_another_cluster_is_refused_even_without_a_log_id():
+def test_foreign_disk_is_rejected_without_log_id():
     async def scenario(run):
         stray = await found_another_cluster(run)
         await stray.stop()
@@ -106,7 +106,7 @@ def test_a_disk_from_another_cluster_is_refused_even_without_a_log_id():
     run_example(scenario)
 
 
-def test_a_cluster_of_an_earlier_release_gets_one_log_id_when_all_its_servers_are_there():
+def test_upgraded_cluster_gets_log_id_once_all_servers_are_up():
     async def scenario(run):
         leader = run.cluster.leader
         await run.equal()
@@ -141,7 +141,7 @@ def wipe(node):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("lose", [damage, wipe])
-def test_a_server_that_lost_its_log_elects_nobody_who_lacks_what_it_had_acknowledged(lose):
+def test_server_with_lost_log_cannot_elect_outdated_candidate(lose):
     async def scenario(run):
         leader = run.cluster.leader
         behind, forgetful = (node for node in run.cluster.servers if node is not leader)
@@ -167,7 +167,7 @@ def test_a_server_that_lost_its_log_elects_nobody_who_lacks_what_it_had_acknowle
     run_example(scenario)
 
 
-def test_a_damaged_follower_of_an_idle_cluster_recovers_without_an_operator():
+def test_damaged_follower_of_idle_cluster_recovers_automatically():
     async def scenario(run):
         await run.put("client1", "key", "value")
         follower = run.follower()
@@ -197,7 +197,7 @@ def test_two_damaged_servers_of_three_wait_for_an_operator():
     run_example(scenario)
 
 
-def test_a_lone_server_keeps_its_damaged_log_and_does_not_start():
+def test_single_server_keeps_damaged_log_and_fails_to_start():
     async def scenario(run):
         stray = await found_another_cluster(run)
         stray.kill()
@@ -210,7 +210,7 @@ def test_a_lone_server_keeps_its_damaged_log_and_does_not_start():
 
 
 @pytest.mark.heavy
-def test_new_founder_with_three_voters_keeps_serving_when_a_stray_founder_joins():
+def test_three_voter_cluster_keeps_serving_when_stray_founder_joins():
     async def scenario(run):
         leader = run.cluster.leader
         leader.server._is_new_founder = True

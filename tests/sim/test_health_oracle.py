@@ -31,7 +31,7 @@ def few_heartbeats(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", [1, *seeds([2, 3, 4, 407922744, 407922752, 794965148], long=200)])
-def test_what_a_cluster_claims_about_its_health_is_true(seed):
+def test_reported_health_matches_actual_health(seed):
     async def scenario(site):
         draw = site.world.draw("layout")
         is_enrolled, servers, is_busy = draw.random() < 0.5, draw.choice((3, 3, 3, 5)), draw.random() < 0.5
@@ -95,7 +95,7 @@ def links_not_checked(monkeypatch):
     "plant", [no_rule_for_commits_or_disks, index_of_the_log_in_memory, no_commit_while_idle, links_not_checked]
 )
 @pytest.mark.parametrize("is_planted", [True, False])
-def test_the_oracle_catches_a_planted_fault(plant, is_planted):
+def test_oracle_detects_injected_fault(plant, is_planted):
     async def scenario(site):
         oracle = await start_cluster(site, is_enrolled=False, servers=servers, disable_coordinates=True)
         faults = Faults(site, oracle, is_enrolled=False)
@@ -117,7 +117,7 @@ def test_the_oracle_catches_a_planted_fault(plant, is_planted):
     assert bool(false_claims) == is_planted, false_claims
 
 
-def test_the_oracle_catches_a_lost_write():
+def test_oracle_detects_lost_write():
     async def scenario(site):
         oracle = await start_cluster(site, is_enrolled=False, servers=1)
         (server,) = site.cluster.servers
@@ -130,7 +130,7 @@ def test_the_oracle_catches_a_lost_write():
     simulate(scenario)
 
 
-def test_a_wiped_founder_gives_way_to_servers_that_cannot_elect_a_leader():
+def test_wiped_founder_yields_to_leaderless_servers():
     async def scenario(site):
         oracle = await start_cluster(site, is_enrolled=False, has_founder=True)
         founder, follower, _ = site.cluster.servers

@@ -28,7 +28,7 @@ def told(rows):
     return [(row["Op"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row["Node"]) for row in rows]
 
 
-def test_rows_follow_from_what_a_commit_changed_and_readers_wait_for_their_own():
+def test_rows_reflect_commits_and_wake_only_matching_readers():
     async def scenario(site):
         server = await site.server()
         api = await site.client(server)
@@ -74,7 +74,7 @@ def test_rows_follow_from_what_a_commit_changed_and_readers_wait_for_their_own()
     simulate(scenario)
 
 
-def test_a_token_learns_nothing_of_hidden_rows_by_content_count_or_waking():
+def test_hidden_rows_do_not_leak_by_content_count_or_wakeup():
     async def scenario(site):
         api = await site.server(history=ALL_VALUES, acl={"enable_key_list_policy": True})
         rules = rule("key_prefix", "open/", "list") + rule("key_prefix", "named/", "read")
@@ -108,7 +108,7 @@ def test_a_token_learns_nothing_of_hidden_rows_by_content_count_or_waking():
 
 
 @pytest.mark.parametrize("from_files", [False, True])
-def test_a_large_deletion_is_answered_whole_and_a_stream_resumes_behind_it(monkeypatch, from_files):
+def test_large_deletion_is_returned_whole_and_stream_resumes(monkeypatch, from_files):
     if from_files:
         monkeypatch.setattr(journal, "TAIL_BYTES", 0)
         monkeypatch.setattr(blocks, "BLOCK_BYTES", 1000)
@@ -149,7 +149,7 @@ def test_a_large_deletion_is_answered_whole_and_a_stream_resumes_behind_it(monke
     simulate(scenario)
 
 
-def test_a_stream_that_breaks_at_every_event_and_in_an_outage_misses_and_repeats_nothing():
+def test_interrupted_stream_delivers_each_event_once():
     async def scenario(site):
         server = await site.server()
         api = await site.client(server)
@@ -181,7 +181,7 @@ def test_a_stream_that_breaks_at_every_event_and_in_an_outage_misses_and_repeats
     simulate(scenario)
 
 
-def test_a_restart_repeats_and_loses_nothing_and_values_go_with_their_prefix():
+def test_restart_keeps_rows_and_drops_values_of_removed_prefix():
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         for key in ("app/a", "secret/a", "secret/b"):
@@ -212,7 +212,7 @@ def test_a_restart_repeats_and_loses_nothing_and_values_go_with_their_prefix():
 
 
 @pytest.mark.heavy
-def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
+def test_journal_limits_and_faults_never_fail_writes():
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_bytes": 65536, "max_age": "160s"})
 
@@ -268,7 +268,7 @@ def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
     simulate(scenario)
 
 
-def test_pages_of_keys_add_up_to_the_whole_list_also_from_servers_without_them():
+def test_key_pages_are_complete_even_from_servers_without_paging():
     async def walk(api, query, token, name=lambda row: row):
         rows, after = [], ""
         while (answer := await api.ask(f"GET /v1/kv/a/?{query}&limit=2&after={after}", token=token)).status == 200:

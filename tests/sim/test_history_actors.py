@@ -27,7 +27,7 @@ def subject(row):
     return row["Kind"], row["Action"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row.get("Name")
 
 
-def test_everything_that_a_leaked_token_wrote_is_found_after_its_deletion_and_a_restart():
+def test_writes_of_deleted_token_are_searchable_after_restart():
     async def scenario(site):
         server = await site.server(history=ALL_VALUES, connect={"enabled": True}, limits={"kv_max_value_size": 2**20})
         client = await site.client(server)
@@ -78,7 +78,7 @@ def test_everything_that_a_leaked_token_wrote_is_found_after_its_deletion_and_a_
     simulate(scenario)
 
 
-def test_the_leaders_duties_are_named_and_tokens_are_shown_only_with_acl_read():
+def test_leader_tasks_are_named_and_tokens_require_acl_read():
     async def scenario(site):
         api = await site.server()
         session = (await api.ok("PUT /v1/session/create", {"TTL": "10s"}))["ID"]
@@ -95,7 +95,7 @@ def test_the_leaders_duties_are_named_and_tokens_are_shown_only_with_acl_read():
     simulate(scenario)
 
 
-def test_a_search_by_actor_says_that_it_passed_over_changes_of_nobody_known():
+def test_actor_search_reports_unattributed_changes():
     async def scenario(site):
         api = await site.server(acl={"enabled": False})
         await api.ok("PUT /v1/kv/early", "v")
@@ -113,7 +113,7 @@ def test_a_search_by_actor_says_that_it_passed_over_changes_of_nobody_known():
     simulate(scenario)
 
 
-def test_selectors_that_a_server_of_an_earlier_release_would_pass_over_are_refused():
+def test_selectors_unsupported_by_older_server_are_rejected():
     async def scenario(site):
         api = await site.server()
         blocking = api.node.server._dispatcher._endpoints["History.Changes"]
@@ -133,7 +133,7 @@ def test_selectors_that_a_server_of_an_earlier_release_would_pass_over_are_refus
     simulate(scenario)
 
 
-def test_a_registration_tells_its_changed_fields_and_a_check_its_output():
+def test_rows_include_changed_fields_and_check_output():
     async def scenario(site):
         api = await site.server()
         await instance(api, "ext", "web", output="fine")
@@ -153,7 +153,7 @@ def test_a_registration_tells_its_changed_fields_and_a_check_its_output():
     simulate(scenario)
 
 
-def test_a_service_has_the_checks_of_the_nodes_that_it_ran_on_at_the_time():
+def test_service_history_includes_checks_of_its_nodes_at_the_time():
     async def scenario(site):
         api = await site.server()
 
@@ -178,7 +178,7 @@ def test_a_service_has_the_checks_of_the_nodes_that_it_ran_on_at_the_time():
     simulate(scenario)
 
 
-def test_an_intention_tells_who_denied_it_and_its_earlier_version_is_restored():
+def test_intention_change_has_actor_and_can_be_rolled_back():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})
         index, exact = await present(api), "/v1/connect/intentions/exact?source=checkout&destination=tax"
@@ -198,7 +198,7 @@ def test_an_intention_tells_who_denied_it_and_its_earlier_version_is_restored():
     simulate(scenario)
 
 
-def test_acl_rows_tell_rules_and_links_and_never_the_config_of_an_auth_method():
+def test_acl_rows_include_rules_but_not_auth_method_config():
     async def scenario(site):
         api = await site.server()
         token = await api.token(rule("key", "a", "read"))
@@ -236,7 +236,7 @@ def test_changes_are_selected_by_time_and_deleted_keys_are_found():
     simulate(scenario)
 
 
-def test_a_note_is_not_among_the_extensions_that_make_consul_1_10_drop_a_command():
+def test_actor_note_does_not_make_consul_1_10_drop_command():
     async def scenario(site):
         api, entries = await site.server(), []
         site.cluster.probes.applied.append(lambda node, entry, _: entries.append(entry))
@@ -249,7 +249,7 @@ def test_a_note_is_not_among_the_extensions_that_make_consul_1_10_drop_a_command
     simulate(scenario)
 
 
-def test_a_report_on_external_checks_makes_rows_when_it_comes_and_goes_and_is_not_rolled_back():
+def test_external_check_report_is_journaled_but_not_rolled_back():
     async def scenario(site):
         api = await site.server(history=ALL_VALUES, external_checks={"enabled": True})
         own, other = "_external-checks/reports/server", "_external-checks/reports/other"
@@ -270,7 +270,7 @@ def test_a_report_on_external_checks_makes_rows_when_it_comes_and_goes_and_is_no
     simulate(scenario)
 
 
-def test_a_login_is_its_own_actor_and_a_logout_has_the_token_that_ends(monkeypatch):
+def test_login_and_logout_record_their_actors(monkeypatch):
     async def scenario(site):
         api, issuer = await site.client(await site.server()), Issuer()
         monkeypatch.setattr("tests.support.issuer.time", SimpleNamespace(time=lambda: site.env.clock.wall_ns() / 10**9))

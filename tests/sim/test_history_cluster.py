@@ -38,7 +38,7 @@ def on_disk(api, text):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("from_snapshot", [False, True])
-def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(from_snapshot):
+def test_new_leader_uses_other_servers_journal_for_rollback(from_snapshot):
     async def scenario(site):
         compacting = {"raft_trailing_logs": 1, "raft_snapshot_threshold": 5, "raft_snapshot_interval": "5s"}
         old = await site.server(history=ALL_VALUES, **(compacting if from_snapshot else {}))
@@ -98,7 +98,7 @@ async def restore_without(site, leader, absent, writes):
 
 
 @pytest.mark.heavy
-def test_a_new_leader_returns_the_commits_that_it_skipped_before_a_restore():
+def test_new_leader_returns_commits_skipped_before_restore():
     async def scenario(site):
         async def keys(query):
             page = await third.ok(f"GET /v1/changes?kind=kv&{query}")
@@ -125,7 +125,7 @@ def test_a_new_leader_returns_the_commits_that_it_skipped_before_a_restore():
 
 
 @pytest.mark.heavy
-def test_a_new_leader_returns_all_parts_of_a_large_commit_that_it_skipped(monkeypatch):
+def test_new_leader_returns_all_parts_of_skipped_large_commit(monkeypatch):
     read = PeerJournals.read
 
     async def read_only_the_first_part(self, server, request, through):
@@ -154,7 +154,7 @@ def test_a_new_leader_returns_all_parts_of_a_large_commit_that_it_skipped(monkey
 
 
 @pytest.mark.heavy
-def test_concurrent_requests_cannot_drop_each_others_prefixes_without_consent():
+def test_concurrent_requests_cannot_drop_prefixes_without_consent():
     async def scenario(site):
         api = await site.server()
         await joined(site, api, "second")  # a commit now takes a round trip, so the requests overlap
@@ -165,7 +165,7 @@ def test_concurrent_requests_cannot_drop_each_others_prefixes_without_consent():
 
 
 @pytest.mark.heavy
-def test_one_request_changes_the_kept_values_on_all_servers_and_lasts():
+def test_value_retention_setting_is_replicated_and_persistent():
     async def scenario(site):
         first = await site.server(history={"kv_prefixes": ["old/"]})
         second = await joined(site, first, "second")
@@ -200,7 +200,7 @@ def test_one_request_changes_the_kept_values_on_all_servers_and_lasts():
     simulate(scenario)
 
 
-def test_the_setting_outlasts_the_restore_of_a_state_without_one():
+def test_retention_setting_survives_restore_without_one():
     async def scenario(site):
         api = await site.server()
         saved = (await api.ask("GET /v1/snapshot")).body
@@ -215,7 +215,7 @@ def test_the_setting_outlasts_the_restore_of_a_state_without_one():
 
 
 @pytest.mark.parametrize(("flags", "prefixes"), [({}, [""]), ({"history": {"kv_prefixes": []}}, [])])
-def test_a_new_enrolled_cluster_keeps_all_values_unless_it_is_configured_otherwise(flags, prefixes):
+def test_enrolled_cluster_keeps_all_values_by_default(flags, prefixes):
     async def scenario(site):
         await site.serving(await site.found(**flags))
         await site.ok("PUT /v1/kv/a", "v")

@@ -7,7 +7,7 @@ from tests.support import journal_run
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [2, 3, 5, 8])  # one of each ending
-def test_under_faults_a_reader_holds_the_state_or_was_told_410(seed):
+def test_reader_stays_in_sync_or_gets_410_under_faults(seed):
     counts = journal_run.run_seed(seed)
     assert counts["changes"] > 50
     assert counts["gone"] >= counts["restores"]

@@ -44,7 +44,7 @@ def stored(api):
     return b"".join(inode.data for inode in files_of(api).values())
 
 
-def test_a_tree_is_rolled_back_in_one_commit_above_the_limit_of_a_transaction_and_spares_held_locks():
+def test_large_tree_rollback_is_atomic_and_skips_held_locks():
     async def scenario(site):
         server = await site.server(history=ALL_VALUES)
         api = await site.client(server)
@@ -74,7 +74,7 @@ def test_a_tree_is_rolled_back_in_one_commit_above_the_limit_of_a_transaction_an
     simulate(scenario)
 
 
-def test_a_rollback_that_cannot_be_whole_writes_nothing(monkeypatch):
+def test_incomplete_rollback_writes_nothing(monkeypatch):
     async def scenario(site):
         api = await site.server(history={"kv_prefixes": ["app/kept/"]})
         for key in ("app/kept/a", "app/kept/b", "app/lost"):
@@ -103,7 +103,7 @@ def test_a_rollback_that_cannot_be_whole_writes_nothing(monkeypatch):
     simulate(scenario)
 
 
-def test_a_write_that_comes_while_a_rollback_is_planned_is_not_overwritten(monkeypatch):
+def test_rollback_does_not_overwrite_concurrent_write(monkeypatch):
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         index, forward = await present(api), Reader.forward
@@ -124,7 +124,7 @@ def test_a_write_that_comes_while_a_rollback_is_planned_is_not_overwritten(monke
 
 
 @pytest.mark.heavy
-def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down():
+def test_forget_reaches_server_that_was_down():
     async def scenario(site):
         first = await site.server(history=ALL_VALUES)
         others = [await site.agent(name, server=True, retry_join=[first.node.ip], history=ALL_VALUES) for name in "bc"]
@@ -153,7 +153,7 @@ def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down
 
 
 @pytest.mark.heavy
-def test_a_dead_server_that_autopilot_has_removed_has_not_confirmed_to_forget_until_it_is_pruned():
+def test_dead_server_leaves_forget_unconfirmed_until_pruned():
     async def scenario(site):
         first = await site.server(history=ALL_VALUES)
         others = [await site.agent(name, server=True, retry_join=[first.node.ip], history=ALL_VALUES) for name in "bc"]
@@ -169,7 +169,7 @@ def test_a_dead_server_that_autopilot_has_removed_has_not_confirmed_to_forget_un
 
 
 @pytest.mark.parametrize("before", [{"kv_prefixes": []}, {"enabled": False}])
-def test_values_of_before_a_prefix_was_kept_are_not_taken_from_the_log(before):
+def test_values_predating_retention_are_not_rebuilt_from_log(before):
     async def scenario(site):
         api = await site.server(history=before)
         for value in ("first", "second"):
@@ -185,7 +185,7 @@ def test_values_of_before_a_prefix_was_kept_are_not_taken_from_the_log(before):
     simulate(scenario)
 
 
-def test_what_is_older_than_max_age_is_neither_served_nor_rebuilt():
+def test_rows_past_max_age_are_not_served_or_rebuilt():
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_age": "160s"})
         await api.ok("PUT /v1/kv/k", "leaked")
@@ -205,7 +205,7 @@ def test_what_is_older_than_max_age_is_neither_served_nor_rebuilt():
 
 
 @pytest.mark.parametrize("down_s", [100, 200])
-def test_the_time_that_a_server_is_down_does_not_keep_aged_values_in_its_files(down_s):
+def test_values_expire_during_server_downtime(down_s):
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_age": "160s"})
         await api.ok("PUT /v1/kv/k", "leaked")
@@ -220,7 +220,7 @@ def test_the_time_that_a_server_is_down_does_not_keep_aged_values_in_its_files(d
     simulate(scenario)
 
 
-def test_large_values_push_out_older_values_and_no_change_of_health():
+def test_large_values_evict_old_values_but_not_health_changes():
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_bytes": 2**18, "max_value_bytes": 2**18})
         await instance(api, "ext", "web", "critical")
@@ -252,7 +252,7 @@ def test_busy_key_or_prefix_uses_up_its_own_history_first(busy_key):
     simulate(scenario)
 
 
-def test_a_journal_that_cannot_be_written_says_so_and_how_far_back_it_reaches():
+def test_unwritable_journal_reports_error_and_coverage():
     async def scenario(site):
         api = await site.server()
         keeper = api.node.server._core.history
@@ -273,7 +273,7 @@ def test_a_journal_that_cannot_be_written_says_so_and_how_far_back_it_reaches():
 
 
 @pytest.mark.parametrize("which", [".v2", ""])
-def test_a_file_that_is_removed_in_use_leaves_no_silent_gap(which):
+def test_deleted_journal_file_leaves_no_silent_gap(which):
     async def scenario(site):
         api = await site.server()
         index = await present(api)
@@ -292,7 +292,7 @@ def test_a_file_that_is_removed_in_use_leaves_no_silent_gap(which):
     simulate(scenario)
 
 
-def test_a_position_outlives_elections_and_restarts_and_not_its_cluster():
+def test_position_survives_restarts_but_is_bound_to_cluster():
     async def scenario(site):
         api = await site.server()
         stream = await Stream.open(site, api, f"index={await present(api)}&kind=kv&history")
@@ -318,7 +318,7 @@ def test_a_position_outlives_elections_and_restarts_and_not_its_cluster():
     simulate(scenario)
 
 
-def test_a_server_that_does_not_know_the_history_of_a_position_does_not_call_it_another():
+def test_unknown_history_is_not_reported_as_foreign():
     async def scenario(site):
         api = await site.server()
         await api.ask("GET /v1/snapshot")

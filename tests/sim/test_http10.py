@@ -12,7 +12,7 @@ KEEP = b"Connection: Keep-Alive\r\n"
 
 
 @pytest.mark.parametrize("place", ["leader", "client"])
-def test_a_connection_that_stays_open_is_said_to(place):
+def test_keep_alive_header_is_sent(place):
     async def scenario(site):
         line = await site.line(site.place(place))
         for _ in range(WARM):
@@ -23,7 +23,7 @@ def test_a_connection_that_stays_open_is_said_to(place):
 
 
 @pytest.mark.parametrize("header", [b"", KEEP, b"Accept-Encoding: gzip\r\n"])
-def test_a_snapshot_has_no_chunks_and_ends_with_the_connection(header):
+def test_snapshot_is_unchunked_and_closes_connection(header):
     async def scenario(site):
         line = await site.line(site.leader)
         line.writer.write(b"GET /v1/snapshot HTTP/1.0\r\n%b\r\n" % header)
@@ -36,7 +36,7 @@ def test_a_snapshot_has_no_chunks_and_ends_with_the_connection(header):
     example(scenario)
 
 
-def test_no_interim_answer_is_sent():
+def test_no_interim_response_is_sent():
     async def scenario(site):
         line = await site.line(site.leader)
         line.writer.write(b"PUT /v1/kv/b HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx")

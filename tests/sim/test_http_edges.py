@@ -9,7 +9,7 @@ from tests.support.example_cluster import example
 RESTORE = b"PUT /v1/snapshot HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n\x1f\x8b\x08\r\n"
 
 
-def test_a_restore_with_a_malformed_chunk_fails_at_once_and_the_next_one_is_taken():
+def test_malformed_restore_chunk_fails_fast_and_allows_retry():
     async def scenario(site):
         archive = (await site.api.ask("GET /v1/snapshot")).body
         for node in (site.leader, site.client):
@@ -26,7 +26,7 @@ def test_a_restore_with_a_malformed_chunk_fails_at_once_and_the_next_one_is_take
 
 
 @pytest.mark.parametrize(("place", "end"), [("client", "leave"), ("client", "stop"), ("follower", "stop")])
-def test_blocking_queries_are_answered_when_their_agent_ends(place, end):
+def test_blocking_queries_return_on_shutdown(place, end):
     async def scenario(site):
         node = site.place(place)
         line = await site.line(node)
@@ -38,7 +38,7 @@ def test_blocking_queries_are_answered_when_their_agent_ends(place, end):
     example(scenario)
 
 
-def test_json_is_judged_as_go_judges_it():
+def test_json_validation_matches_go():
     async def scenario(site):
         api = site.api
         made = await api.ok("PUT /v1/session/create", {"NodeChecks": [None]})

@@ -38,7 +38,7 @@ async def fill(api):
     await api.ok("POST /v1/query", {"Name": "q", "Service": {"Service": "web"}})
 
 
-def test_wan_addresses_are_given_for_another_datacenter_only_and_only_where_configured():
+def test_wan_addresses_are_translated_only_for_remote_datacenters():
     async def scenario(site):
         server = await site.server(translate_wan_addrs=True)
         joins = {"retry_join_wan": [server.node.ip], "tokens": {"replication": ROOT}}
@@ -81,7 +81,7 @@ def blocking_reads(api):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["server", "client"])
-def test_every_blocking_route_keeps_the_wait_limits_of_the_agent_that_is_asked(place):
+def test_blocking_routes_honor_agent_wait_limits(place):
     limits = {"default_query_time": "4s", "max_query_time": "8s"}
 
     async def waited(api, line, first, wait):
@@ -118,7 +118,7 @@ def test_every_blocking_route_keeps_the_wait_limits_of_the_agent_that_is_asked(p
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("place", ["server", "client"])
-def test_without_a_leader_every_route_answers_stale_reads_only_and_within_max_stale(place):
+def test_leaderless_routes_serve_only_stale_reads_within_max_stale(place):
     async def scenario(site):
         leader = await site.server(connect={"enabled": True})
         api = await site.agent("follower", server=True, retry_join=[leader.node.ip], connect={"enabled": True})
@@ -142,7 +142,7 @@ def test_without_a_leader_every_route_answers_stale_reads_only_and_within_max_st
 
 
 @pytest.mark.heavy
-def test_a_wait_above_the_usual_limit_outlasts_the_time_out_of_calls():
+def test_long_wait_is_not_cut_by_rpc_timeout():
     limits = {"max_query_time": "20m"}
 
     async def waited(api, line):

@@ -23,7 +23,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("version", ["1.16.4", "1.22"])
-def test_later_versions_take_the_default_partition_in_a_name(version):
+def test_newer_versions_accept_default_partition_in_name(version):
     async def scenario(run):
         async def read(target):
             status, text = await send(run, f"{PATH}/{target}", method="GET")
@@ -46,7 +46,7 @@ def test_later_versions_take_the_default_partition_in_a_name(version):
     with_agents(scenario, version, connect={"enabled": True})
 
 
-def test_a_match_is_listed_under_the_name_as_it_was_asked():
+def test_match_is_keyed_by_requested_name():
     async def scenario(run):
         assert await send(run, f"{PATH}/exact?source=web&destination=db", {"Action": "deny"}) == (200, "true")
         _, text = await send(run, f"{PATH}/match?by=destination&name=default/db&name=db", method="GET")

@@ -31,7 +31,7 @@ async def lasts(api, key, at_least_s, at_most_s):
     assert not await exists(api, key)
 
 
-def test_a_key_is_deleted_after_its_time_and_a_renewal_restarts_the_timer():
+def test_key_expires_and_renewal_resets_timer():
     async def scenario(site):
         api = await site.client(await site.server())
         assert await api.ok("PUT /v1/kv/a?expire-after=10s", "1") is True
@@ -51,7 +51,7 @@ def test_a_key_is_deleted_after_its_time_and_a_renewal_restarts_the_timer():
     simulate(scenario)
 
 
-def test_every_later_write_makes_a_key_permanent_even_with_the_same_value():
+def test_plain_write_clears_expiry():
     async def scenario(site):
         api = await site.server()
         session = (await api.ok("PUT /v1/session/create", {}))["ID"]
@@ -77,7 +77,7 @@ def test_every_later_write_makes_a_key_permanent_even_with_the_same_value():
     simulate(scenario)
 
 
-def test_a_bad_duration_or_a_missing_permission_writes_and_shows_nothing():
+def test_invalid_or_denied_expiry_writes_and_reveals_nothing():
     async def scenario(site):
         api = await site.server()
         for text in ("", "30", "0s", "-1s", "10ms", "1d", "99999h", "1s&expire-after=2s"):
@@ -94,7 +94,7 @@ def test_a_bad_duration_or_a_missing_permission_writes_and_shows_nothing():
     simulate(scenario)
 
 
-def test_an_older_server_makes_the_write_fail(monkeypatch):
+def test_expiring_write_fails_with_older_server(monkeypatch):
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/before?expire-after=30s", "v")
@@ -108,7 +108,7 @@ def test_an_older_server_makes_the_write_fail(monkeypatch):
     simulate(scenario)
 
 
-def test_a_restart_and_a_restore_keep_the_recorded_time_and_ignore_the_clock(monkeypatch):
+def test_restart_and_restore_keep_elapsed_time(monkeypatch):
     monkeypatch.setattr(key_expiry, "AGE_INTERVAL_S", 10.0)
 
     async def scenario(site):
@@ -128,7 +128,7 @@ def test_a_restart_and_a_restore_keep_the_recorded_time_and_ignore_the_clock(mon
     simulate(scenario)
 
 
-def test_a_restored_permanent_key_is_not_deleted_by_a_later_timer():
+def test_stale_timer_does_not_delete_restored_permanent_key():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/a", "v")
@@ -142,7 +142,7 @@ def test_a_restored_permanent_key_is_not_deleted_by_a_later_timer():
 
 
 @pytest.mark.heavy
-def test_a_write_that_races_with_the_deletion_is_never_lost():
+def test_write_racing_with_expiry_is_not_lost():
     async def scenario(run):
         leader = run.cluster.leader.name
 
@@ -162,7 +162,7 @@ def test_a_write_that_races_with_the_deletion_is_never_lost():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 41))])
-def test_no_key_expires_early_while_leaders_crash_clocks_jump_and_snapshots_are_restored(seed, monkeypatch):
+def test_no_key_expires_early_under_faults(seed, monkeypatch):
     monkeypatch.setattr(key_expiry, "AGE_INTERVAL_S", 7.0)
 
     async def scenario(run):
@@ -201,7 +201,7 @@ def test_no_key_expires_early_while_leaders_crash_clocks_jump_and_snapshots_are_
 
 
 @pytest.mark.heavy
-def test_a_new_leader_continues_the_timer():
+def test_new_leader_resumes_timer():
     async def scenario(run):
         old = run.cluster.leader
         await run.put(old.name, "a?expire-after=60s", "v")

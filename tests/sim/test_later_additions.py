@@ -13,7 +13,7 @@ ANY_CASE = {"PathPrefix": "/Admin", "CaseInsensitive": True}
 UNSET = {"Headers": None, "URLRewrite": None, "RetryFilter": None, "TimeoutFilter": None, "JWT": None, "ExtProc": None}
 
 
-def test_a_manual_address_moves_from_one_service_to_another():
+def test_manual_virtual_ip_moves_between_services():
     async def scenario(run):
         async def assign(name, *addresses):
             status, text = await send(run, MANUAL, {"Service": name, "ManualVIPs": addresses}, node="client1")
@@ -32,7 +32,7 @@ def test_a_manual_address_moves_from_one_service_to_another():
     with_agents(scenario, "1.16.4")
 
 
-def test_the_default_counts_the_catalog_and_refuses_manual_addresses_and_namespaces():
+def test_default_version_has_overview_but_no_manual_ips_or_namespaces():
     async def scenario(run):
         await register(run, Service={"Service": "web"}, Check={"Name": "c", "ServiceID": "web", "Status": "warning"})
         services = (await run.json("client1", "/v1/internal/ui/catalog-overview"))["Services"]
@@ -46,7 +46,7 @@ def test_the_default_counts_the_catalog_and_refuses_manual_addresses_and_namespa
 
 
 @pytest.mark.parametrize(("version", "status"), [("", 200), ("1.16.4", 400)])
-def test_entries_of_todays_client_are_taken_unless_an_earlier_version_is_chosen(version, status):
+def test_current_client_entries_are_accepted_unless_version_is_older(version, status):
     def route(**filters):
         rule = {"Filters": UNSET | filters, "ResponseFilters": {"Headers": None}}
         return {"Kind": "http-route", "Name": "r", "Rules": [rule]}

@@ -20,7 +20,7 @@ def call(run, method, request):
     return client.process.call(lambda: client.agent.delegate.call(method, request))
 
 
-def test_an_unknown_token_is_an_error_only_under_a_later_version():
+def test_unknown_token_is_error_only_in_newer_versions():
     asked = ACLTokenGetRequest(datacenter="dc1", token_id="none", token_id_type=BY_SECRET)
 
     async def earlier(run):
@@ -34,7 +34,7 @@ def test_an_unknown_token_is_an_error_only_under_a_later_version():
     with_agents(later, "1.16.4", acl=ACLS)
 
 
-def test_a_gateway_without_intentions_has_an_empty_list():
+def test_gateway_without_intentions_returns_empty_list():
     async def scenario(run):
         match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name="gate"),))
         asked = IntentionQueryRequest(datacenter="dc1", match=match)
@@ -43,7 +43,7 @@ def test_a_gateway_without_intentions_has_an_empty_list():
     with_agents(scenario)
 
 
-def test_a_service_with_only_defaults_becomes_an_upstream_of_transparent_proxies():
+def test_defaults_only_service_is_transparent_proxy_upstream():
     async def scenario(run):
         await asyncio.sleep(10)  # the leader turns virtual IPs on
         assert await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "db"}) == (200, "true")
@@ -54,7 +54,7 @@ def test_a_service_with_only_defaults_becomes_an_upstream_of_transparent_proxies
 
 
 @pytest.mark.parametrize(("version", "port"), [("1.10.11", None), ("1.16.4", "8502")])
-def test_a_server_of_a_later_version_shows_its_grpc_port_in_the_catalog(version, port):
+def test_newer_server_publishes_grpc_port_in_catalog(version, port):
     async def scenario(run):
         [row] = await run.json("server1", "/v1/catalog/service/consul")
         assert row["ServiceMeta"].get("grpc_port") == port

@@ -8,7 +8,7 @@ from tests.support.acl_cluster import simulate
 
 
 @EACH_VERSION
-def test_later_versions_show_the_last_index_in_the_raft_configuration(version, later):
+def test_newer_versions_include_last_index_in_raft_config(version, later):
     async def scenario(run):
         await send(run, "/v1/kv/k")
         (written,) = await run.json("server1", "/v1/kv/k")
@@ -19,7 +19,7 @@ def test_later_versions_show_the_last_index_in_the_raft_configuration(version, l
     with_agents(scenario, version)
 
 
-def test_a_policy_is_found_by_a_name_whose_slash_the_go_client_escaped_twice():
+def test_policy_lookup_accepts_double_escaped_slash():
     async def scenario(site):
         api = await site.server(present_version="1.16.4")
         for slash in ("/", "%2F", "%252F"):

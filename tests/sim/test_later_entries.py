@@ -14,7 +14,7 @@ CHECK = {"PassiveHealthCheck": {"EnforcingConsecutive5xx": 0}}
 COOKIE = {"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": 20_000_000}}
 
 
-def test_later_fields_come_back_as_written_and_defaults_can_be_filtered():
+def test_newer_fields_round_trip_and_defaults_are_filterable():
     async def scenario(run):
         for entry in (
             {"Kind": "service-defaults", "Name": "a", "MaxInboundConnections": 5},
@@ -33,7 +33,7 @@ def test_later_fields_come_back_as_written_and_defaults_can_be_filtered():
     with_agents(scenario, "1.16.4")
 
 
-def test_an_explicit_reference_version_refuses_them_as_that_release_does():
+def test_reference_version_rejects_newer_fields():
     async def scenario(run):
         status, text = await send(
             run, "/v1/config", {"Kind": "service-defaults", "Name": "a", "MutualTLSMode": "strict"}
@@ -54,7 +54,7 @@ def test_an_explicit_reference_version_refuses_them_as_that_release_does():
         ({"RequestHeaders": {"Remove": ["a"]}}, "IngressService.RequestHeaders"),
     ],
 )
-def test_the_empty_blocks_that_nomad_sends_need_no_later_server(service, part):
+def test_empty_nomad_blocks_work_with_older_servers(service, part):
     listener = {"Port": 80, "Services": [{"Name": "api", **service}]}
     assert first_newer_part(decode_entry({"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})) == part
 
@@ -77,6 +77,6 @@ def test_the_empty_blocks_that_nomad_sends_need_no_later_server(service, part):
         ("sameness-group", {}, "enterprise-only"),
     ],
 )
-def test_an_entry_that_consul_refuses_is_refused(kind, fields, words):
+def test_entry_validation_matches_consul(kind, fields, words):
     with pytest.raises(RPCError, match=words):
         validate_entry(decode_entry({"Kind": kind, "Name": "a", **fields}))

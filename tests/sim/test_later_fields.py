@@ -22,7 +22,7 @@ PORTS = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "Query", "Port"
 SESSION_CHECK = {"CheckID": "c", "Type": "session", "Definition": {"SessionName": "s"}}
 
 
-def test_locality_and_ports_reach_every_reader_and_outlive_restarts():
+def test_locality_and_ports_are_returned_and_persisted():
     async def scenario(run):
         body = {"Name": "web", "Ports": PORTS, "Locality": LOCALITY}
         assert await send(run, "/v1/agent/service/register", body, node="client1") == (200, "")
@@ -73,7 +73,7 @@ def test_bad_ports_are_refused_by_agent_and_catalog():
     with_agents(scenario, "1.22")
 
 
-def test_an_earlier_version_refuses_later_fields_of_users_and_drops_those_of_other_agents():
+def test_older_version_rejects_or_drops_newer_fields():
     async def scenario(run):
         for path, body, text in (
             ("agent/service/register", {"Name": "web", "Ports": PORTS}, "ports needs present_version 1.22"),
@@ -94,7 +94,7 @@ def test_an_earlier_version_refuses_later_fields_of_users_and_drops_those_of_oth
     with_agents(scenario)
 
 
-def test_a_file_has_named_ports_under_the_version_that_has_them():
+def test_named_ports_in_config_require_supporting_version():
     text = 'service { name = "web"\n ports = [{ name = "a", port = 80, default = true }]\n locality { zone = "z" } }'
     flags, _ = parse_file("web.hcl", text, "hcl")
     (service,) = options(present_version="1.22", **flags).services
@@ -103,7 +103,7 @@ def test_a_file_has_named_ports_under_the_version_that_has_them():
         options(present_version="1.16.4", **flags)
 
 
-def test_a_session_check_passes_while_a_session_of_its_name_exists():
+def test_session_check_passes_while_named_session_exists():
     async def scenario(run):
         async def status():
             await asyncio.sleep(1)
@@ -128,7 +128,7 @@ def test_a_session_check_passes_while_a_session_of_its_name_exists():
     with_agents(scenario, "1.22")
 
 
-def test_a_failing_check_warns_before_it_is_critical():
+def test_failing_check_warns_before_critical():
     async def scenario(run):
         check = {"Name": "c", "TCP": "10.0.0.21:8500", "Interval": "1s", "FailuresBeforeWarning": 2}
         refusal = "Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical"

@@ -62,7 +62,7 @@ ENTRIES = {
 }
 
 
-def test_the_fields_are_stored_until_an_older_server_joins(monkeypatch):
+def test_fields_are_accepted_until_older_server_joins(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)
         client = await site.client(api)
@@ -87,7 +87,7 @@ def test_the_fields_are_stored_until_an_older_server_joins(monkeypatch):
 
 
 @pytest.mark.parametrize("presented", [DEFAULT, PRESENTABLE_VERSIONS["1.22"]])
-def test_a_consul_server_without_the_fields_blocks_them_whatever_is_presented(presented):
+def test_older_consul_server_blocks_fields_in_any_version(presented):
     def refusal(build):
         server = SimpleNamespace(name="c", build=build, is_ours=False, capabilities=frozenset())
         return VersionGate(presented, lambda: [server]).refusal("later_mesh_fields", "Contains")
@@ -96,7 +96,7 @@ def test_a_consul_server_without_the_fields_blocks_them_whatever_is_presented(pr
     assert refusal((1, 20, 1)) is None
 
 
-def test_earlier_agents_get_an_expression_and_ours_the_fields():
+def test_older_agents_get_regex_instead_of_fields():
     async def scenario(site):
         api = await site.server(**ON)
         client = await site.client(api, **ON)
@@ -140,14 +140,14 @@ def with_header(**fields):
         ({"contains": "K|"}, r"\C*K\x7c\C*"),
     ],
 )
-def test_each_comparison_has_its_expression(fields, regex):
+def test_each_match_type_converts_to_regex(fields, regex):
     assert for_earlier_agents(with_header(**fields, invert=True)) == with_header(regex=regex, invert=True)
 
 
 @pytest.mark.parametrize("text", ["é", "a" * 65])
-def test_a_text_without_a_safe_expression_denies_at_earlier_agents(text):
+def test_unconvertible_match_denies_on_older_agents(text):
     assert for_earlier_agents(with_header(contains=text)) == Intention(action="deny")
 
 
-def test_a_header_whose_comparison_a_server_has_dropped_denies():
+def test_dropped_header_match_denies():
     assert deny_if_unknown(with_header()) == replace(with_header(), action="deny", permissions=None)

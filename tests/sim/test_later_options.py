@@ -20,7 +20,7 @@ async def statuses(run, node, method, path, count=15):
 @pytest.mark.parametrize(
     ("rate", "limited", "free", "refusal"), [("read_rate", "GET", "PUT", 429), ("write_rate", "PUT", "GET", 503)]
 )
-def test_requests_over_an_enforced_limit_are_refused_until_time_passes_or_a_reload(node, rate, limited, free, refusal):
+def test_enforced_rate_limit_rejects_until_refill_or_reload(node, rate, limited, free, refusal):
     async def scenario(run):
         await run.put(node, "k", "v")
         await asyncio.sleep(15)
@@ -36,7 +36,7 @@ def test_requests_over_an_enforced_limit_are_refused_until_time_passes_or_a_relo
     with_agents(scenario, disable_coordinates=True, limits={"request_limits": {"mode": "enforcing", rate: 1}})
 
 
-def test_requests_over_a_permissive_limit_are_answered_and_counted():
+def test_permissive_rate_limit_only_counts():
     async def scenario(run):
         await asyncio.sleep(15)
         assert set(await statuses(run, "server1", "PUT", "/v1/kv/k")) == {200}
@@ -47,7 +47,7 @@ def test_requests_over_a_permissive_limit_are_answered_and_counted():
     with_agents(scenario, disable_coordinates=True, limits=limits, telemetry={"prometheus_retention_time": "1h"})
 
 
-def test_rpc_client_timeout_ends_a_call_to_a_silent_server_but_no_blocking_query():
+def test_rpc_client_timeout_spares_blocking_queries():
     async def scenario(run):
         await run.put("client1", "k", "v")
         assert await run.get("client1", "k", "&index=999&wait=5s") == "v"
@@ -66,7 +66,7 @@ def test_rpc_client_timeout_ends_a_call_to_a_silent_server_but_no_blocking_query
         ("read_timeout", b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nv"),
     ],
 )
-def test_a_silent_http_client_is_dropped_after_the_configured_time(key, sent):
+def test_idle_http_client_times_out_as_configured(key, sent):
     async def scenario(run):
         async def silent():
             reader, writer = await open_stream(run.load._env.net, run.nodes["client1"].ip, 8500)
@@ -115,7 +115,7 @@ def test_recursor_strategy_decides_which_recursor_is_asked_first(strategy, asked
         ("1.22", {"disable_kv_key_validation": True}, 200),
     ],
 )
-def test_keys_are_validated_by_version_unless_the_configuration_decides(version, flags, status):
+def test_key_validation_follows_version_unless_configured(version, flags, status):
     async def scenario(run):
         for key in ("%20a", "a%20", "a/%252e%252e/b"):
             assert (await send(run, f"/v1/kv/{key}"))[0] == status, key
@@ -127,7 +127,7 @@ def test_keys_are_validated_by_version_unless_the_configuration_decides(version,
 
 
 @pytest.mark.parametrize(("policy", "allowed"), [("", True), ("deny", False)])
-def test_default_intention_policy_decides_where_no_intention_does(policy, allowed):
+def test_default_intention_policy_applies_without_match(policy, allowed):
     async def scenario(run):
         assert await run.json("client1", "/v1/connect/intentions/check?source=a&destination=b") == {"Allowed": allowed}
 

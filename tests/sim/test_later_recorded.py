@@ -77,13 +77,13 @@ async def serve(server, method, body):
 
 
 @pytest.mark.parametrize("name", ["rich", "routes"])
-def test_every_config_entry_of_a_snapshot_comes_out_as_it_went_in(name):
+def test_snapshot_config_entries_round_trip(name):
     state = machine(stream_of(name))
     assert entries_in(written(state)) == entries_in(stream_of(name))
     assert [line for line in dropped_data.findings(state.store) if "not applied" in line or ": field" in line] == []
 
 
-def test_the_log_leads_to_the_entries_and_virtual_ips_of_its_snapshot():
+def test_log_replay_matches_snapshot_entries_and_virtual_ips():
     state = machine()
     for row in recorded("raft-log"):
         data, extensions = (bytes.fromhex(row[name] or "") for name in ("data", "extensions"))
@@ -113,7 +113,7 @@ OTHER_ANSWERS = {
 
 
 @pytest.mark.parametrize("flags", [{}, {"present_version": "1.16.4"}], ids=["default", "1.16.4"])
-def test_reads_of_later_agents_are_answered_as_consul_answers_them(flags):
+def test_read_responses_match_consul(flags):
     async def scenario(run, server):
         different = []
         for row in recorded("rpc-reads"):
@@ -128,7 +128,7 @@ def test_reads_of_later_agents_are_answered_as_consul_answers_them(flags):
     with_state("rich", scenario, **flags)
 
 
-def test_config_entries_chains_and_intentions_are_shown_as_consul_shows_them():
+def test_entries_chains_and_intentions_match_consul():
     async def scenario(run, server):
         for path, answer in recorded("routes.answers").items():
             if path.startswith(("/v1/config/", "/v1/discovery-chain/")) or path == "/v1/connect/intentions":
@@ -140,7 +140,7 @@ def test_config_entries_chains_and_intentions_are_shown_as_consul_shows_them():
     with_state("routes", scenario, present_version="1.16.4")
 
 
-def test_writes_of_later_agents_are_stored_whole_with_the_hash_of_consul():
+def test_writes_are_stored_intact_with_consul_hash():
     async def scenario(run, server):
         table = server.machine.store.tables.config_entries
         expected = {key: table.get(key) for key in table.keys()}  # noqa: SIM118
@@ -158,7 +158,7 @@ def test_writes_of_later_agents_are_stored_whole_with_the_hash_of_consul():
     with_state("rich", scenario, present_version="1.16.4")
 
 
-def test_a_later_server_gets_its_certificate_with_the_stored_token_and_nobody_else_does():
+def test_server_certificate_requires_stored_token():
     async def scenario(run, server):
         domain = (await run.json("server1", "/v1/connect/ca/roots"))["TrustDomain"]
         name = x509.UniformResourceIdentifier(f"spiffe://{domain}/agent/server/dc/dc1")
@@ -176,7 +176,7 @@ def test_a_later_server_gets_its_certificate_with_the_stored_token_and_nobody_el
     with_state("rich", scenario)
 
 
-def test_peerings_and_trust_bundles_are_answered_as_stored_and_a_watcher_waits():
+def test_peering_and_trust_bundle_reads_match_state_and_block():
     async def scenario(run, server):
         reads, token = peering_methods(server._service.call), {"x-consul-token": ROOT}
         for row in recorded("grpc"):
@@ -200,14 +200,14 @@ def test_peerings_and_trust_bundles_are_answered_as_stored_and_a_watcher_waits()
 
 
 @pytest.mark.parametrize(("flags", "status"), [({}, 200), ({"connect": {"enabled": False}}, 500)])
-def test_a_stored_ca_keeps_connect_on_unless_it_is_switched_off(flags, status):
+def test_stored_ca_enables_connect_unless_disabled(flags, status):
     async def scenario(run, server):
         assert (await run.ask("client1", "GET", f"/v1/agent/connect/ca/leaf/web?token={ROOT}")).status == status
 
     with_state("rich", scenario, **flags)
 
 
-def test_a_later_secondary_is_sent_every_kind_and_the_overview_counts_by_status():
+def test_secondary_gets_all_kinds_and_overview_counts_by_status():
     async def scenario(run, server):
         rows = {row["method"]: row for row in recorded("rpc-reads")}
 
@@ -224,7 +224,7 @@ def test_a_later_secondary_is_sent_every_kind_and_the_overview_counts_by_status(
     with_state("rich", scenario)
 
 
-def test_an_intention_written_by_name_leaves_the_source_of_that_name_at_a_peer_alone():
+def test_intention_upsert_keeps_peer_source_of_same_name():
     async def scenario(run, server):
         path = f"/v1/connect/intentions/exact?source=billing&destination=db&token={ROOT}"
 

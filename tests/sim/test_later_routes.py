@@ -18,7 +18,7 @@ TRANSFER = "/v1/operator/raft/transfer-leader"
 PROXY = {"Kind": "connect-proxy", "Service": "web-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "web"}}
 
 
-def test_leadership_goes_to_the_server_that_is_named_or_to_any():
+def test_leadership_transfers_to_named_or_any_server():
     async def scenario(run):
         old, wanted = run.cluster.leader, run.follower()
         answer = await send(run, f"{TRANSFER}?id={wanted.agent.node_id}", node="client1", method="POST")
@@ -56,7 +56,7 @@ def test_usage_counts_this_datacenter_or_all():
     with_agents(scenario, "1.16.4")
 
 
-def test_the_lists_of_peering_are_empty_and_keep_a_watcher_waiting():
+def test_empty_peering_lists_block():
     async def scenario(run):
         for path in ("/v1/peerings", "/v1/exported-services"):
             began = run.world.loop.time()
@@ -66,7 +66,7 @@ def test_the_lists_of_peering_are_empty_and_keep_a_watcher_waiting():
     with_agents(scenario)
 
 
-def test_later_routes_ask_for_the_documented_permissions():
+def test_newer_routes_require_documented_permissions():
     async def scenario(run):
         async def token(name, rules):
             await send(run, "/v1/acl/policy?token=root", {"Name": name, "Rules": rules})
@@ -98,7 +98,7 @@ def test_later_routes_ask_for_the_documented_permissions():
     with_agents(scenario, "1.22", acl={"enabled": True, "default_policy": "deny", "tokens": tokens})
 
 
-def test_merge_central_config_fills_in_what_a_proxy_does_not_set_and_follows_changes():
+def test_merge_central_config_applies_and_tracks_defaults():
     async def scenario(run):
         upstreams = [{"DestinationName": "db", "LocalBindPort": 2}]
         await register(
@@ -147,7 +147,7 @@ def test_merge_central_config_fills_in_what_a_proxy_does_not_set_and_follows_cha
     with_agents(scenario)
 
 
-def test_a_server_filters_by_health_for_an_agent_that_asks_it_to():
+def test_server_filters_by_health_on_request():
     async def scenario(run):
         async def instances(kind):
             client, asked = run.nodes["client1"], ServiceSpecificRequest(service_name="web", health_filter_type=kind)
@@ -175,7 +175,7 @@ async def query_with(run, **failover):
     )
 
 
-def test_a_query_fails_over_to_its_targets():
+def test_query_fails_over_to_targets():
     async def scenario(run):
         flags = {"server": True, "bootstrap": True, "datacenter": "dc2", "retry_join_wan": ["10.0.0.11"]}
         run.cluster.add("far", "10.0.0.31", **flags).start()
@@ -193,7 +193,7 @@ def test_a_query_fails_over_to_its_targets():
     with_agents(scenario, "1.16.4")
 
 
-def test_targets_name_the_version_that_has_them():
+def test_failover_targets_error_names_required_version():
     async def scenario(run):
         assert "present_version 1.16.4" in (await query_with(run, Targets=[{"Datacenter": "dc2"}]))[1]
         assert (await query_with(run, Targets=None))[0] == 200
@@ -204,7 +204,7 @@ def test_targets_name_the_version_that_has_them():
 WITH_ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
 
 
-def test_an_expanded_token_has_each_policy_once_and_needs_acl_read():
+def test_expanded_token_deduplicates_policies_and_needs_acl_read():
     async def scenario(run):
         async def create(kind, **body):
             return json.loads((await send(run, f"/v1/acl/{kind}?token=root", body))[1])
@@ -227,7 +227,7 @@ def test_an_expanded_token_has_each_policy_once_and_needs_acl_read():
     with_agents(scenario, acl=WITH_ACLS)
 
 
-def test_a_follower_takes_the_grpc_call_for_a_transfer_with_the_token_of_its_metadata():
+def test_follower_accepts_grpc_transfer_with_metadata_token():
     """The bytes are derived from the message definitions."""
 
     async def scenario(run):

@@ -17,7 +17,7 @@ async def virtual(run, name):
     return [str(ip_address(each.data[0])) for each in (await ask(run, "client1", f"{name}.virtual.consul.")).answers]
 
 
-def test_a_sidecar_gets_a_virtual_ip_that_its_agent_leaves_alone_and_every_server_has():
+def test_sidecar_virtual_ip_is_stable_and_replicated():
     async def scenario(run):
         earlier = run.cluster.add("earlier", "10.0.0.31", server=True, retry_join=["10.0.0.11"], **MESH)
         earlier.start()
@@ -38,7 +38,7 @@ def test_a_sidecar_gets_a_virtual_ip_that_its_agent_leaves_alone_and_every_serve
 
 
 @pytest.mark.heavy
-def test_features_wait_until_the_last_earlier_server_has_left():
+def test_features_wait_for_last_older_server_to_leave():
     async def scenario(run):
         flags = {"server": True, "retry_join": ["10.0.0.11"], "present_version": "1.22", **MESH}
         later = run.cluster.add("later", "10.0.0.31", **flags)
@@ -55,7 +55,7 @@ def test_features_wait_until_the_last_earlier_server_has_left():
 
 
 @EACH_VERSION
-def test_in_later_versions_the_index_of_a_node_moves_only_with_the_node(version, later):
+def test_newer_versions_have_per_node_index(version, later):
     async def scenario(run):
         async def index(query=""):
             return int((await run.ask("client1", "GET", f"/v1/catalog/node/ext{query}")).headers["x-consul-index"])
@@ -82,7 +82,7 @@ def test_in_later_versions_the_index_of_a_node_moves_only_with_the_node(version,
     with_agents(scenario, version, connect={"enabled": False})
 
 
-def test_an_upstream_at_a_peer_is_no_divergence():
+def test_peer_upstream_is_not_reported_as_divergence():
     async def scenario(run):
         upstream = {"DestinationName": "db", "DestinationPeer": "east", "LocalBindPort": 1}
         proxy = {"DestinationServiceName": "web", "Upstreams": [upstream]}
@@ -92,7 +92,7 @@ def test_an_upstream_at_a_peer_is_no_divergence():
     with_agents(scenario, "1.16.4", **MESH)
 
 
-def test_diagnosis_names_a_later_consul_before_it_has_written_anything(monkeypatch):
+def test_diagnosis_reports_newer_consul_before_any_write(monkeypatch):
     async def scenario(run):
         assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
         monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # hides our tag
@@ -107,7 +107,7 @@ def test_diagnosis_names_a_later_consul_before_it_has_written_anything(monkeypat
 
 
 @EACH_VERSION
-def test_later_fields_of_a_check_definition_are_stored_or_dropped_but_never_refused(version, later):
+def test_newer_check_fields_are_never_rejected(version, later):
     known = {"TCP": "db:1"}
     definition = known | {"TCPUseTLS": True, "UDP": "db:2", "OSService": "db", "H2PingUseTLS": True}
 
@@ -122,7 +122,7 @@ def test_later_fields_of_a_check_definition_are_stored_or_dropped_but_never_refu
     with_agents(scenario, version)
 
 
-def test_a_peering_reaches_a_new_server_through_a_restored_backup():
+def test_peering_is_restored_on_new_server():
     async def scenario(run):
         leader = run.nodes["server1"]
         await leader.raft.apply(35, proto({1: EAST}))

@@ -76,7 +76,7 @@ def test_only_stale_and_blocking_reads_go_to_the_first_server(line, method, at_l
     example(scenario)
 
 
-def test_a_bad_request_leaves_the_hint_in_use():
+def test_bad_request_keeps_leader_hint():
     async def scenario(site):
         await until_hint_is_leader(site)
         api = site.at(site.client)
@@ -90,7 +90,7 @@ def test_a_bad_request_leaves_the_hint_in_use():
 
 
 @pytest.mark.heavy
-def test_a_hint_that_missed_an_election_is_corrected_at_the_next_rebalance(monkeypatch):
+def test_stale_hint_is_corrected_on_rebalance(monkeypatch):
     monkeypatch.setattr(Router, "leader_elected", lambda router, name: None)
 
     async def scenario(site):
@@ -102,7 +102,7 @@ def test_a_hint_that_missed_an_election_is_corrected_at_the_next_rebalance(monke
     example(scenario)
 
 
-def test_the_hint_follows_a_transfer_and_no_write_fails():
+def test_hint_follows_transfer_without_failed_writes():
     async def scenario(site):
         await until_hint_is_leader(site)
         await site.api.ok("POST /v1/operator/raft/transfer-leader")
@@ -115,7 +115,7 @@ def test_the_hint_follows_a_transfer_and_no_write_fails():
 
 
 @pytest.mark.parametrize("first", ["leader", "follower"])
-def test_a_frozen_leader_costs_one_write_and_is_not_tried_again(first):
+def test_frozen_leader_is_avoided_after_one_failed_write(first):
     async def scenario(site):
         await until_hint_is_leader(site)
         put_first(site, getattr(site, first))
@@ -136,7 +136,7 @@ def test_a_frozen_leader_costs_one_write_and_is_not_tried_again(first):
 
 
 @pytest.mark.heavy
-def test_a_leader_that_only_the_client_cannot_reach_is_called_through_a_follower():
+def test_unreachable_leader_is_called_through_follower():
     async def scenario(site):
         await until_hint_is_leader(site)
         site.site.world.network.block_port(site.client.ip, site.leader.ip, 8300)
@@ -150,7 +150,7 @@ def test_a_leader_that_only_the_client_cannot_reach_is_called_through_a_follower
     example(scenario)
 
 
-def test_a_follower_that_reports_its_own_broken_connection_is_not_avoided():
+def test_follower_reporting_forwarding_error_is_not_avoided():
     async def scenario(site):
         await until_hint_is_leader(site)
         router = router_of(site)

@@ -81,7 +81,7 @@ async def put(run, key, size):
 
 
 @pytest.mark.parametrize("tokens", [1, 4])
-def test_a_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
+def test_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
     async def scenario(run):
         secrets = [await token(run, EVERYTHING) for _ in range(tokens)] * (WATCHERS // tokens)
         values = [await put(run, "ring", 100_000)]
@@ -100,7 +100,7 @@ def test_a_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
 
 
 @pytest.mark.parametrize("rows_max", [message.ROWS_MAX, 1100])
-def test_a_tree_that_goes_out_in_chunks_is_rendered_and_compressed_once(work, monkeypatch, rows_max):
+def test_chunked_tree_is_rendered_and_compressed_once(work, monkeypatch, rows_max):
     monkeypatch.setattr(message, "ROWS_MAX", rows_max)
 
     async def scenario(run):
@@ -118,7 +118,7 @@ def test_a_tree_that_goes_out_in_chunks_is_rendered_and_compressed_once(work, mo
     run_example(scenario, servers=1)
 
 
-def test_the_health_of_a_service_is_rendered_and_compressed_once(work):
+def test_service_health_is_rendered_and_compressed_once(work):
     async def scenario(run):
         async def register(number):
             work.clear()
@@ -136,7 +136,7 @@ def test_the_health_of_a_service_is_rendered_and_compressed_once(work):
 
 @pytest.mark.parametrize("rows_max", [message.ROWS_MAX, 1])
 @pytest.mark.parametrize("node", ["server1", "client1"])
-def test_tokens_with_other_rights_get_their_own_rows_of_one_change(node, monkeypatch, rows_max):
+def test_shared_change_is_filtered_per_token(node, monkeypatch, rows_max):
     monkeypatch.setattr(message, "ROWS_MAX", rows_max)
 
     async def scenario(run):

@@ -71,7 +71,7 @@ def logged(site, text):
     return any(text in line and f" {site.leader.name} " in line for line in site.lab.log)
 
 
-def test_each_failover_target_in_another_datacenter_has_its_own_server_name_and_health():
+def test_remote_failover_targets_have_own_sni_and_health():
     async def scenario(east, _):
         await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "local"}})
         federated = {"datacenter": "dc2", "primary_datacenter": "dc1", "retry_join_wan": [east.leader.ip]}
@@ -109,7 +109,7 @@ def test_each_failover_target_in_another_datacenter_has_its_own_server_name_and_
     simulate(scenario, **ON)
 
 
-def test_a_mesh_service_is_exported_at_the_gateways_and_called_with_the_roots_of_its_peer():
+def test_exported_service_uses_gateways_and_peer_roots():
     async def scenario(east, west):
         await peer(east, west)
         await add_service(east, "db")
@@ -156,7 +156,7 @@ def test_a_mesh_service_is_exported_at_the_gateways_and_called_with_the_roots_of
     simulate(scenario, **ON)
 
 
-def test_the_central_settings_of_an_upstream_at_a_peer_choose_its_path():
+def test_central_config_selects_route_to_peer_upstream():
     async def scenario(east, west):
         await peer(east, west)
         await add_gateway(east, "192.0.2.1")
@@ -178,7 +178,7 @@ def test_the_central_settings_of_an_upstream_at_a_peer_choose_its_path():
     simulate(scenario, **ON)
 
 
-def test_a_gateway_leads_to_a_service_that_has_only_a_proxy_in_any_letter_case():
+def test_gateway_routes_to_proxy_only_service_in_any_case():
     async def scenario(east, _):
         await add_gateway(east, "192.0.2.1")
         proxy = {"Kind": "connect-proxy", "Name": "front", "Port": 7, "Proxy": {"DestinationServiceName": "Shop"}}
@@ -189,7 +189,7 @@ def test_a_gateway_leads_to_a_service_that_has_only_a_proxy_in_any_letter_case()
     simulate(scenario, **ON)
 
 
-def test_a_gateway_listens_where_the_earlier_names_of_its_keys_say():
+def test_gateway_honors_legacy_bind_keys():
     config = {
         "envoy_mesh_gateway_no_default_bind": True,
         "envoy_mesh_gateway_bind_addresses": {"own": {"Address": "10.0.0.9", "Port": 1}},
@@ -197,7 +197,7 @@ def test_a_gateway_listens_where_the_earlier_names_of_its_keys_say():
     assert gateway_addresses(NodeService(port=2, proxy=ConnectProxyConfig(config=config))) == [("own", "10.0.0.9", 1)]
 
 
-def test_an_intention_for_a_peer_admits_no_local_caller_and_counts_only_while_the_service_is_exported():
+def test_peer_intention_applies_only_to_peer_while_exported():
     async def scenario(east, west):
         await peer(east, west)
         await add_service(east, "db")
@@ -216,7 +216,7 @@ def test_an_intention_for_a_peer_admits_no_local_caller_and_counts_only_while_th
     simulate(scenario, default_intention_policy="deny", **ON)
 
 
-def test_clusters_with_one_trust_domain_exchange_no_mesh_traffic_and_say_why():
+def test_shared_trust_domain_blocks_mesh_traffic_with_reason():
     async def scenario(east, _):
         west = PeerSite(east.lab, "twin", 3)
         west.add(server=True, bootstrap=True, datacenter="dc2", **flags)
@@ -237,7 +237,7 @@ def test_clusters_with_one_trust_domain_exchange_no_mesh_traffic_and_say_why():
     simulate(scenario, **flags)
 
 
-def test_a_peering_through_gateways_has_their_addresses_and_routes():
+def test_peering_through_gateways_uses_their_addresses_and_routes():
     async def scenario(east, west):
         for site in (east, west):
             await site.ok(CONFIG, THROUGH_GATEWAYS)
@@ -275,7 +275,7 @@ async def export_db(east, west, *upstreams):
     await add_service(west, "web", *upstreams)
 
 
-def test_a_restart_and_a_new_root_change_only_secrets():
+def test_restart_and_root_rotation_change_only_secrets():
     async def scenario(east, west):
         await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"})
         await east.ok(CONFIG, {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
@@ -300,7 +300,7 @@ def test_a_restart_and_a_new_root_change_only_secrets():
     simulate(scenario, **ON)
 
 
-def test_a_gateway_keeps_its_http_exports_while_the_ca_cannot_sign(monkeypatch):
+def test_gateway_keeps_http_exports_during_ca_outage(monkeypatch):
     async def unsigned(*_):
         raise RPCError("Vault is sealed")
 
@@ -318,7 +318,7 @@ def test_a_gateway_keeps_its_http_exports_while_the_ca_cannot_sign(monkeypatch):
     simulate(scenario, **ON)
 
 
-def test_a_peers_gateway_is_ejected_only_while_a_failover_target_is_healthy():
+def test_peer_gateway_is_ejected_only_with_healthy_failover():
     async def scenario(east, west):
         targets = [{"Peer": "east"}, {"Service": "spare"}]
         await west.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Targets": targets}}})
@@ -337,7 +337,7 @@ def test_a_peers_gateway_is_ejected_only_while_a_failover_target_is_healthy():
     simulate(scenario, **ON)
 
 
-def test_a_peers_service_has_no_healthy_endpoint_while_the_target_of_its_chain_is_down():
+def test_peer_service_is_unhealthy_while_chain_target_is_down():
     async def scenario(east, west):
         await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
         await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"})

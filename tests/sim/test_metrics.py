@@ -342,7 +342,7 @@ async def whole(world):
 
 
 @pytest.mark.heavy
-def test_every_metric_is_fed_by_what_it_counts():
+def test_every_metric_is_updated_by_its_event():
     with World(7) as world:
         fed = world.run(whole(world))
     listed = {row.name for row in (*DECLARED, *VARYING)}

@@ -177,7 +177,7 @@ def test_t_stale_leader_pause():
 
 
 @pytest.mark.parametrize("multiplier", [1, 10], ids=["before gossip gives it up", "afterwards"])
-def test_calls_that_wait_at_a_silent_leader_end_soon_after_it_is_replaced(multiplier):
+def test_calls_to_unresponsive_leader_end_after_failover(multiplier):
     """Else their connections fill a caller's `http_max_conns_per_client` until a keepalive fails."""
 
     async def scenario(run):

@@ -296,7 +296,7 @@ def test_t_joined_nobody_who_stays():
 
 
 @pytest.mark.heavy
-def test_who_left_for_good_and_reaches_nobody_to_join_ends():
+def test_departed_agent_exits_when_join_fails():
     """It looks for nobody by itself, so it must not stay alone in silence."""
 
     async def scenario(run):
@@ -314,14 +314,14 @@ def test_who_left_for_good_and_reaches_nobody_to_join_ends():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [117, 139, 721, 1010, 1014, 1020])
-def test_containers_come_back_as_one_cluster(seed):
+def test_restarted_containers_form_one_cluster(seed):
     """Whatever stops them, and at whatever addresses they return."""
     outcome = run_seed(seed, PROFILES["containers"])
     assert not outcome.failure, outcome.line()
 
 
 @pytest.mark.heavy
-def test_a_quorum_that_runs_without_a_leader_is_noticed_and_less_than_a_quorum_is_not(monkeypatch):
+def test_missing_leader_is_detected_only_with_quorum_running(monkeypatch):
     async def watch(run, soon):
         for _ in range(30):
             soon.check(run.world.loop.time())

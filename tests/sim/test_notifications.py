@@ -90,7 +90,7 @@ def run(scenario, seed=1, **settings):
 
 
 @pytest.mark.heavy
-def test_an_outage_is_reported_after_its_time_and_a_short_one_is_not():
+def test_outage_is_reported_only_after_delay():
     async def scenario(watched):
         await watched.set("fail")
         await asyncio.sleep(AFTER_S - 2)
@@ -126,7 +126,7 @@ def test_an_outage_is_reported_after_its_time_and_a_short_one_is_not():
 
 
 @pytest.mark.heavy
-def test_a_failing_receiver_is_a_finding_and_a_missing_leader_is_reported_once():
+def test_receiver_failure_and_leader_loss_are_reported():
     async def scenario(watched):
         site, receiver = watched.site, watched.receiver
         receiver.status = 500
@@ -152,7 +152,7 @@ def test_a_failing_receiver_is_a_finding_and_a_missing_leader_is_reported_once()
 
 
 @pytest.mark.heavy
-def test_a_leader_that_cannot_commit_is_reported_although_no_incident_can_be_stored():
+def test_stalled_leader_is_reported_without_stored_incident():
     async def scenario(watched):
         disks = [node.host.disk for node in watched.site.cluster.servers]
         for disk in disks:
@@ -168,7 +168,7 @@ def test_a_leader_that_cannot_commit_is_reported_although_no_incident_can_be_sto
 
 
 @pytest.mark.heavy
-def test_a_service_that_goes_from_critical_to_a_warning_is_not_called_recovered():
+def test_critical_to_warning_is_not_recovery():
     async def scenario(watched):
         await watched.set("fail")
         await watched.until("service", "web", ["firing"])
@@ -180,7 +180,7 @@ def test_a_service_that_goes_from_critical_to_a_warning_is_not_called_recovered(
 
 
 @pytest.mark.heavy
-def test_a_failing_service_is_not_resolved_by_the_failure_of_its_node():
+def test_node_failure_does_not_resolve_service_incident():
     async def scenario(watched):
         await watched.set("fail")
         await watched.until("service", "web", ["firing"])
@@ -198,7 +198,7 @@ def test_a_failing_service_is_not_resolved_by_the_failure_of_its_node():
 
 
 @pytest.mark.heavy
-def test_an_incident_that_is_newer_than_a_restored_snapshot_is_still_resolved():
+def test_incident_newer_than_restored_snapshot_is_resolved():
     async def scenario(watched):
         site = watched.site
         await asyncio.sleep(2)
@@ -214,7 +214,7 @@ def test_an_incident_that_is_newer_than_a_restored_snapshot_is_still_resolved():
 
 
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 7))])
-def test_every_long_outage_is_reported_and_resolved_through_elections_and_receiver_failures(seed):
+def test_long_outages_are_reported_and_resolved_under_faults(seed):
     async def scenario(watched):
         site, receiver, draw = watched.site, watched.receiver, watched.site.world.draw("outages")
         names = [f"service{number}" for number in range(4)]

@@ -38,7 +38,7 @@ async def passing(site, service):
 
 
 @pytest.mark.heavy
-def test_a_service_is_drained_in_the_callers_name_and_stays_drained_without_the_callers_token():
+def test_drain_is_attributed_to_caller_and_outlives_token():
     async def scenario(site):
         _, client = await start(site)
         secret, accessor = await token_for(site, "web")
@@ -75,7 +75,7 @@ def test_a_service_is_drained_in_the_callers_name_and_stays_drained_without_the_
     simulate(scenario)
 
 
-def test_an_order_that_cannot_be_performed_changes_nothing_and_says_why():
+def test_failed_operation_changes_nothing_and_reports_reason():
     async def scenario(site):
         _, client = await start(site)
         for line, expected in {

@@ -37,7 +37,7 @@ async def establish(site, token, name="east"):
     return await site.said("POST /v1/peering/establish", {"PeerName": name, "PeeringToken": token})
 
 
-def test_imported_rows_are_read_by_peer_and_never_taken_for_local_ones():
+def test_imported_rows_are_separate_from_local_rows():
     async def scenario(east, west):
         client = west.add(ports={"dns": DNS_PORT})
         await east.register("db", address="192.0.2.1")
@@ -84,7 +84,7 @@ def test_imported_rows_are_read_by_peer_and_never_taken_for_local_ones():
     simulate(scenario, ports={"dns": DNS_PORT, "serf_wan": -1})
 
 
-def test_a_changed_status_arrives_and_so_does_an_export_that_returns_unchanged():
+def test_status_changes_and_reexports_are_replicated():
     async def scenario(east, west):
         async def instances():
             return west.imports()[1]
@@ -103,7 +103,7 @@ def test_a_changed_status_arrives_and_so_does_an_export_that_returns_unchanged()
     simulate(scenario)
 
 
-def test_no_request_changes_an_imported_row():
+def test_imported_rows_are_read_only():
     async def scenario(east, west):
         await east.register("db")
         await east.export("west", "db")
@@ -125,7 +125,7 @@ def test_no_request_changes_an_imported_row():
     simulate(scenario)
 
 
-def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypatch):
+def test_invalid_peering_token_is_rejected_and_not_stored(monkeypatch):
     monkeypatch.setattr(tokens, "TOKEN_LIFE_S", 60)
 
     async def scenario(east, west):
@@ -164,7 +164,7 @@ def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypa
     simulate(scenario)
 
 
-def test_a_leader_that_has_never_reached_the_peer_lists_the_stored_imports():
+def test_disconnected_leader_lists_stored_imports():
     async def scenario(east, west):
         await east.register("db")
         await east.export("west", "db")
@@ -183,7 +183,7 @@ def test_a_leader_that_has_never_reached_the_peer_lists_the_stored_imports():
 
 
 @pytest.mark.parametrize("deleter", ["acceptor", "dialer"])
-def test_an_outage_is_a_finding_and_a_deletion_during_it_arrives(deleter):
+def test_outage_is_reported_and_deletion_delivered_afterwards(deleter):
     async def scenario(east, west):
         for site, other in ((east, west), (west, east)):
             await site.register("db")
@@ -227,7 +227,7 @@ def test_an_outage_is_a_finding_and_a_deletion_during_it_arrives(deleter):
         ({"peering": {"enabled": False}}, "must be enabled"),
     ],
 )
-def test_a_configuration_that_forbids_peering_is_obeyed(settings, refusal):
+def test_config_can_disable_peering(settings, refusal):
     async def scenario(east, west):
         status, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
         assert status == 500 and refusal in text

@@ -29,7 +29,7 @@ async def exporting(east, west):
     await asyncio.sleep(1)
 
 
-def test_a_cluster_that_cannot_store_updates_does_not_call_its_peering_active():
+def test_peering_is_not_active_when_updates_cannot_be_stored():
     async def scenario(east, west):
         await exporting(east, west)
         server = west.leader
@@ -45,7 +45,7 @@ def test_a_cluster_that_cannot_store_updates_does_not_call_its_peering_active():
     simulate(scenario)
 
 
-def test_a_new_leader_counts_the_imports_that_it_still_serves():
+def test_new_leader_counts_stored_imports():
     async def scenario(east, west):
         await exporting(east, west)
         east.leader.kill()
@@ -61,7 +61,7 @@ def test_a_new_leader_counts_the_imports_that_it_still_serves():
 
 
 @pytest.mark.heavy
-def test_a_follower_shows_the_leaders_state_and_a_dialer_says_that_its_peer_has_no_leader():
+def test_follower_shows_leader_state_and_dialer_reports_leaderless_peer():
     async def scenario(east, west):
         for _ in range(2):
             east.add(server=True)
@@ -79,7 +79,7 @@ def test_a_follower_shows_the_leaders_state_and_a_dialer_says_that_its_peer_has_
     simulate(scenario)
 
 
-def test_a_token_for_a_port_that_is_taken_leaves_no_peering():
+def test_port_conflict_creates_no_peering():
     async def scenario(east, west):
         await make_env(east.lab.world, east.leader.host).net.listen(asyncio.Protocol, east.leader.ip, 8503)
         status, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
@@ -122,7 +122,7 @@ def test_finding_does_not_blame_the_port_when_the_ca_cannot_sign(monkeypatch):
     simulate(scenario)
 
 
-def test_a_certificate_that_was_signed_by_a_fast_clock_is_replaced_when_the_clock_is_corrected():
+def test_future_dated_certificate_is_replaced_after_clock_correction():
     async def scenario(east, west):
         server = east.leader
         port: PeeringPort = server.server.peering._service.port
@@ -136,7 +136,7 @@ def test_a_certificate_that_was_signed_by_a_fast_clock_is_replaced_when_the_cloc
     simulate(scenario, connect={"enabled": True})
 
 
-def test_a_server_shows_its_port_in_gossip_only_while_that_is_open():
+def test_port_is_advertised_only_while_open():
     """A leader of Consul takes the addresses for dialers from there."""
 
     async def scenario(east, west):
@@ -153,7 +153,7 @@ def test_a_server_shows_its_port_in_gossip_only_while_that_is_open():
     simulate(scenario)
 
 
-def test_datacenters_with_one_trust_domain_peer_but_do_not_trust_each_others_services():
+def test_peers_sharing_trust_domain_do_not_trust_services():
     async def scenario(east, west):
         west.leader.kill()
         west.nodes.clear()
@@ -174,7 +174,7 @@ def test_datacenters_with_one_trust_domain_peer_but_do_not_trust_each_others_ser
 
 
 @pytest.mark.heavy
-def test_only_the_removal_of_a_server_names_the_peerings():
+def test_only_server_removal_lists_exposed_peerings():
     async def scenario(site):
         await site.found()
         nodes = [await site.join(await site.token(role)) for role in ("client", "server")]
@@ -186,7 +186,7 @@ def test_only_the_removal_of_a_server_names_the_peerings():
     enrollment_support.simulate(scenario)
 
 
-def test_an_oversized_instance_is_left_out_and_the_others_are_still_updated():
+def test_oversized_instance_is_skipped_and_others_updated():
     async def scenario(east, west):
         await exporting(east, west)
         large = registration("db", service_id="large")

@@ -40,7 +40,7 @@ async def imported_ports(site, seconds):
     return ports
 
 
-def test_a_copy_can_neither_take_over_nor_end_a_live_peering():
+def test_clone_cannot_take_over_or_end_live_peering():
     async def scenario(east, west):
         copy = await restored(east.lab, await snapshot_of_dialer(east, west))
         assert await imported_ports(east, 60) == {1}
@@ -55,7 +55,7 @@ def test_a_copy_can_neither_take_over_nor_end_a_live_peering():
 
 
 @pytest.mark.parametrize("restarted", ["east", "west"])
-def test_a_copy_does_not_take_over_while_the_original_reconnects(restarted):
+def test_clone_does_not_take_over_during_reconnect(restarted):
     async def scenario(east, west):
         await restored(east.lab, await snapshot_of_dialer(east, west))
         await asyncio.sleep(20)
@@ -72,7 +72,7 @@ def test_a_copy_does_not_take_over_while_the_original_reconnects(restarted):
 
 
 @pytest.mark.parametrize(("is_refused_first", "within_s"), [(False, 10), (True, 45)])
-def test_a_restored_cluster_resumes_the_peering_when_the_original_is_gone(is_refused_first, within_s):
+def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, within_s):
     async def scenario(east, west):
         snapshot = await snapshot_of_dialer(east, west)
         if not is_refused_first:
@@ -87,7 +87,7 @@ def test_a_restored_cluster_resumes_the_peering_when_the_original_is_gone(is_ref
     simulate(scenario)
 
 
-def test_a_new_token_moves_the_peering_to_the_copy():
+def test_new_token_moves_peering_to_clone():
     async def scenario(east, west):
         copy = await restored(east.lab, await snapshot_of_dialer(east, west))
         await asyncio.sleep(20)

@@ -42,7 +42,7 @@ def bad_messages():
     }
 
 
-def test_a_bad_message_ends_that_stream_and_nothing_else(monkeypatch):
+def test_invalid_message_closes_only_its_stream(monkeypatch):
     monkeypatch.setattr(importer, "INSTANCES_MAX", 10)
 
     async def scenario(east, west):
@@ -63,7 +63,7 @@ def test_a_bad_message_ends_that_stream_and_nothing_else(monkeypatch):
     simulate(scenario)
 
 
-def test_an_oversized_instance_from_a_peer_is_left_out():
+def test_oversized_peer_instance_is_skipped():
     async def scenario(east, west):
         async with Stranger(east, await east.token_for("stranger")).stream() as call:
             await call.send(service_response("db", with_service(id="large", tags=("x" * 70_000,)), DB))
@@ -77,7 +77,7 @@ def test_an_oversized_instance_from_a_peer_is_left_out():
     simulate(scenario)
 
 
-def test_a_peer_writes_only_its_own_rows_and_cannot_exceed_a_limit_by_connecting_again(monkeypatch):
+def test_peer_is_confined_to_own_rows_and_limits(monkeypatch):
     monkeypatch.setattr(importer, "INSTANCES_MAX", 2)
 
     async def scenario(east, west):
@@ -101,7 +101,7 @@ def test_a_peer_writes_only_its_own_rows_and_cannot_exceed_a_limit_by_connecting
     simulate(scenario)
 
 
-def test_the_port_serves_only_peering_and_only_with_the_secret():
+def test_port_serves_only_authenticated_peering():
     async def scenario(east, west):
         stranger = Stranger(east, await east.token_for("stranger"))
         for secret in ("", "00000000-0000-0000-0000-000000000000"):

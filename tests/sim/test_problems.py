@@ -62,7 +62,7 @@ def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
 
 
 @pytest.mark.heavy
-def test_service_without_checks_that_keeps_restarting_is_one_incident_until_it_is_stable():
+def test_restarting_service_without_checks_is_one_incident():
     async def scenario(office):
         for gap_s in (15, 15, 30, 60):
             await office.register(office.n5, "checkout")
@@ -79,7 +79,7 @@ def test_service_without_checks_that_keeps_restarting_is_one_incident_until_it_i
 
 
 @pytest.mark.heavy
-def test_edited_receiver_keeps_its_incident_and_hears_of_the_last_instance():
+def test_edited_receiver_keeps_incident_and_is_notified_of_last_instance():
     async def scenario(office):
         office.response = "429 Too Many Requests\r\nRetry-After: 20"
         await office.set(office.n4, "web", "fail")
@@ -130,7 +130,7 @@ def test_isolated_server_is_one_incident_from_the_leader():
 
 
 @pytest.mark.long
-def test_server_in_a_crash_loop_sends_one_last_message_and_resolves_it_when_stable():
+def test_crash_looping_server_notifies_once_and_resolves_when_stable():
     async def scenario(office):
         follower = next(node for node in office.servers if not node.is_leader)
         for _ in range(4):
@@ -205,7 +205,7 @@ def test_single_remaining_server_is_a_problem_until_it_is_dismissed():
 
 
 @pytest.mark.long
-def test_check_that_changes_while_its_agent_leaves_does_not_register_the_node_again():
+def test_check_change_during_leave_does_not_reregister_node():
     async def scenario(office):
         leaving = asyncio.create_task(office.n4.leave())
         while await office.site.ok("GET /v1/catalog/node/n4"):
@@ -322,7 +322,7 @@ def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
     in_office(scenario)
 
 
-def test_probe_that_fails_while_its_instance_is_being_stopped_is_no_problem():
+def test_probe_failure_during_instance_shutdown_is_not_reported():
     async def scenario(site):
         await site.serving(await site.found())
         for name, kind, statuses, delay_s in (

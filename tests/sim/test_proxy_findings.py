@@ -26,7 +26,7 @@ async def findings(api, after_s=10):
     return {each["Kind"]: each["Summary"] for each in found if each["Kind"].startswith("proxy-")}
 
 
-def test_an_unenforceable_requirement_and_a_rejection_are_findings_until_they_are_fixed():
+def test_unenforceable_and_rejected_config_is_reported_until_fixed():
     async def scenario(site):
         server = await site.server(**ON)
         api = await site.client(server, **ON)
@@ -50,7 +50,7 @@ def test_an_unenforceable_requirement_and_a_rejection_are_findings_until_they_ar
     simulate(scenario)
 
 
-def test_a_refused_stream_is_a_finding_until_one_is_served_or_envoy_gives_up():
+def test_denied_stream_is_reported_until_served_or_abandoned():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web())
@@ -67,7 +67,7 @@ def test_a_refused_stream_is_a_finding_until_one_is_served_or_envoy_gives_up():
     simulate(scenario)
 
 
-def test_a_proxy_that_waits_for_the_ca_is_a_finding():
+def test_proxy_waiting_for_ca_is_reported():
     async def scenario(site):
         server = await site.server(connect={"enabled": False})
         api = await site.client(server, **ON)

@@ -11,7 +11,7 @@ from pyconsul_agent.telemetry.log_limits import FORGET_S, LimitLog
 from tests.support.acl_cluster import ROOT, simulate
 
 
-def test_a_client_over_the_connection_limit_is_named_once_with_the_key():
+def test_connection_limit_is_logged_once_with_config_key():
     async def scenario(site):
         api = await site.server(limits={"http_max_conns_per_client": 5})
         streams = [await open_stream(site.env.net, api.node.ip, 8500) for _ in range(20)]
@@ -24,7 +24,7 @@ def test_a_client_over_the_connection_limit_is_named_once_with_the_key():
     simulate(scenario)
 
 
-def test_a_client_is_named_again_only_after_it_has_kept_the_limit_for_a_while():
+def test_connection_limit_is_logged_again_after_quiet_period():
     now, named = [0.0], []
     log = LimitLog(lambda: now[0], lambda _, client, key: named.append(client), "limit")
     for pause_s, client in ((0, "a"), (FORGET_S - 1, "a"), (0, "b"), (FORGET_S - 1, "a"), (FORGET_S, "a")):
@@ -33,7 +33,7 @@ def test_a_client_is_named_again_only_after_it_has_kept_the_limit_for_a_while():
     assert named == ["a", "b", "a"]
 
 
-def test_a_service_whose_token_is_gone_is_a_warning_only_if_it_stays():
+def test_deleted_service_token_warns_only_if_service_remains():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})
         token = (await api.ok("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]}))["SecretID"]
@@ -53,7 +53,7 @@ def test_a_service_whose_token_is_gone_is_a_warning_only_if_it_stays():
     simulate(scenario)
 
 
-def test_a_client_agent_with_a_sidecar_starts_without_a_warning():
+def test_client_with_sidecar_starts_without_warning():
     async def scenario(site):
         server = await site.server(connect={"enabled": True})
         site.log.clear()
@@ -66,7 +66,7 @@ def test_a_client_agent_with_a_sidecar_starts_without_a_warning():
     simulate(scenario)
 
 
-def test_a_proxys_failing_read_is_named_once_whichever_server_forwards_it():
+def test_failing_proxy_read_is_logged_once_across_servers():
     async def scenario(_):
         log, hops = Mock(), []
 

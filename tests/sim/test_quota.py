@@ -26,7 +26,7 @@ async def findings(api):
     return {finding["Kind"]: finding for finding in (await api.ok("GET /v1/status/diagnosis"))["Findings"]}
 
 
-def test_full_server_refuses_growth_but_not_locks_health_updates_or_deletions(monkeypatch):
+def test_full_server_rejects_growth_but_allows_locks_health_and_deletes(monkeypatch):
     monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 1)
 
     async def scenario(site):
@@ -107,7 +107,7 @@ def test_lock_holder_can_publish_a_few_small_keys_near_its_lock(monkeypatch):
     simulate(scenario)
 
 
-def test_lock_whose_key_is_deleted_fails_over_while_another_program_leaks_lock_keys(monkeypatch):
+def test_deleted_lock_fails_over_while_other_program_leaks_lock_keys(monkeypatch):
     monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 3)
     monkeypatch.setattr(growth, "RESERVED_LOCKS", 3)
     monkeypatch.setattr(growth, "RESERVED_LOCKS_PER_DIRECTORY", 2)
@@ -144,7 +144,7 @@ def test_denied_caller_learns_nothing_about_the_quota():
     simulate(scenario)
 
 
-def test_finding_names_the_largest_prefix_and_its_writer_before_writes_are_refused():
+def test_early_quota_finding_names_largest_prefix_and_writer():
     async def scenario(site):
         api = await site.server()
         token = await api.token(rule("key_prefix", "", "write"))

@@ -256,7 +256,7 @@ def test_other_tokens_and_unrelated_commits_cause_no_query_and_no_rendering(plac
     example(scenario, acl=ACLS)
 
 
-def test_request_without_a_token_does_not_inherit_one_from_the_cached_request():
+def test_anonymous_request_does_not_inherit_cached_token():
     async def scenario(site):
         line = await site.line(site.client)
         for _ in range(WARM):

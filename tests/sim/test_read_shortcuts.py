@@ -77,7 +77,7 @@ EVERYWHERE = pytest.mark.parametrize("place", PLACES)
 @pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("secured", [False, True])
-def test_every_route_answers_as_the_general_path_does(place, secured, counts):
+def test_shortcut_responses_match_general_path(place, secured, counts):
     async def scenario(site):
         for key, value in VALUES.items():
             await site.api.ok(f"PUT /v1/kv/{key}?flags=18446744073709551615", value)
@@ -113,7 +113,7 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
 @pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/health/service/web"])
-def test_headers_of_tracing_change_neither_the_answer_nor_the_path(place, path, counts, monkeypatch):
+def test_tracing_headers_do_not_affect_shortcut(place, path, counts, monkeypatch):
     async def scenario(site):
         line = await site.line(site.place(place))
         wanted = shown(await line.warm(path))
@@ -128,7 +128,7 @@ def test_headers_of_tracing_change_neither_the_answer_nor_the_path(place, path, 
 
 
 @pytest.mark.parametrize("place", ["leader", "client"])
-def test_the_json_of_cached_instances_follows_their_health_and_the_parameters(place):
+def test_cached_instance_json_tracks_health_and_parameters(place):
     async def scenario(site):
         line, bodies = await site.line(site.place(place)), set()
         for status in ("critical", "passing"):
@@ -150,7 +150,7 @@ def question(name, kind=dns.A):
 @pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("stale", [True, False])
-def test_dns_answers_as_the_general_path_does_and_follows_the_catalog(place, stale, counts):
+def test_dns_shortcut_matches_general_path_and_tracks_catalog(place, stale, counts):
     def records(reply):
         return reply.flags, set(reply.answers), [each.type for each in reply.authority], set(reply.additional)
 
@@ -180,7 +180,7 @@ def test_dns_answers_as_the_general_path_does_and_follows_the_catalog(place, sta
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["follower", "client before follower"])
 @pytest.mark.parametrize("path", ["/v1/kv/a?stale", "/v1/health/service/web?stale"])
-def test_a_stale_answer_tells_its_present_age_and_that_the_leader_is_lost(place, path):
+def test_stale_response_reports_current_age_and_leader_loss(place, path):
     async def scenario(site):
         line = await site.line(site.place(place))
         assert (await line.warm(path)).headers["x-consul-knownleader"] == "true"
@@ -197,7 +197,7 @@ def test_a_stale_answer_tells_its_present_age_and_that_the_leader_is_lost(place,
 
 @pytest.mark.heavy_variants
 @EVERYWHERE
-def test_answers_follow_the_rights_of_their_token_and_the_default_token(place):
+def test_responses_track_token_permissions_and_default_token(place):
     async def scenario(site):
         secret, node = await site.api.token(SOME), site.place(place)
         await asyncio.sleep(1)
@@ -228,7 +228,7 @@ def test_blocked_endpoints_and_rate_limits_hold_for_repeated_requests():
     example(scenario, http_config={"block_endpoints": ["/v1/kv/private"]}, limits={"rpc_rate": 1, "rpc_max_burst": 20})
 
 
-def test_a_read_of_a_cluster_peer_gets_no_local_rows():
+def test_peer_read_returns_no_local_rows():
     async def scenario(site):
         outcomes = []
         for peer in ("", "other"):
@@ -245,7 +245,7 @@ def test_a_read_of_a_cluster_peer_gets_no_local_rows():
 @pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/kv/none?raw", "/v1/kv/a?dc=dc9"])
-def test_a_read_that_closes_its_connection_gets_the_same_bytes_and_is_the_last(place, path, counts):
+def test_connection_close_read_gets_same_response_and_closes(place, path, counts):
     async def scenario(site):
         async def closing():
             line = await site.line(node)
@@ -268,7 +268,7 @@ def test_a_read_that_closes_its_connection_gets_the_same_bytes_and_is_the_last(p
 
 
 @pytest.mark.parametrize("place", ["leader", "client before leader"])
-def test_a_consistent_read_is_not_answered_on_a_lease(place):
+def test_consistent_read_does_not_use_lease(place):
     async def scenario(site):
         lines = [await site.line(site.place(place)) for _ in range(2)]
         await lines[0].warm("/v1/kv/a?raw")
@@ -286,7 +286,7 @@ def test_a_consistent_read_is_not_answered_on_a_lease(place):
     example(scenario)
 
 
-def test_a_consistent_read_whose_proof_fails_shows_nothing_of_the_deposed_leader():
+def test_failed_leader_verification_returns_no_stale_data():
     async def scenario(site):
         line = await site.line(site.place("client before leader"))
         await line.warm("/v1/kv/a?raw&consistent")
@@ -297,7 +297,7 @@ def test_a_consistent_read_whose_proof_fails_shows_nothing_of_the_deposed_leader
     example(scenario)
 
 
-def test_requests_behind_a_forwarded_one_are_answered_in_order_also_after_a_half_close():
+def test_pipelined_requests_stay_ordered_after_forwarding():
     async def scenario(site):
         line = await site.line(site.place("client before leader"))
         await line.warm("/v1/kv/a?raw")
@@ -314,7 +314,7 @@ def test_requests_behind_a_forwarded_one_are_answered_in_order_also_after_a_half
 
 
 @pytest.mark.parametrize("place", ["follower", "client", "client before follower"])
-def test_a_read_under_way_outlives_the_leader(place):
+def test_in_flight_read_survives_leader_loss(place):
     async def scenario(site):
         line = await site.line(site.place(place))
         await line.warm("/v1/kv/a?raw")
@@ -327,7 +327,7 @@ def test_a_read_under_way_outlives_the_leader(place):
     example(scenario)
 
 
-def test_a_silent_server_is_waited_for_once():
+def test_unresponsive_server_delays_read_only_once():
     async def scenario(site):
         line = await site.line(site.place("client before follower"))
         await line.warm("/v1/kv/a")
@@ -342,7 +342,7 @@ def test_a_silent_server_is_waited_for_once():
     example(scenario, limits={"rpc_client_timeout": "1s"})
 
 
-def test_equal_reads_of_one_turn_share_a_call(counts):
+def test_identical_concurrent_reads_share_rpc(counts):
     async def scenario(site):
         lines = [await site.line(site.follower) for _ in range(20)]
         await lines[0].warm("/v1/kv/a?raw")
@@ -355,7 +355,7 @@ def test_equal_reads_of_one_turn_share_a_call(counts):
     example(scenario)
 
 
-def test_more_different_reads_than_a_batch_holds_get_each_its_own_answer(counts):
+def test_reads_beyond_batch_size_get_correct_responses(counts):
     async def scenario(site):
         numbers = range(2 * BATCH_CALLS_MAX + 3)
         for number in numbers:
@@ -372,7 +372,7 @@ def test_more_different_reads_than_a_batch_holds_get_each_its_own_answer(counts)
     example(scenario)
 
 
-def test_more_answers_than_a_batch_holds_reach_each_its_own_client_also_after_a_half_close():
+def test_responses_beyond_batch_size_reach_correct_clients():
     async def scenario(site):
         lines = [await site.line(site.leader) for _ in range(2 * ANSWERS_MAX + 3)]
         for number in range(len(lines)):
@@ -388,7 +388,7 @@ def test_more_answers_than_a_batch_holds_reach_each_its_own_client_also_after_a_
     example(scenario)
 
 
-def test_an_answer_that_waits_in_a_batch_is_not_overtaken():
+def test_batched_response_keeps_order():
     async def scenario(site):
         line = await site.line(site.leader)
         await line.warm("/v1/kv/none?raw")

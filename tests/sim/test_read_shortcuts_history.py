@@ -45,7 +45,7 @@ class Register:
 @pytest.mark.heavy_variants
 @EVERYWHERE
 @READS
-def test_no_reply_is_kept_across_a_restore(place, path):
+def test_restore_invalidates_cached_replies(place, path):
     async def scenario(site):
         history, line = Register(site), await site.line(site.place(place))
         await site.api.ok("PUT /v1/kv/r?flags=3")
@@ -62,7 +62,7 @@ def test_no_reply_is_kept_across_a_restore(place, path):
 
 
 @READS
-def test_nobody_joins_a_call_that_has_left(path):
+def test_read_does_not_join_already_sent_rpc(path):
     async def scenario(site):
         history, node = Register(site), site.place("client before leader")
         first, second = await site.line(node), await site.line(node)
@@ -82,7 +82,7 @@ def test_nobody_joins_a_call_that_has_left(path):
 
 
 @READS
-def test_a_leader_answers_nothing_after_its_lease(path):
+def test_leader_serves_no_reads_after_lease_expires(path):
     async def scenario(site):
         history, line, old = Register(site), await site.line(site.leader), site.leader
         others = [node for node in site.site.cluster.servers if node is not old]

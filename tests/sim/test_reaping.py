@@ -15,7 +15,7 @@ AFTER_S = 180.0
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("rule", ["reconnect_timeout", "advertise_reconnect_timeout"])
-def test_a_dead_client_is_forgotten_after_minutes(rule):
+def test_dead_client_is_reaped_within_minutes(rule):
     """By the servers' own patience, or by what the client itself has asked for."""
 
     async def scenario(world):
@@ -40,7 +40,7 @@ def test_a_dead_client_is_forgotten_after_minutes(rule):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_service_that_its_agent_no_longer_has_goes_at_once_after_a_restart(seed):
+def test_orphaned_service_is_removed_right_after_restart(seed):
     """A server that has only just started would show an empty catalog to a stale read."""
 
     async def scenario(world):

@@ -106,7 +106,7 @@ async def assert_nothing_is_lost(cluster, survivors):
         assert member.node.configuration()[0] == configuration(*survivors)
 
 
-def test_the_servers_differ_in_what_they_hold():
+def test_scenario_leaves_servers_with_different_logs():
     disks, held = ruins()
     assert sorted(map(len, held.values())) == [1, 2, 3, 3, 3]
     assert len(held[max(disks, key=lambda number: len(disks[number].log))]) == 1
@@ -160,7 +160,7 @@ def test_survivors_keep_their_terms_and_wait_through_restarts():
     in_world(scenario)
 
 
-def test_a_second_request_goes_on_without_a_survivor_that_never_came():
+def test_second_request_proceeds_without_absent_survivor():
     """The former leader must still give up its longer log, although it has recovered from it twice."""
     former, behind, best = by_progress()
 
@@ -179,7 +179,7 @@ def test_a_second_request_goes_on_without_a_survivor_that_never_came():
     in_world(scenario)
 
 
-def test_a_survivor_without_a_vote_is_heard_too():
+def test_nonvoter_takes_part_in_recovery():
     former, behind, best = by_progress()
     wanted = Configuration(servers=(server(former), server(behind), server(best, Suffrage.NONVOTER)))
 
@@ -194,7 +194,7 @@ def test_a_survivor_without_a_vote_is_heard_too():
 
 
 @pytest.mark.parametrize("operations", [1, 2])
-def test_a_recovery_that_crashed_half_way_is_repeated_with_the_same_outcome(operations):
+def test_interrupted_recovery_is_repeatable(operations):
     former, behind, _ = by_progress()
 
     async def scenario(world):

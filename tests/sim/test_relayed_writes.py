@@ -46,7 +46,7 @@ async def warm_line(site):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("behind", ["leader", "follower"])
-def test_results_and_entries_are_those_of_the_general_path(behind):
+def test_relayed_writes_match_general_path(behind):
     async def scenario(site):
         site.place(f"client before {behind}")
         session, other = [(await site.api.ok("PUT /v1/session/create"))["ID"] for _ in range(2)]
@@ -76,7 +76,7 @@ def test_results_and_entries_are_those_of_the_general_path(behind):
     example(scenario, acl=ACLS)
 
 
-def test_a_lock_delay_holds():
+def test_lock_delay_is_enforced():
     async def scenario(site):
         site.place("client before leader")
         ended, waiting = [(await site.api.ok("PUT /v1/session/create", {"LockDelay": "5s"}))["ID"] for _ in range(2)]
@@ -90,7 +90,7 @@ def test_a_lock_delay_holds():
     example(scenario)
 
 
-def test_of_equal_check_and_set_writes_in_one_turn_only_one_wins():
+def test_only_one_concurrent_cas_write_wins():
     async def scenario(site):
         lines = [await site.line(site.client) for _ in range(4)]
         for number in range(WARM):
@@ -103,7 +103,7 @@ def test_of_equal_check_and_set_writes_in_one_turn_only_one_wins():
     example(scenario)
 
 
-def test_a_write_whose_connection_breaks_is_not_sent_again():
+def test_write_is_not_resent_after_connection_loss():
     async def scenario(site):
         site.place("client before leader")
         line = await warm_line(site)
@@ -123,7 +123,7 @@ def test_a_write_whose_connection_breaks_is_not_sent_again():
     example(scenario)
 
 
-def test_a_write_that_cannot_be_sent_takes_the_general_path_with_its_value():
+def test_unsent_write_falls_back_to_general_path():
     async def scenario(site):
         line = await warm_line(site)
         site.leader.kill()
@@ -170,7 +170,7 @@ def test_each_server_decodes_a_write_once(line, body):
     example(scenario)
 
 
-def test_abandoned_writes_do_not_pile_up_behind_a_server_that_accepts_no_streams(monkeypatch):
+def test_abandoned_writes_do_not_accumulate_behind_stalled_server(monkeypatch):
     monkeypatch.setattr(yamux, "ACCEPT_BACKLOG", 4)
 
     async def scenario(site):

@@ -27,7 +27,7 @@ async def status(run):
 
 
 @pytest.mark.parametrize("again", [REGISTER, "/v1/agent/reload"])
-def test_an_unchanged_check_keeps_its_count_and_its_schedule(again):
+def test_unchanged_check_keeps_counter_and_schedule(again):
     async def scenario(run, target):
         await send(run, REGISTER, service(FailuresBeforeCritical=4))
         await asyncio.sleep(6)
@@ -41,7 +41,7 @@ def test_an_unchanged_check_keeps_its_count_and_its_schedule(again):
     with_target(scenario)
 
 
-def test_registering_often_does_not_keep_a_check_from_timing_out():
+def test_reregistration_does_not_prevent_check_timeout():
     async def scenario(run, target):
         await send(run, REGISTER, service())
         await asyncio.sleep(6)
@@ -56,7 +56,7 @@ def test_registering_often_does_not_keep_a_check_from_timing_out():
     with_target(scenario)
 
 
-def test_a_changed_check_replaces_the_one_that_ran():
+def test_changed_check_replaces_running_one():
     async def scenario(run, target):
         await send(run, REGISTER, service())
         await send(run, REGISTER, service(HTTP=f"http://{TARGET}/new"))
@@ -67,7 +67,7 @@ def test_a_changed_check_replaces_the_one_that_ran():
 
 
 @pytest.mark.parametrize("again", [REGISTER, "/v1/agent/reload"])
-def test_maintenance_stays(again):
+def test_reregistration_keeps_maintenance_mode(again):
     async def scenario(run, target):
         await send(run, REGISTER, service())
         await send(run, "/v1/agent/service/maintenance/web?enable=true")
@@ -77,7 +77,7 @@ def test_maintenance_stays(again):
     with_target(scenario)
 
 
-def test_the_reason_of_the_first_failed_expectation_reaches_the_catalog_at_once():
+def test_first_expectation_failure_syncs_immediately():
     async def scenario(run, target):
         target.status = 500
         await send(run, REGISTER, service(Expect={"Status": [204]}))

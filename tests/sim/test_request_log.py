@@ -6,7 +6,7 @@ from pyconsul_agent.telemetry.events import DEBUG
 from tests.sim.cluster_support import run_example
 
 
-def test_a_monitor_at_the_debug_level_sees_every_request_and_no_token():
+def test_debug_monitor_logs_requests_without_tokens():
     async def scenario(run):
         await run.put("client1", "key", "value")
         for node in (run.cluster.leader, run.nodes["client1"]):

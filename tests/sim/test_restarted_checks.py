@@ -91,7 +91,7 @@ async def stays_passing(run):
 @pytest.mark.heavy
 @pytest.mark.parametrize("kill", [True, False], ids=["killed", "stopped"])
 @pytest.mark.parametrize("source", ["file", "http", "http with ACLs"])
-def test_an_instance_stays_in_the_answers_and_its_check_runs_at_once(source, kill):
+def test_instance_stays_healthy_and_is_checked_right_after_restart(source, kill):
     async def scenario(run, web):
         alias = {"name": "alias", "service_id": "web", "alias_service": "web"}
         remote = {"name": "remote", "service_id": "web", "alias_node": "server1"}
@@ -110,7 +110,7 @@ def test_an_instance_stays_in_the_answers_and_its_check_runs_at_once(source, kil
     with_web(scenario, **({"acl": ACL} if "ACLs" in source else {}))
 
 
-def test_the_first_result_ends_a_kept_status_whatever_the_thresholds():
+def test_first_result_overrides_restored_status_despite_thresholds():
     async def scenario(run, web):
         await register(run, "service", {"name": "web", "check": {**CHECK, "failures_before_critical": 3}})
         await asyncio.sleep(35)
@@ -126,7 +126,7 @@ def test_the_first_result_ends_a_kept_status_whatever_the_thresholds():
 
 
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
-def test_a_status_that_the_disk_did_not_take_leaves_no_older_one_behind(trouble):
+def test_failed_status_write_leaves_no_stale_status(trouble):
     async def scenario(run, web):
         disk = run.nodes["client1"].host.disk
         await register(run, "service", {"name": "web", "check": {**CHECK, "interval": "3s"}})
@@ -147,7 +147,7 @@ def test_a_status_that_the_disk_did_not_take_leaves_no_older_one_behind(trouble)
 
 
 @pytest.mark.parametrize("why", ["too late", "twice", "damaged file", "registered anew", "registered otherwise"])
-def test_no_status_is_kept(why):
+def test_stale_or_damaged_status_is_not_restored(why):
     async def scenario(run, web):
         await registered_and_passing(run)
         if why == "damaged file":
@@ -166,7 +166,7 @@ def test_no_status_is_kept(why):
     with_web(scenario)
 
 
-def test_of_the_checks_of_files_only_unchanged_ones_keep_their_status():
+def test_only_unchanged_config_checks_keep_status():
     async def scenario(run, web):
         def checks(other):
             probes = [{"name": "same", **CHECK}, {"name": "other", **CHECK, "method": other}]
@@ -184,7 +184,7 @@ def test_of_the_checks_of_files_only_unchanged_ones_keep_their_status():
     with_web(scenario)
 
 
-def test_a_reload_before_the_first_result_keeps_the_status_of_an_unchanged_check_only():
+def test_early_reload_keeps_status_of_unchanged_checks_only():
     async def scenario(run, web):
         def checks(method):
             return [{"name": "same", **CHECK}, {"name": "other", **CHECK, "method": method}]
@@ -200,7 +200,7 @@ def test_a_reload_before_the_first_result_keeps_the_status_of_an_unchanged_check
 
 
 @pytest.mark.parametrize("after_s", [0, 4], ids=["before the first result", "after it"])
-def test_a_scheduler_that_registers_everything_again_costs_no_answer(after_s):
+def test_reregistration_after_restart_keeps_instances_visible(after_s):
     async def scenario(run, web):
         async def register_all():
             await register(run, "service", {"name": "web"})

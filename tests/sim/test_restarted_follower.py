@@ -8,7 +8,7 @@ from tests.support.raft_cluster import simulate, until
 
 
 @pytest.mark.parametrize("away_s", [0.3, 30])
-def test_a_restarted_follower_applies_its_log_while_nothing_is_written(away_s):
+def test_restarted_follower_applies_log_in_idle_cluster(away_s):
     async def scenario(cluster):
         leader = await cluster.boot()
         await cluster.write(b"x")

@@ -33,7 +33,7 @@ async def story(api, query=""):
 
 
 @pytest.mark.parametrize("power_loss", [False, True])
-def test_the_journal_stays_readable_names_who_restored_and_cannot_be_followed_across(power_loss):
+def test_restore_keeps_journal_records_actor_and_ends_streams(power_loss):
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         accessor = (await api.ok("GET /v1/acl/token/self"))["AccessorID"]
@@ -53,7 +53,7 @@ def test_the_journal_stays_readable_names_who_restored_and_cannot_be_followed_ac
     simulate(scenario)
 
 
-def test_a_caller_that_may_read_nothing_does_not_learn_of_a_restore():
+def test_restore_is_hidden_from_unauthorized_caller():
     async def scenario(site):
         api = await site.server()
         await restore_over_a_write(api)
@@ -63,7 +63,7 @@ def test_a_caller_that_may_read_nothing_does_not_learn_of_a_restore():
     simulate(scenario)
 
 
-def test_without_the_list_of_gaps_no_reader_crosses_one():
+def test_readers_cannot_cross_gap_when_gap_list_is_lost():
     """An earlier release does not read that list."""
 
     async def scenario(site):
@@ -78,7 +78,7 @@ def test_without_the_list_of_gaps_no_reader_crosses_one():
 
 
 @pytest.mark.parametrize("restarts", [False, True], ids=["a jump", "a start"])
-def test_a_clock_that_is_days_ahead_for_a_while_drops_no_history(restarts):
+def test_temporary_clock_jump_drops_no_history(restarts):
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         position = await present(api)
@@ -96,7 +96,7 @@ def test_a_clock_that_is_days_ahead_for_a_while_drops_no_history(restarts):
     simulate(scenario)
 
 
-def test_a_server_that_is_not_enrolled_saves_an_archive_that_undoes_the_restore():
+def test_unenrolled_server_saves_snapshot_before_restore():
     async def scenario(site):
         api = await site.server()
         await restore_over_a_write(api)
@@ -108,7 +108,7 @@ def test_a_server_that_is_not_enrolled_saves_an_archive_that_undoes_the_restore(
     simulate(scenario)
 
 
-def test_the_snapshot_of_a_cluster_without_acls_leaves_an_enrolled_cluster_secured():
+def test_snapshot_without_acls_keeps_enrolled_cluster_secured():
     async def scenario(site):
         old = site.cluster.add("old", "10.0.0.21", server=True, bootstrap_expect=1)
         old.start()
@@ -127,7 +127,7 @@ def test_the_snapshot_of_a_cluster_without_acls_leaves_an_enrolled_cluster_secur
     enrollment_support.simulate(scenario)
 
 
-def test_a_restore_is_refused_if_its_backup_fails_unless_that_is_skipped():
+def test_restore_fails_if_backup_fails_unless_skipped():
     async def scenario(site):
         node = await site.found()
         snapshot = await site.snapshot()
@@ -143,7 +143,7 @@ def test_a_restore_is_refused_if_its_backup_fails_unless_that_is_skipped():
 
 
 @pytest.mark.heavy
-def test_the_backup_is_named_through_a_client_and_followers_keep_the_rows_without_values():
+def test_client_gets_backup_name_and_followers_keep_rows_without_values():
     async def scenario(site):
         _, follower, _, client = await site.whole(history=ALL_VALUES, backup={"interval": "10s", "retain": 1})
         leader, snapshot = site.cluster.leader, await site.snapshot()

@@ -12,7 +12,7 @@ from tests.sim.fleet_support import disk_of, machines, retire, what_works
 from tests.sim.takeover_support import QUIET, leading, recover, restore
 
 
-def test_a_retired_client_loses_its_key_and_name_and_nothing_else_changes():
+def test_retiring_client_revokes_only_its_key_and_name():
     async def scenario(site):
         server = await site.found(**QUIET)
         token = await site.token()
@@ -42,7 +42,7 @@ def test_a_retired_client_loses_its_key_and_name_and_nothing_else_changes():
 
 
 @pytest.mark.heavy
-def test_a_retired_server_leaves_raft_and_the_ca_admin_token_and_join_tokens_stay():
+def test_retiring_server_removes_voter_and_keeps_secrets():
     async def scenario(site):
         first, _, gone, _ = await site.whole(**QUIET)
         token, before, admin = await site.token("server"), secrets(site, first), site.admin
@@ -93,7 +93,7 @@ def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way)
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("retired_before_its_return", [False, True])
-def test_a_surviving_client_forgets_retired_servers_that_the_restored_one_has_never_seen(retired_before_its_return):
+def test_client_forgets_retired_servers_unknown_to_restored_one(retired_before_its_return):
     async def scenario(site):
         *servers, client = await site.whole(**QUIET)
         archive = await site.snapshot()
@@ -115,7 +115,7 @@ def test_a_surviving_client_forgets_retired_servers_that_the_restored_one_has_ne
     simulate(scenario)
 
 
-def test_a_retirement_gives_no_use_back_to_a_limited_token():
+def test_retirement_does_not_refund_token_use():
     async def scenario(site):
         await site.found(**QUIET)
         token = await site.token(Uses=1)
@@ -126,7 +126,7 @@ def test_a_retirement_gives_no_use_back_to_a_limited_token():
     simulate(scenario)
 
 
-def test_the_list_keeps_the_last_contact_of_an_absent_machine_across_a_restart():
+def test_last_contact_survives_restart():
     async def scenario(site):
         server = await site.found(**QUIET)
         client = await site.join(await site.token())
@@ -144,7 +144,7 @@ def test_the_list_keeps_the_last_contact_of_an_absent_machine_across_a_restart()
     simulate(scenario)
 
 
-def test_the_plan_of_a_removal_names_its_effects_and_changes_nothing():
+def test_removal_plan_lists_effects_and_changes_nothing():
     async def scenario(site):
         await site.found(**QUIET)
         await site.join(await site.token())
@@ -161,7 +161,7 @@ def test_the_plan_of_a_removal_names_its_effects_and_changes_nothing():
 
 
 @pytest.mark.heavy
-def test_the_gossip_key_is_replaced_later_and_only_once(monkeypatch):
+def test_gossip_key_rotation_is_deferred_and_done_once(monkeypatch):
     monkeypatch.setattr(retirement, "GOSSIP_KEY_KEPT_S", 30)
 
     async def scenario(site):
@@ -183,7 +183,7 @@ def test_the_gossip_key_is_replaced_later_and_only_once(monkeypatch):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("restored", ["snapshot", "anew"])
-def test_dropping_old_records_changes_no_secret_and_lets_no_removed_key_back(monkeypatch, restored):
+def test_pruning_records_keeps_secrets_and_revocations(monkeypatch, restored):
     monkeypatch.setattr(stages, "REMOVED_MAX", 2)
 
     async def scenario(site):

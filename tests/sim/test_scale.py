@@ -7,7 +7,7 @@ from scripts.lib.scaling.growth import CAUSES, growths
 
 
 @pytest.mark.parametrize("cause", CAUSES)
-def test_an_operation_costs_no_more_at_ten_times_the_size(cause):
+def test_operation_cost_is_constant_at_tenfold_size(cause):
     # So few allocations drown in what other tests have left in the interpreter.
     costs = [each for each in growths(cause, 30) if "allocations" not in each.what]
     assert costs

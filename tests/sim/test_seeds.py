@@ -17,12 +17,12 @@ HEAVY, LONG = pytest.mark.heavy, pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", [1, 2, *seeds([3], HEAVY, long=0), *seeds(range(4, 8), LONG, long=300)])
-def test_the_example_cluster_keeps_its_invariants(seed):
+def test_example_cluster_keeps_invariants(seed):
     assert simulate.main(["--quiet", f"--seed={seed}"]) == 0
 
 
 @pytest.mark.parametrize("seed", [*seeds([1], HEAVY, long=0), *seeds([2], LONG, long=100)])
-def test_so_it_does_over_tls(seed):
+def test_example_cluster_keeps_invariants_over_tls(seed):
     assert simulate.main(["--quiet", "--tls", f"--seed={seed}"]) == 0
 
 
@@ -43,14 +43,14 @@ WATCHER_REGRESSIONS = [
 @pytest.mark.parametrize(
     "seed", [*seeds([2], HEAVY, long=0), *seeds([*range(3, 8), *WATCHER_REGRESSIONS], LONG, long=150)]
 )
-def test_no_watcher_sleeps_through_a_change(seed):
+def test_watchers_miss_no_change(seed):
     failure, changes = outcome(seed)
     assert not failure
     assert changes.total()
 
 
 @pytest.mark.long
-def test_fifty_seeds_change_the_answer_of_every_watched_path():
+def test_seeds_exercise_every_watched_path():
     changes = Counter()
     for seed in fresh(200)[150:]:
         failure, counted = outcome(seed)

@@ -29,7 +29,7 @@ def asleep(site):
 
 @pytest.mark.heavy_variants
 @AGENTS
-def test_equal_watchers_wait_on_one_call_also_when_the_first_has_gone_and_all_see_the_change(place):
+def test_identical_watchers_share_rpc_even_after_first_leaves(place):
     async def scenario(site):
         before = asleep(site)
         first, *lines = await watchers(site, site.place(place), await path_that_blocks(site, "&raw"), 100)
@@ -47,7 +47,7 @@ def test_equal_watchers_wait_on_one_call_also_when_the_first_has_gone_and_all_se
 
 @pytest.mark.heavy
 @AGENTS
-def test_each_watcher_waits_its_own_time(place):
+def test_each_watcher_keeps_own_timeout(place):
     async def scenario(site):
         loop, node, path = asyncio.get_running_loop(), site.place(place), await path_that_blocks(site, "&wait=16s")
 
@@ -63,7 +63,7 @@ def test_each_watcher_waits_its_own_time(place):
     example(scenario)
 
 
-def test_a_watcher_that_joins_late_is_not_given_a_reply_that_was_made_before_it_asked():
+def test_late_watcher_gets_no_outdated_reply():
     async def scenario(site):
         client, path = site.place("client before leader"), await path_that_blocks(site, "&raw")
         first, late = await site.line(client), await site.line(client)
@@ -82,7 +82,7 @@ def test_a_watcher_that_joins_late_is_not_given_a_reply_that_was_made_before_it_
     example(scenario)
 
 
-def test_consistent_reads_of_one_turn_share_a_proof():
+def test_concurrent_consistent_reads_share_verification():
     async def scenario(site):
         with patch.object(Raft, "verify", autospec=True, side_effect=Raft.verify) as proofs:
             await asyncio.gather(*(site.leader.server._raft.verify() for _ in range(20)))
@@ -91,7 +91,7 @@ def test_consistent_reads_of_one_turn_share_a_proof():
     example(scenario)
 
 
-def test_a_killed_agent_takes_its_waiting_requests_along():
+def test_killing_agent_ends_pending_requests():
     async def scenario(site):
         (line,) = await watchers(site, site.client, await path_that_blocks(site), 1)
         (job,) = (each._job for each in site.client.agent._http._connections)

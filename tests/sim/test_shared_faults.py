@@ -229,7 +229,7 @@ def overlook_lost_writes(patch):
         (overlook_lost_writes, "revert", 2, "the only copy was erased"),
     ],
 )
-def test_the_checker_catches_a_planted_fault(plant, fault, count, caught, monkeypatch):
+def test_checker_detects_injected_fault(plant, fault, count, caught, monkeypatch):
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=caught):
         for seed in range(1, 20):
@@ -237,7 +237,7 @@ def test_the_checker_catches_a_planted_fault(plant, fault, count, caught, monkey
 
 
 @pytest.mark.heavy
-def test_recovery_completes_a_restore_for_a_client_that_cannot_tell_that_the_old_server_is_down():
+def test_recovery_completes_restore_for_client_unsure_of_old_server():
     async def scenario(site):
         site.flags = QUIET
         old = await site.found()
@@ -283,7 +283,7 @@ def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
 
 
 @pytest.mark.heavy
-def test_servers_that_left_are_reported_and_vote_again_without_losing_a_write():
+def test_left_servers_are_reported_and_rejoin_without_data_loss():
     async def scenario(site):
         last, *others = servers = (await start_cluster(site, **IMAGE))[:3]
         for server in others:
@@ -326,7 +326,7 @@ def test_servers_refuse_a_recovery_with_a_leader_or_without_a_servers_key():
 
 
 @pytest.mark.heavy
-def test_recovery_on_a_client_says_to_run_it_on_a_server():
+def test_recovery_on_client_advises_using_server():
     async def scenario(site):
         site.flags = QUIET
         await site.found()

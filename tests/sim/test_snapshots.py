@@ -15,7 +15,7 @@ async def exchange(example, node, method, path, body=b""):
 
 
 @pytest.mark.heavy
-def test_archive_taken_through_a_client_is_restored_through_a_follower():
+def test_snapshot_saved_via_client_restores_via_follower():
     async def scenario(world):
         example = await Example(world).up()
         for key in ("a", "b"):
@@ -59,7 +59,7 @@ def test_archive_taken_through_a_client_is_restored_through_a_follower():
         world.run(scenario(world))
 
 
-def test_leader_killed_while_it_restores_leaves_one_state():
+def test_leader_crash_during_restore_leaves_consistent_state():
     async def scenario(world):
         example = await Example(world).up()
         await example.put("server1", "a", "old")

@@ -44,7 +44,7 @@ async def write_for(run, duration_s, writers):
 
 
 @pytest.mark.heavy
-def test_writes_resume_through_every_agent_within_ten_seconds_after_the_leaders_disk_hangs():
+def test_writes_resume_within_10s_of_leader_disk_hang():
     async def scenario(run):
         leader, elected = run.cluster.leader, elections_of(run)
         leader.host.disk.sync_delay_s = math.inf
@@ -60,7 +60,7 @@ def test_writes_resume_through_every_agent_within_ten_seconds_after_the_leaders_
     run_example(scenario, **DEFAULT_TIMING)
 
 
-def test_a_write_that_waits_for_the_hung_disk_ends_with_the_handover():
+def test_write_blocked_on_hung_disk_ends_on_handover():
     async def scenario(run):
         leader = run.cluster.leader
         leader.host.disk.sync_delay_s = math.inf
@@ -71,7 +71,7 @@ def test_a_write_that_waits_for_the_hung_disk_ends_with_the_handover():
     run_example(scenario, **DEFAULT_TIMING)
 
 
-def test_a_leader_whose_disk_is_far_slower_than_the_others_gives_way_once():
+def test_leader_with_slow_disk_hands_over_once():
     async def scenario(run):
         leader, elected = run.cluster.leader, elections_of(run)
         leader.host.disk.sync_delay_s = 2.0
@@ -88,7 +88,7 @@ def test_a_leader_whose_disk_is_far_slower_than_the_others_gives_way_once():
 @pytest.mark.parametrize(
     ("leader_s", "followers_s"), [(0.5, (0.5, 0.5)), (2.0, (2.0, 2.0)), (2.0, (2.0, 0.0)), (0.4, (0.0, 0.0))]
 )
-def test_slow_disks_cause_no_election_unless_the_others_are_a_much_faster_quorum(leader_s, followers_s):
+def test_slow_disks_cause_election_only_with_faster_quorum(leader_s, followers_s):
     async def scenario(run):
         await asyncio.sleep(3)
         leader, elected = run.cluster.leader, elections_of(run)
@@ -103,7 +103,7 @@ def test_slow_disks_cause_no_election_unless_the_others_are_a_much_faster_quorum
     run_example(scenario)
 
 
-def test_one_pause_of_three_seconds_is_no_stall():
+def test_three_second_pause_is_not_stall():
     async def scenario(run):
         disk, elected = run.cluster.leader.host.disk, elections_of(run)
         for _ in range(3):
@@ -117,7 +117,7 @@ def test_one_pause_of_three_seconds_is_no_stall():
 
 
 @pytest.mark.heavy
-def test_a_watcher_at_a_follower_whose_disk_hangs_sees_the_next_change():
+def test_watcher_on_follower_with_hung_disk_sees_changes():
     async def scenario(run):
         await run.put("client1", "key", "old")
         for server in run.cluster.servers:  # the client agent uses one of them
@@ -137,7 +137,7 @@ def test_a_watcher_at_a_follower_whose_disk_hangs_sees_the_next_change():
 
 
 @pytest.mark.heavy
-def test_a_leader_that_nobody_can_connect_to_gives_way():
+def test_unreachable_leader_hands_over():
     async def scenario(run):
         leader, elected = run.cluster.leader, elections_of(run)
         others = [node for node in run.nodes.values() if node is not leader]
@@ -152,7 +152,7 @@ def test_a_leader_that_nobody_can_connect_to_gives_way():
 
 
 @pytest.mark.heavy
-def test_one_follower_that_cannot_connect_deposes_no_leader():
+def test_one_disconnected_follower_does_not_depose_leader():
     async def scenario(run):
         elected = elections_of(run)
         run.world.network.block_port(run.follower().host, run.cluster.leader.host, RPC_PORT)

@@ -30,7 +30,7 @@ async def has_later(site, node):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("clock_s", [300, -300])
-def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clock_s):
+def test_drill_cluster_captures_no_clients_after_power_loss(clock_s):
     async def scenario(site):
         server, client, archive = await small(site)
         for node in (server, client):
@@ -58,7 +58,7 @@ def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clo
 
 
 @pytest.mark.heavy
-def test_unreachable_servers_count_as_lost_only_after_the_operator_says_so():
+def test_servers_count_as_lost_only_after_confirmation():
     async def scenario(site):
         server, client, archive = await small(site)
         server.kill(power_loss=True)
@@ -74,7 +74,7 @@ def test_unreachable_servers_count_as_lost_only_after_the_operator_says_so():
     simulate(scenario)
 
 
-def test_a_client_that_is_cut_off_with_a_drill_stays_with_its_cluster():
+def test_client_partitioned_with_drill_stays_in_production():
     async def scenario(site):
         server, client, archive = await small(site)
         drill = site.add()
@@ -89,7 +89,7 @@ def test_a_client_that_is_cut_off_with_a_drill_stays_with_its_cluster():
     simulate(scenario)
 
 
-def test_removing_the_servers_in_a_drill_stops_none_that_had_a_leader():
+def test_removal_in_drill_does_not_stop_production_servers():
     async def scenario(site):
         server, client, archive = await small(site)
         drill, admin = site.add(), site.admin
@@ -106,7 +106,7 @@ def test_removing_the_servers_in_a_drill_stops_none_that_had_a_leader():
 
 
 @pytest.mark.heavy
-def test_a_client_that_was_off_returns_after_the_removal_and_the_removed_server_does_not():
+def test_offline_client_rejoins_but_removed_server_cannot():
     async def scenario(site):
         server, client, archive = await small(site)
         for node in (server, client):
@@ -126,7 +126,7 @@ def test_a_client_that_was_off_returns_after_the_removal_and_the_removed_server_
 
 
 @pytest.mark.heavy
-def test_a_trial_has_the_data_and_sends_nothing_also_after_a_restart_without_the_flag(monkeypatch):
+def test_trial_restore_stays_isolated_across_restart(monkeypatch):
     async def scenario(site):
         server, client, archive = await small(site)
         checks = [{"name": "web", "tcp": f"{server.ip}:8500", "interval": "1s"}]
@@ -155,7 +155,7 @@ def test_a_trial_has_the_data_and_sends_nothing_also_after_a_restart_without_the
     simulate(scenario)
 
 
-def test_init_is_refused_if_retry_join_names_a_living_server():
+def test_init_is_rejected_if_retry_join_finds_live_server():
     async def scenario(site):
         server = await site.found()
         again = site.add(name="n1", retry_join=[server.ip])
@@ -166,7 +166,7 @@ def test_init_is_refused_if_retry_join_names_a_living_server():
 
 
 @pytest.mark.heavy
-def test_the_snapshot_of_a_drill_brings_its_data_to_production_and_not_its_ca():
+def test_drill_snapshot_restores_data_but_not_ca():
     async def scenario(site):
         server, client, archive = await small(site)
         drill, before = site.add(), authority(site, server)
@@ -183,7 +183,7 @@ def test_the_snapshot_of_a_drill_brings_its_data_to_production_and_not_its_ca():
 
 
 @pytest.mark.parametrize("role", ["server", "client"])
-def test_a_machine_that_is_younger_than_a_restored_snapshot_can_be_removed_while_it_is_off(role):
+def test_offline_machine_newer_than_snapshot_can_be_removed(role):
     async def scenario(site):
         first = await site.found(**QUIET)
         archive = await site.snapshot()
@@ -202,7 +202,7 @@ def test_a_machine_that_is_younger_than_a_restored_snapshot_can_be_removed_while
 
 
 @pytest.mark.heavy
-def test_a_name_that_a_restore_has_forgotten_cannot_return_after_its_removal():
+def test_removed_name_unknown_to_snapshot_cannot_rejoin():
     async def scenario(site):
         server, _, archive = await small(site)
         young = await site.join(await site.token())
@@ -244,7 +244,7 @@ def test_servers_that_were_removed_after_a_recovery_do_not_return_together():
 
 
 @pytest.mark.heavy
-def test_a_new_server_records_its_first_leader_within_one_poll():
+def test_new_server_records_first_leader_within_one_poll():
     async def scenario(site):
         site.flags = QUIET
         await site.found()
@@ -259,7 +259,7 @@ def test_a_new_server_records_its_first_leader_within_one_poll():
 
 
 @pytest.mark.heavy
-def test_a_recovered_server_that_missed_rotations_gets_the_clients_back():
+def test_recovered_server_regains_clients_after_missed_rotations():
     async def scenario(site):
         *lost, left, client = await site.whole(**QUIET)
         left.kill()
@@ -280,7 +280,7 @@ def test_a_recovered_server_that_missed_rotations_gets_the_clients_back():
 
 
 @pytest.mark.long
-def test_several_survivors_agree_on_one_trust_and_keep_their_data():
+def test_survivors_converge_on_trust_and_keep_data():
     async def scenario(site):
         site.flags = QUIET
         servers = [await site.found()]
@@ -304,7 +304,7 @@ def test_several_survivors_agree_on_one_trust_and_keep_their_data():
 
 
 @pytest.mark.heavy
-def test_a_recovery_next_to_a_quorum_is_cancelled_or_stops_when_it_meets_the_quorum():
+def test_recovery_aborts_when_quorum_exists():
     async def scenario(site):
         *others, wrong, client = await site.whole(**QUIET)
         wrong.kill()

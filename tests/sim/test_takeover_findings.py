@@ -19,7 +19,7 @@ async def reported(site, node):
 
 
 @pytest.mark.heavy
-def test_a_restore_is_not_well_before_it_is_confirmed_and_every_client_has_returned():
+def test_restore_is_unhealthy_until_confirmed_and_clients_rejoin():
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()
@@ -46,7 +46,7 @@ def test_a_restore_is_not_well_before_it_is_confirmed_and_every_client_has_retur
 
 
 @pytest.mark.heavy
-def test_a_client_that_waits_after_a_recovery_says_so_first_and_retired_servers_stay_out():
+def test_waiting_client_is_reported_first_and_retired_servers_stay_out():
     async def scenario(site):
         first, *lost = await site.whole(**QUIET)
         client = await site.join(await site.token())
@@ -68,7 +68,7 @@ def test_a_client_that_waits_after_a_recovery_says_so_first_and_retired_servers_
 
 
 @pytest.mark.heavy
-def test_a_restored_server_with_followers_reports_that_the_earlier_cluster_is_running():
+def test_restored_server_reports_running_original_cluster():
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()
@@ -94,7 +94,7 @@ def test_a_restored_server_with_followers_reports_that_the_earlier_cluster_is_ru
 
 
 @pytest.mark.heavy
-def test_a_client_that_has_joined_follows_the_next_change_without_waiting_for_the_lost_servers():
+def test_rejoined_client_does_not_wait_for_lost_servers_again():
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()
@@ -114,7 +114,7 @@ def test_a_client_that_has_joined_follows_the_next_change_without_waiting_for_th
 
 
 @pytest.mark.heavy
-def test_a_wiped_server_that_founds_a_second_cluster_is_told_to_enroll_instead():
+def test_wiped_founder_is_advised_to_enroll():
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()
@@ -131,7 +131,7 @@ def test_a_wiped_server_that_founds_a_second_cluster_is_told_to_enroll_instead()
     simulate(scenario)
 
 
-def test_the_restore_of_a_backup_from_the_future_warns_that_it_may_not_be_the_newest():
+def test_future_dated_backup_warns_on_restore():
     async def scenario(site):
         server = await site.found()
         await asyncio.sleep(5)
@@ -146,7 +146,7 @@ def test_the_restore_of_a_backup_from_the_future_warns_that_it_may_not_be_the_ne
     simulate(scenario)
 
 
-def test_a_trial_advises_no_removal_and_pretends_none():
+def test_trial_neither_advises_nor_claims_removal():
     async def scenario(site):
         site.flags = QUIET
         await site.found()
@@ -188,7 +188,7 @@ async def is_current(site, node):
 @pytest.mark.parametrize(
     ("first", "remedy"), [("the same backup", "restore"), ("a later backup", "enroll"), ("a recovery", "restore")]
 )
-def test_a_client_that_followed_another_restore_is_reported_until_the_advice_is_followed(first, remedy):
+def test_client_of_other_restore_is_reported_until_fixed(first, remedy):
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()
@@ -256,7 +256,7 @@ def test_removed_sole_server_that_returns_with_a_leader_is_reported():
 
 
 @pytest.mark.heavy
-def test_client_that_is_ahead_of_a_reverted_server_is_reported_and_returns_after_a_takeover():
+def test_client_ahead_of_reverted_server_is_reported_until_takeover():
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()

@@ -14,7 +14,7 @@ SECONDS_MAX = 900.0
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", [1, 4])
-def test_a_verified_cluster_survives_faults(seed):
+def test_tls_cluster_survives_faults(seed):
     outcome = run_seed(seed, PROFILES["quick"], tls=True)
     assert not outcome.failure, outcome.line()
 
@@ -58,7 +58,7 @@ class Migration(SeedRun):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [11, pytest.param(12, marks=pytest.mark.long)])
-def test_switching_tls_on_step_by_step_loses_no_write(seed):
+def test_gradual_tls_rollout_loses_no_write(seed):
     with World(seed, steps_max=3_000_000, time_max_s=SECONDS_MAX) as world:
         drawn = choose_plan(seed, PROFILES["quick"])
         drawn.load = WorkloadOptions(workers=6, keys=6, pause_s=0.1, weights=(("put", 6), ("get", 2), ("cas", 2)))

@@ -18,7 +18,7 @@ def login(site, code):
     return site.said(f"POST {PREFIX}login", code, token="")
 
 
-def test_a_code_gives_one_token_which_expires_and_is_not_the_admin_token():
+def test_login_code_yields_one_expiring_token():
     async def scenario(site):
         await site.serving(await site.found())
         code = await new_code(site)
@@ -35,7 +35,7 @@ def test_a_code_gives_one_token_which_expires_and_is_not_the_admin_token():
     simulate(scenario)
 
 
-def test_a_code_needs_acl_write_and_ends_with_its_time_or_its_maker():
+def test_login_code_needs_acl_write_and_expires_with_creator():
     async def scenario(site):
         node = await site.found()
         await site.serving(node)
@@ -52,7 +52,7 @@ def test_a_code_needs_acl_write_and_ends_with_its_time_or_its_maker():
     simulate(scenario)
 
 
-def test_certificates_are_those_that_living_machines_hold():
+def test_certificate_list_matches_live_machines():
     async def scenario(site):
         server = await site.found()
         await site.serving(server)
@@ -67,7 +67,7 @@ def test_certificates_are_those_that_living_machines_hold():
     simulate(scenario)
 
 
-def test_a_login_names_the_person():
+def test_login_records_user_name():
     async def scenario(site):
         await site.serving(await site.found())
         assert (await site.said(f"POST {PREFIX}login-code?user=a%0Ab"))[0] == 400

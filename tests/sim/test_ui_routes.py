@@ -19,7 +19,7 @@ def proxy(name, **more):
     return {"Service": f"{name}-proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": wanted}
 
 
-def test_an_instance_fails_by_its_own_checks_its_sidecar_and_its_node():
+def test_instance_health_includes_sidecar_and_node_checks():
     async def scenario(run):
         async def failing():
             answer = await run.json("client1", SUMMARY)
@@ -46,7 +46,7 @@ def test_an_instance_fails_by_its_own_checks_its_sidecar_and_its_node():
     with_agents(scenario, "")
 
 
-def test_a_node_without_services_ends_the_wait_of_the_summary():
+def test_node_without_services_wakes_summary_query():
     async def scenario(run):
         await register(run)
         await asyncio.sleep(10)
@@ -61,7 +61,7 @@ def test_a_node_without_services_ends_the_wait_of_the_summary():
     with_agents(scenario, "")
 
 
-def test_the_summary_says_what_a_token_may_not_see_and_histories_need_their_rights():
+def test_summary_flags_hidden_data_and_history_requires_permission():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/catalog/register", {**WEB, "Check": {"Name": "up", "Status": "critical"}})
@@ -83,7 +83,7 @@ def test_the_summary_says_what_a_token_may_not_see_and_histories_need_their_righ
     simulate(scenario)
 
 
-def test_the_summary_says_what_a_token_may_write_and_what_holds_without_an_intention():
+def test_summary_includes_write_permissions_and_default_intention():
     async def scenario(site):
         api = await site.server()
         for rules, wanted in (
@@ -97,7 +97,7 @@ def test_the_summary_says_what_a_token_may_write_and_what_holds_without_an_inten
     simulate(scenario)
 
 
-def test_rights_that_reach_a_client_agent_between_two_waits_end_the_second():
+def test_permission_change_between_polls_wakes_next_poll():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server)
@@ -121,7 +121,7 @@ def test_rights_that_reach_a_client_agent_between_two_waits_end_the_second():
     simulate(scenario)
 
 
-def test_a_client_agent_tells_its_own_lag_and_the_commits_of_the_leader():
+def test_client_reports_own_lag_and_leader_commits():
     async def scenario(run):
         await asyncio.sleep(20)
         for _ in range(30):
@@ -137,7 +137,7 @@ def test_a_client_agent_tells_its_own_lag_and_the_commits_of_the_leader():
     with_agents(scenario, "")
 
 
-def test_the_recorder_keeps_an_hour_in_order_with_the_worst_lag_of_each_interval():
+def test_recorder_keeps_one_hour_of_peak_lag():
     recorder = Recorder("a", ("commit", ()))
     for start in (*range(0, 5000, 10), 4000):
         for lag in (start, 1):
@@ -149,7 +149,7 @@ def test_the_recorder_keeps_an_hour_in_order_with_the_worst_lag_of_each_interval
     ]
 
 
-def test_the_topology_follows_a_redirect_and_takes_other_upstreams_as_they_are():
+def test_topology_resolves_redirects_and_keeps_other_upstreams():
     async def scenario(run):
         async def callers(name):
             found = await run.json("client1", f"/v1/internal/ui/service-topology/{name}?kind=")

@@ -27,13 +27,13 @@ def test_clients_and_members_see_the_presented_version(given, shown):
     run_example(scenario, seed=1, present_version=given)
 
 
-def test_another_version_is_refused_with_the_choices():
+def test_unsupported_version_error_lists_choices():
     with pytest.raises(ConfigError, match=r"present_version cannot be '1.9'. Must be one of 1.10.11, 1.16.4, 1.22"):
         options(present_version="1.9")
 
 
 @EACH_VERSION
-def test_an_unknown_check_or_service_is_404_in_later_versions(version, later):
+def test_newer_versions_return_404_for_unknown_check_or_service(version, later):
     async def scenario(run):
         for path, status in (("check/pass", 500), ("check/deregister", 200), ("service/deregister", 200)):
             assert (await send(run, f"/v1/agent/{path}/x"))[0] == (404 if later else status), path
@@ -46,7 +46,7 @@ def test_an_unknown_check_or_service_is_404_in_later_versions(version, later):
 
 
 @EACH_VERSION
-def test_later_versions_have_longer_transactions_and_get_or_empty(version, later):
+def test_newer_versions_allow_longer_txn_and_get_or_empty(version, later):
     async def scenario(run):
         most, write = 128 if later else 64, {"KV": {"Verb": "set", "Key": "k", "Value": "dg=="}}
         assert [(await send(run, "/v1/txn", [write] * count))[0] for count in (most, most + 1)] == [200, 413]
@@ -63,7 +63,7 @@ def test_later_versions_have_longer_transactions_and_get_or_empty(version, later
 
 
 @EACH_VERSION
-def test_later_versions_take_datacenter_for_dc(version, later):
+def test_newer_versions_accept_datacenter_parameter(version, later):
     async def scenario(run):
         answer = await run.ask("server1", "GET", "/v1/catalog/nodes?datacenter=far")
         assert (b"No path to datacenter" in answer.body) is later
@@ -74,7 +74,7 @@ def test_later_versions_take_datacenter_for_dc(version, later):
 
 
 @EACH_VERSION
-def test_later_versions_filter_the_list_of_services_also_while_it_is_watched(version, later):
+def test_newer_versions_filter_service_list(version, later):
     async def scenario(run):
         await register(run, Service={"Service": "web", "Tags": ["metrics"]})
         await register(run, Service={"ID": "web2", "Service": "web", "Tags": ["other"]})
@@ -94,7 +94,7 @@ def test_later_versions_filter_the_list_of_services_also_while_it_is_watched(ver
 
 
 @EACH_VERSION
-def test_later_versions_have_more_dns_names_and_answer_in_the_domain_asked(version, later):
+def test_newer_versions_add_dns_names_and_use_queried_domain(version, later):
     async def scenario(run):
         await register(run, Service={"Service": "web", "Port": 80, "Connect": {"Native": True}})
         await send(run, "/v1/query", {"Name": "q", "Service": {"Service": "web"}}, method="POST")
@@ -124,7 +124,7 @@ def test_later_versions_have_more_dns_names_and_answer_in_the_domain_asked(versi
 
 
 @EACH_VERSION
-def test_later_versions_delete_a_config_entry_on_a_condition(version, later):
+def test_newer_versions_support_config_entry_cas_delete(version, later):
     async def scenario(run):
         path = "/v1/config/service-defaults/web"
         await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "web"})
@@ -137,7 +137,7 @@ def test_later_versions_delete_a_config_entry_on_a_condition(version, later):
 
 
 @pytest.mark.parametrize(("version", "later"), [("1.10.11", False), ("1.22", True)])
-def test_later_versions_differ_where_there_is_nothing_to_show(version, later):
+def test_empty_responses_depend_on_version(version, later):
     async def scenario(run):
         for family in ("catalog", "health"):
             assert len(await run.json("client1", f"/v1/{family}/service/consul?peer=p")) == (0 if later else 1)

@@ -26,7 +26,7 @@ def test_every_blocking_route_is_watched():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, 26, 47])
-def test_watchers_hold_what_a_fresh_read_gives(seed):
+def test_watchers_converge_to_fresh_read(seed):
     changes = watch_seed(seed)
     assert changes[paths.CONTENDED] > 100
     assert sum(map(bool, changes.values())) > 25

@@ -87,7 +87,7 @@ async def compared(site, fast, *parts):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("secured", [False, True])
-def test_answers_and_entries_are_those_of_the_general_path(secured, fast):
+def test_shortcut_writes_match_general_path(secured, fast):
     async def scenario(site):
         token = f"X-Consul-Token: {ROOT}\r\n" if secured else "Accept-Encoding: gzip\r\n"
         for key, value in [*((key, b"1") for key in PLAIN), *(("a", value) for value in VALUES)]:
@@ -105,7 +105,7 @@ def test_answers_and_entries_are_those_of_the_general_path(secured, fast):
     example(scenario, limits={"kv_max_value_size": 600}, **flags)
 
 
-def test_each_write_is_judged_by_its_key_and_the_present_rights_of_its_token(fast):
+def test_each_write_is_authorized_with_current_permissions(fast):
     async def scenario(site):
         secret = await site.api.token(rule("key", "a", "write") + rule("key", "b", "read"))
         await site.api.ok("PUT /v1/agent/token/default", {"Token": ROOT})
@@ -120,7 +120,7 @@ def test_each_write_is_judged_by_its_key_and_the_present_rights_of_its_token(fas
     example(scenario, acl=ACLS)
 
 
-def test_a_blocked_key_is_not_written_in_the_form_of_another(fast):
+def test_cached_request_form_cannot_bypass_blocked_key(fast):
     async def scenario(site):
         assert [await compared(site, fast, key) for key in "ab"] == [(200, False), (403, False)]
 
@@ -134,7 +134,7 @@ def test_writes_that_depend_on_their_address_take_the_general_path(fast):
     example(scenario, http_config={"allow_write_http_from": ["10.0.0.200/32"]})
 
 
-def test_a_rate_limit_holds_for_a_known_form(fast):
+def test_rate_limit_applies_to_shortcut(fast):
     async def scenario(site):
         line = await warm_line(site, fast)
         site.leader.server.set_request_rates(RequestRates("enforcing", write=0.5))
@@ -159,7 +159,7 @@ def measured():
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_metrics_are_those_of_the_general_path(fails, fast):
+def test_metrics_match_general_path(fails, fast):
     async def scenario(site):
         line, seen = await warm_line(site, fast), {}
         for general in (False, True) * 3:  # the least of three is without what agents do meanwhile
@@ -194,7 +194,7 @@ def test_without_a_quorum_a_write_is_neither_acknowledged_nor_repeated(general, 
 
 
 @BOTH_PATHS
-def test_a_write_under_way_fails_when_raft_stops(general, fast):
+def test_in_flight_write_fails_when_raft_stops(general, fast):
     async def scenario(site):
         line = await warm_line(site, fast)
         slow_followers(site)
@@ -209,7 +209,7 @@ def test_a_write_under_way_fails_when_raft_stops(general, fast):
 
 
 @BOTH_PATHS
-def test_a_write_outlives_its_client_and_the_next_waits_for_room(general, fast):
+def test_write_survives_disconnect_and_next_one_is_queued(general, fast):
     async def scenario(site):
         gone, other = await warm_line(site, fast), await site.line(site.leader)
         slow_followers(site)
@@ -225,7 +225,7 @@ def test_a_write_outlives_its_client_and_the_next_waits_for_room(general, fast):
 
 
 @BOTH_PATHS
-def test_pipelined_and_split_requests_are_answered_in_order_also_after_a_half_close(general, fast):
+def test_pipelined_and_split_requests_stay_ordered(general, fast):
     async def scenario(site):
         line, read = await warm_line(site, fast), b"GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n"
         await line.warm("/v1/kv/a?raw")

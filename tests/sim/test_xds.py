@@ -23,7 +23,7 @@ from tests.sim.xds_support import (
 from tests.support.acl_cluster import rule, simulate
 
 
-def test_a_refused_stream_is_told_why_and_gets_nothing():
+def test_denied_stream_gets_reason_and_no_resources():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web())
@@ -48,7 +48,7 @@ def test_a_refused_stream_is_told_why_and_gets_nothing():
     simulate(scenario)
 
 
-def test_token_that_cannot_be_checked_is_reported_as_an_outage_and_not_as_a_denial():
+def test_token_resolution_failure_is_outage_not_denial():
     async def scenario(site):
         server = await site.server(**ON)
         api = await site.client(server, **ON)
@@ -63,7 +63,7 @@ def test_token_that_cannot_be_checked_is_reported_as_an_outage_and_not_as_a_deni
     simulate(scenario)
 
 
-def test_a_stream_waits_for_its_registration_and_follows_the_rights_of_its_token():
+def test_stream_waits_for_registration_and_tracks_permissions():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
         token = await api.token(rule("service", "web", "write"))
@@ -92,7 +92,7 @@ def test_default_acl_policy_applies_to_proxies_when_acls_are_disabled(policy):
     simulate(scenario)
 
 
-def test_a_proxy_whose_token_was_logged_out_first_is_named_once():
+def test_logged_out_proxy_token_is_logged_once():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
@@ -110,7 +110,7 @@ def test_a_proxy_whose_token_was_logged_out_first_is_named_once():
     simulate(scenario)
 
 
-def test_a_proxy_is_served_though_its_registration_may_not_read_defaults():
+def test_proxy_is_served_without_permission_to_read_defaults():
     async def scenario(site):
         api = await site.server(
             **ON, **build.check({"services": [{"name": "web", "connect": {"sidecar_service": {}}}]})[0]
@@ -122,7 +122,7 @@ def test_a_proxy_is_served_though_its_registration_may_not_read_defaults():
     simulate(scenario)
 
 
-def test_broken_upstreams_hold_up_neither_other_upstreams_nor_intentions():
+def test_broken_upstream_does_not_block_other_updates():
     async def scenario(site):
         api = await site.server(**ON)
         upstreams = [
@@ -152,7 +152,7 @@ FAILOVER = {"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Datace
 
 
 @pytest.mark.parametrize(("status", "is_served"), [("passing", True), ("critical", False)])
-def test_a_silent_failover_target_holds_up_only_an_upstream_that_needs_it(status, is_served, monkeypatch):
+def test_unresponsive_failover_target_blocks_only_its_upstream(status, is_served, monkeypatch):
     """A running Envoy that sends its traffic there must keep those endpoints when its agent has restarted."""
     get = Cache.get
 
@@ -174,7 +174,7 @@ def test_a_silent_failover_target_holds_up_only_an_upstream_that_needs_it(status
 
 
 @pytest.mark.heavy
-def test_a_proxy_gets_a_new_leaf_before_its_old_one_expires():
+def test_proxy_leaf_is_renewed_before_expiry():
     async def scenario(site):
         quiet = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}
         api = await site.server(**ON | quiet | {"connect": {"enabled": True, "ca_config": {"leaf_cert_ttl": "1h"}}})
@@ -188,7 +188,7 @@ def test_a_proxy_gets_a_new_leaf_before_its_old_one_expires():
     simulate(scenario)
 
 
-def test_an_instance_with_a_host_name_is_left_out_of_the_endpoints():
+def test_hostname_instance_is_omitted_from_endpoints():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
@@ -204,7 +204,7 @@ def test_an_instance_with_a_host_name_is_left_out_of_the_endpoints():
 @pytest.mark.parametrize(
     ("version", "ports"), [("1.10.11", {}), ("1.22", {"Port": 8502, "Ports": {"Plaintext": 8502, "TLS": -1}})]
 )
-def test_the_agent_tells_of_xds_as_its_presented_version_does(version, ports):
+def test_xds_info_matches_presented_version(version, ports):
     async def scenario(site):
         shown = (await (await site.server(**ON, present_version=version)).ok("GET /v1/agent/self"))["xDS"]
         assert shown.pop("SupportedProxies")["envoy"]
@@ -213,7 +213,7 @@ def test_the_agent_tells_of_xds_as_its_presented_version_does(version, ports):
     simulate(scenario)
 
 
-def test_a_token_for_a_local_service_cannot_read_the_intentions_of_a_peers_service():
+def test_local_service_token_cannot_read_peer_intentions():
     async def scenario(site):
         api = await site.server(**ON)
         for name, peer in (("payroll", {"Peer": "shop"}), ("db", {})):
@@ -229,7 +229,7 @@ def test_a_token_for_a_local_service_cannot_read_the_intentions_of_a_peers_servi
     ("error", "is_local", "is_pending"),
     [(NoLeader(), True, True), (NoLeader(), False, False), (RPCError("no such query"), True, False)],
 )
-def test_a_snapshot_waits_for_a_failing_read_only_during_a_local_outage(error, is_local, is_pending):
+def test_snapshot_waits_for_failing_read_only_in_local_outage(error, is_local, is_pending):
     async def fail(_):
         raise error
 
@@ -243,7 +243,7 @@ def test_a_snapshot_waits_for_a_failing_read_only_during_a_local_outage(error, i
     simulate(scenario)
 
 
-def test_an_invalid_expression_in_a_router_skips_only_its_route():
+def test_invalid_router_regex_skips_only_its_route():
     async def scenario(site):
         api = await site.server(**ON)
         routes = [{"Match": {"HTTP": match}} for match in ({"PathRegex": "/v("}, {"PathPrefix": "/b"})]

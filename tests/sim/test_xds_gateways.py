@@ -25,7 +25,7 @@ def ingress(*names):
     return {**EDGE, "Listeners": listeners}
 
 
-def test_an_ingress_gateway_follows_its_entry_and_names_a_missing_service_once():
+def test_ingress_tracks_entry_and_logs_missing_service_once():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)
@@ -44,7 +44,7 @@ def test_an_ingress_gateway_follows_its_entry_and_names_a_missing_service_once()
     simulate(scenario)
 
 
-def test_an_ingress_gateway_gets_no_domain_twice_and_no_stray_percent_sign():
+def test_ingress_has_no_duplicate_domain_or_stray_percent_sign():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)
@@ -65,7 +65,7 @@ def test_an_ingress_gateway_gets_no_domain_twice_and_no_stray_percent_sign():
     simulate(scenario)
 
 
-def test_a_gateway_whose_service_is_redirected_to_a_peer_gets_no_local_endpoints():
+def test_service_redirected_to_peer_has_no_local_endpoints():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)
@@ -84,7 +84,7 @@ def test_a_gateway_whose_service_is_redirected_to_a_peer_gets_no_local_endpoints
     simulate(scenario)
 
 
-def test_a_terminating_gateway_serves_only_the_services_that_its_token_may_act_as():
+def test_terminating_gateway_serves_only_authorized_services():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EGRESS)
@@ -99,7 +99,7 @@ def test_a_terminating_gateway_serves_only_the_services_that_its_token_may_act_a
     simulate(scenario)
 
 
-def test_every_filter_chain_of_a_users_public_listener_gets_tls_intentions_and_normal_paths():
+def test_custom_public_listener_is_secured_on_every_filter_chain():
     async def scenario(site):
         api = await site.server(**ON)
         http = {"filters": [{"name": "h", "typed_config": {"@type": MANAGER, "normalize_path": False}}]}
@@ -130,7 +130,7 @@ def test_only_a_required_extension_closes_a_sidecar(is_required):
     simulate(scenario)
 
 
-def test_a_source_or_an_upstream_at_a_peer_is_not_taken_for_the_local_service():
+def test_peer_service_is_not_confused_with_local_one():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(CONFIG, intentions("web", Peer="other"))
@@ -145,7 +145,7 @@ def test_a_source_or_an_upstream_at_a_peer_is_not_taken_for_the_local_service():
     simulate(scenario)
 
 
-def test_later_fields_of_config_entries_reach_the_sidecar():
+def test_newer_config_entry_fields_reach_sidecar():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(CONFIG, {"Kind": "mesh", "TLS": {"Incoming": {"CipherSuites": ["TLS_RSA_WITH_AES_256_CBC_SHA"]}}})
@@ -164,7 +164,7 @@ def test_later_fields_of_config_entries_reach_the_sidecar():
     simulate(scenario)
 
 
-def test_a_check_goes_to_the_proxy_while_it_is_exposed_and_keeps_its_port():
+def test_exposed_check_uses_proxy_with_stable_port():
     async def scenario(site):
         api = await site.server(**ON)
         checks = [{"CheckID": name, "HTTP": f"http://127.0.0.1:80/{name}", "Interval": "1s"} for name in ("a", "b")]
@@ -187,7 +187,7 @@ BAD_LOG = {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": {"Enabled":
 
 
 @pytest.mark.parametrize(("proxy", "listener"), [("web-sidecar-proxy", PUBLIC), ("egress", "default:0.0.0.0:8443")])
-def test_a_listener_that_envoy_will_not_update_stays_only_until_its_intentions_change(proxy, listener):
+def test_rejected_listener_is_kept_only_until_intentions_change(proxy, listener):
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web())
@@ -209,7 +209,7 @@ def test_a_listener_that_envoy_will_not_update_stays_only_until_its_intentions_c
     simulate(scenario)
 
 
-def test_every_rejected_resource_is_named_once_however_many_there_are():
+def test_each_rejected_resource_is_logged_once():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": at} for at in range(1, 13)]))
@@ -224,7 +224,7 @@ def test_every_rejected_resource_is_named_once_however_many_there_are():
 
 
 @pytest.mark.parametrize("order", [("10.9.9.9", "10.8.8.8"), ("10.8.8.8", "10.9.9.9")])
-def test_an_unlinked_gateway_and_a_last_sidecar_stop_being_endpoints_in_either_order(order):
+def test_unlinked_gateway_and_last_sidecar_leave_endpoints(order):
     removals = {
         "10.9.9.9": (CONFIG, {"Kind": EGRESS["Kind"], "Name": "egress"}),
         "10.8.8.8": ("PUT /v1/agent/service/deregister/db",),
@@ -247,7 +247,7 @@ def test_an_unlinked_gateway_and_a_last_sidecar_stop_being_endpoints_in_either_o
     simulate(scenario)
 
 
-def test_settings_of_a_terminating_gateway_that_have_no_effect_are_named():
+def test_ignored_terminating_gateway_settings_are_reported():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, {**EGRESS, "Proxy": {"Config": {"envoy_gateway_no_default_bind": True}}})
@@ -261,7 +261,7 @@ def test_settings_of_a_terminating_gateway_that_have_no_effect_are_named():
     simulate(scenario)
 
 
-def test_the_host_star_does_not_take_the_default_names_of_other_services():
+def test_wildcard_host_does_not_shadow_default_hosts():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, EDGE)

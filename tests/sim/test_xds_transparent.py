@@ -97,7 +97,7 @@ async def destination(api, name, addresses, port, protocol="tcp"):
     await intend(api, name)
 
 
-def test_upstreams_follow_intentions_and_other_addresses_follow_the_mesh_entry():
+def test_intentions_select_upstreams_and_mesh_entry_controls_passthrough():
     async def scenario(site):
         server = await site.server(**ON)
         api = await site.client(server, **ON)
@@ -121,7 +121,7 @@ def test_upstreams_follow_intentions_and_other_addresses_follow_the_mesh_entry()
     simulate(scenario)
 
 
-def test_by_default_allow_all_readable_services_are_upstreams_with_their_central_settings():
+def test_default_allow_makes_all_readable_services_upstreams():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
         for name in ("api", "db", "listed", "secret"):
@@ -143,7 +143,7 @@ def test_by_default_allow_all_readable_services_are_upstreams_with_their_central
     simulate(scenario)
 
 
-def test_virtual_ips_are_off_until_the_first_use_and_then_cover_what_was_stored():
+def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
     async def scenario(site):
         api = await site.server(**ON)
         await meshed(api, "api")
@@ -166,7 +166,7 @@ def test_virtual_ips_are_off_until_the_first_use_and_then_cover_what_was_stored(
 
 
 @pytest.mark.heavy
-def test_virtual_ips_wait_for_a_server_of_an_earlier_release(monkeypatch):
+def test_older_server_blocks_virtual_ips(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)
         with monkeypatch.context() as earlier:
@@ -188,7 +188,7 @@ def test_virtual_ips_wait_for_a_server_of_an_earlier_release(monkeypatch):
     simulate(scenario)
 
 
-def test_a_cluster_that_presents_1_10_11_gets_no_virtual_ips():
+def test_version_1_10_11_assigns_no_virtual_ips():
     async def scenario(site):
         api = await site.server(**ON, present_version="1.10.11")
         await api.ok(REGISTER, web(Mode="transparent"))
@@ -197,7 +197,7 @@ def test_a_cluster_that_presents_1_10_11_gets_no_virtual_ips():
     simulate(scenario)
 
 
-def test_a_registration_cannot_take_the_virtual_ip_of_another_service():
+def test_registration_cannot_steal_virtual_ip():
     async def scenario(site):
         api = await site.server(**ON)
         await meshed(api, "bank")
@@ -213,7 +213,7 @@ def test_a_registration_cannot_take_the_virtual_ip_of_another_service():
     simulate(scenario)
 
 
-def test_an_instance_is_dialed_directly_only_if_it_says_so_and_with_its_identity():
+def test_direct_dial_is_opt_in_and_verifies_identity():
     async def scenario(site):
         api = await site.server(**ON)
         direct = {"Proxy": {"TransparentProxy": {"DialedDirectly": True}}}
@@ -237,7 +237,7 @@ def test_an_instance_is_dialed_directly_only_if_it_says_so_and_with_its_identity
     simulate(scenario)
 
 
-def test_destinations_go_through_their_gateway_and_leave_their_ports_to_other_services():
+def test_destinations_use_gateway_without_claiming_ports():
     async def scenario(site):
         api = await site.server(**ON)
         await meshed(api, "api")
@@ -270,7 +270,7 @@ def test_destinations_go_through_their_gateway_and_leave_their_ports_to_other_se
     simulate(scenario)
 
 
-def test_plain_connections_are_admitted_only_in_permissive_and_transparent_mode():
+def test_plaintext_requires_permissive_and_transparent_mode():
     async def scenario(site):
         async def plain_ports():
             chains = (await proxy.listener(PUBLIC))["filter_chains"]
@@ -297,7 +297,7 @@ def test_plain_connections_are_admitted_only_in_permissive_and_transparent_mode(
     simulate(scenario)
 
 
-def test_a_proxy_with_many_upstreams_is_not_rebuilt_for_each_change(monkeypatch):
+def test_rebuilds_are_batched_for_proxy_with_many_upstreams(monkeypatch):
     rounds = []
     snapshot = ProxyWatch.snapshot
     monkeypatch.setattr(ProxyWatch, "snapshot", lambda *given: rounds.append(None) or snapshot(*given))
