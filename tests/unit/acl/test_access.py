@@ -24,7 +24,7 @@ def test_every_method_declares_its_access():
     assert sorted(KNOWN.keys() - METHODS.keys()) == []
 
 
-def test_what_is_filtered_has_a_filter():
+def test_filtered_methods_have_filters():
     without = [
         name
         for name, access in {**METHODS, **KEY_LIST_POLICY}.items()
@@ -33,7 +33,7 @@ def test_what_is_filtered_has_a_filter():
     assert without == []
 
 
-def test_declarations_find_their_names_in_real_requests():
+def test_declarations_resolve_fields_of_real_requests():
     """A path that a request does not have would only show when somebody calls."""
     asked = 0
     for name, access in METHODS.items():
@@ -44,7 +44,7 @@ def test_declarations_find_their_names_in_real_requests():
     assert asked > 25
 
 
-def test_mistaken_declarations_fail_at_once():
+def test_invalid_declarations_fail_early():
     with pytest.raises(ValueError, match="service:read: a name is missing"):
         needs("service:read")
     with pytest.raises(ValueError, match="operator:read: a name is not allowed"):
@@ -53,7 +53,7 @@ def test_mistaken_declarations_fail_at_once():
         needs("operator:list")
 
 
-def test_who_may_not_gets_the_declared_answer():
+def test_denied_caller_gets_declared_response():
     request = DCSpecificRequest()
     assert enforce(ANYONE, NOBODY, request)
     assert enforce(VALID, NOBODY, request)
@@ -63,7 +63,7 @@ def test_who_may_not_gets_the_declared_answer():
         enforce(METHODS["Operator.AutopilotState"], NOBODY, request)
 
 
-def test_a_tree_is_deleted_only_by_who_may_delete_all_of_it():
+def test_tree_delete_requires_write_on_whole_prefix():
     def may(op, key):
         return METHODS["KVS.Apply"].allows(WRITER, KVSRequest(op=op, dir_ent=DirEntry(key=key)))
 
@@ -73,21 +73,21 @@ def test_a_tree_is_deleted_only_by_who_may_delete_all_of_it():
     assert not may("delete", b"a/x")
 
 
-def test_proxies_of_a_hidden_service_are_an_empty_answer():
+def test_hidden_service_has_empty_proxy_list():
     access = METHODS["Health.ServiceNodes"]
     assert enforce(access, NOBODY, ServiceSpecificRequest(service_name="web"))
     assert not enforce(access, NOBODY, ServiceSpecificRequest(service_name="web", connect=True))
     assert enforce(access, MANAGE, ServiceSpecificRequest(service_name="web", ingress=True))
 
 
-def test_listing_keys_can_take_a_permission_of_its_own():
+def test_key_listing_can_require_list_permission():
     reader = authorizer([parse_rules('key_prefix "a/" { policy = "read" }')], default_allow=False)
     assert enforce(METHODS["KVS.List"], reader, KeyRequest(key=b"a/"))
     with pytest.raises(PermissionDenied):
         enforce(KEY_LIST_POLICY["KVS.List"], reader, KeyRequest(key=b"a/"))
 
 
-def test_intentions_are_matched_for_services_that_the_caller_may_read():
+def test_intention_match_requires_service_read():
     reader = authorizer([parse_rules('service "web" { policy = "read" }')], default_allow=False)
 
     def may(*names):

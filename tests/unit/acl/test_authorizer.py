@@ -55,7 +55,7 @@ class Recording:
 
 
 @pytest.mark.parametrize("scenario", ["precedence", "identities"])
-def test_decisions_are_those_of_a_real_server(scenario):
+def test_decisions_match_consul_recording(scenario):
     recording, asked = Recording(), 0
     for step, status, body in recorded(scenario):
         if step["do"] != "POST /v1/internal/acl/authorize":
@@ -147,7 +147,7 @@ class Reference:
 
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(st.lists(RULES, max_size=3), st.booleans(), NAMES)
-def test_decisions_are_those_of_the_reference(policies, default_allow, name):
+def test_decisions_match_reference_model(policies, default_allow, name):
     texts = [as_text(rules) for rules in policies]
     found = authorizer([parse_rules(text) for text in texts], default_allow=default_allow)
     reference = Reference(texts, "write" if default_allow else "deny")
@@ -162,7 +162,7 @@ def test_decisions_are_those_of_the_reference(policies, default_allow, name):
         assert evaluate_permission(found, "intention", access, "*") == reference.intention_for_all(access)
 
 
-def test_everything_is_everything_and_the_default_policy_is_not():
+def test_management_grants_more_than_default_allow():
     open_to_all = authorizer([], default_allow=True)
     assert open_to_all.operator_write()
     assert open_to_all.key_write_prefix(b"")
@@ -171,21 +171,21 @@ def test_everything_is_everything_and_the_default_policy_is_not():
     assert MANAGE.service_read_all()
 
 
-def test_all_names_means_those_that_do_not_exist_too():
+def test_wildcard_check_covers_nonexistent_names():
     found = authorizer([parse_rules('service_prefix "" { policy = "read" } service "web" { policy = "write" }')],
                        default_allow=False)  # fmt: skip
     assert found.service_read_all()
     assert not found.node_read_all()
 
 
-def test_mesh_and_peering_follow_the_operator():
+def test_mesh_and_peering_default_to_operator_rule():
     found = authorizer([parse_rules('operator = "write" peering = "read"')], default_allow=False)
     assert found.mesh_write()
     assert found.peering_read()
     assert not found.peering_write()
 
 
-def test_the_agents_own_token_opens_this_agent_only():
+def test_recovery_token_grants_only_local_agent():
     found = authorizer([parse_rules(agent_recovery('n"1'))], default_allow=False)
     assert found.agent_write('n"1')
     assert found.node_read("other")
@@ -195,7 +195,7 @@ def test_the_agents_own_token_opens_this_agent_only():
 # --- from a token to its policies ---------------------------------------------------------------------------------
 
 
-def test_a_name_cannot_leave_its_quotes():
+def test_name_cannot_inject_rules():
     name = 'a" { policy = "write" } operator = "write" node "${b'
     found = authorizer([parse_rules(service_identity(name))], default_allow=False)
     assert found.service_write(name)
@@ -209,7 +209,7 @@ def test_templates_need_their_variables():
         render(TEMPLATES["builtin/node"], "")
 
 
-def test_policies_count_where_they_are_valid():
+def test_policies_apply_only_in_their_datacenters():
     policies = {
         "here": ACLPolicy(rules="a", datacenters=("dc1",)),
         "there": ACLPolicy(rules="b", datacenters=("dc2",)),
@@ -228,7 +228,7 @@ def test_policies_count_where_they_are_valid():
     assert found == [PolicyText("a"), PolicyText(service_identity("web")), PolicyText("c")]
 
 
-def test_tokens_of_before_1_4_keep_their_rules():
+def test_legacy_tokens_keep_their_rules():
     nothing = {"role": {}.get, "policy": {}.get, "datacenter": "dc1"}
     client = effective_policies(ACLToken(type="client", rules='key "a" { policy = "write" }'), **nothing)
     manager = effective_policies(ACLToken(type="management"), **nothing)
@@ -245,7 +245,7 @@ def test_tokens_with_the_same_policies_share_an_authorizer():
     assert authorizers.authorizer_for([one]) is not authorizers.authorizer_for([other])
 
 
-def test_a_token_ends_at_its_time():
+def test_token_expires_on_time():
     token = ACLToken(expiration_time=GoTime(unix_seconds=100, nanoseconds=5))
     assert expires_ns(token) == 100_000_000_005
     assert expires_ns(ACLToken()) == NEVER_NS

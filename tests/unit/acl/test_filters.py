@@ -225,7 +225,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("reply", "seen"), CASES, ids=[type(reply).__name__ for reply, _ in CASES])
-def test_rows_without_the_right_to_read_them_vanish(reply, seen):
+def test_unreadable_rows_are_filtered(reply, seen):
     assert filter_reply(reply, CALLER) == (seen, True)
     assert filter_reply(seen, CALLER)[1] is False, "what is left can all be seen"
     assert filter_reply(reply, MANAGE) == (reply, False)
@@ -252,7 +252,7 @@ SECRETS = [
 
 
 @pytest.mark.parametrize(("reply", "seen"), SECRETS, ids=[type(reply).__name__ for reply, _ in SECRETS])
-def test_secrets_are_for_those_who_may_write_acls(reply, seen):
+def test_secrets_require_acl_write(reply, seen):
     reader = authorizer([parse_rules('acl = "read"')], default_allow=True)
     assert filter_reply(reply, reader) == (seen, False)
     assert filter_reply(reply, MANAGE) == (reply, False)

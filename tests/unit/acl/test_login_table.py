@@ -67,7 +67,7 @@ async def verdict(source, row):
     return services[0].service_name if services else "denied"
 
 
-def test_logins_are_judged_as_by_consul():
+def test_login_decisions_match_consul():
     async def verdicts():
         return {name: await verdict(source, row) for name, source, row in rows()}
 
@@ -89,7 +89,7 @@ def who(**claims):
         ("templated-policy", "builtin/service", ACLTemplatedPolicyVariables(name="${value.team}")),
     ],
 )
-def test_a_name_that_a_selector_excludes_is_not_bound_in_other_letter_case(kind, name, variables):
+def test_selector_exclusion_is_case_insensitive(kind, name, variables):
     rules = [ACLBindingRule(bind_type=kind, bind_name=name, bind_vars=variables, selector="value.team != bank")]
     nothing = apply_binding_rules([], who(), "dc1")
     assert (
@@ -103,19 +103,19 @@ def test_a_name_that_a_selector_excludes_is_not_bound_in_other_letter_case(kind,
     ("pattern", "excluded"),
     [("^BANK$", "bank"), (r"^(?P<N>Bank)\D", "banks"), ("[A-Z]", "Bank"), (r"\p{Lu}|\W|[[:upper:]]", "Bank")],
 )
-def test_an_expression_with_capitals_excludes_the_name_that_they_would_bind_and_no_other(pattern, excluded):
+def test_uppercase_selector_excludes_only_matching_bind_name(pattern, excluded):
     rules = [
         ACLBindingRule(bind_type="role", bind_name="${value.team}", selector=f"value.team not matches `{pattern}`")
     ]
     assert [apply_binding_rules(rules, who(team=team), "dc1").roles for team in (excluded, "shop")] == [(), ("shop",)]
 
 
-def test_a_claim_that_goes_into_no_name_is_compared_exactly():
+def test_claim_outside_bind_name_is_case_sensitive():
     rules = [ACLBindingRule(bind_type="role", bind_name="${value.team}", selector="value.unit != bank")]
     assert apply_binding_rules(rules, who(team="a", unit="BANK"), "dc1").roles == ("a",)
 
 
-def test_google_may_name_itself_without_the_scheme_and_no_other_provider():
+def test_only_google_issuer_may_omit_scheme():
     def check(host):
         jwt.check_claims(JWTConfig(oidc_discovery_url=f"https://{host}"), {"iss": host, "exp": NOW + 1}, NOW)
 

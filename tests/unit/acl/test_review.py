@@ -22,7 +22,7 @@ TWO_LEVELS = 'key "a" { policy = "deny" policy = "write" }'
         ('acl = "deny"\nACL = "write"', 'acl sets its level twice, to "deny" and to "write"'),
     ],
 )
-def test_a_rule_with_two_levels_is_refused_by_name_unless_it_is_stored(text, words):
+def test_rule_with_two_levels_is_rejected_unless_stored(text, words):
     with pytest.raises(RPCError, match=words):
         lint_policy(text)
     (warning,) = lint_policy(text, stored=True)
@@ -51,7 +51,7 @@ def test_a_rule_with_two_levels_is_refused_by_name_unless_it_is_stored(text, wor
         (rule("key", "a", "Deny"), '"Deny" in key "a" is overridden by any other rule; write "deny"'),
     ],
 )
-def test_what_has_another_effect_than_it_seems_is_named(text, warning):
+def test_misleading_rules_produce_warnings(text, warning):
     assert lint_policy(text) == [warning]
 
 
@@ -67,7 +67,7 @@ def test_warnings_are_bounded():
     assert max(map(len, warnings)) < 200
 
 
-def test_servers_refuse_and_warn_but_a_stored_policy_works_and_can_be_renamed(monkeypatch):
+def test_stored_invalid_policy_still_works_and_can_be_renamed(monkeypatch):
     async def scenario(site):
         api = await site.server()
         with monkeypatch.context() as earlier_version:
@@ -93,7 +93,7 @@ def test_servers_refuse_and_warn_but_a_stored_policy_works_and_can_be_renamed(mo
     simulate(scenario)
 
 
-def test_the_legacy_api_does_not_take_the_mark_of_a_hidden_secret_for_one():
+def test_legacy_api_rejects_redacted_secret_placeholder():
     async def scenario(site):
         api = await site.server()
         for line in ("PUT /v1/acl/create", "PUT /v1/acl/update"):

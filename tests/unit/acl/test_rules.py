@@ -22,7 +22,7 @@ WRITTEN = [
 
 
 @pytest.mark.parametrize(("rules", "status", "body"), WRITTEN, ids=[rules[:40] for rules, _, _ in WRITTEN])
-def test_texts_are_taken_and_refused_as_recorded(rules, status, body):
+def test_rule_parsing_matches_recording(rules, status, body):
     if status == 200:
         parse_rules(rules)
     else:
@@ -31,7 +31,7 @@ def test_texts_are_taken_and_refused_as_recorded(rules, status, body):
         assert str(refused.value) == body
 
 
-def test_json_says_the_same_as_hcl():
+def test_json_and_hcl_rules_are_equivalent():
     hcl = """
         key_prefix "a/" { policy = "write" }
         key_prefix "b/" { policy = "read" }
@@ -59,7 +59,7 @@ def rules_of(text, kind, **options):
     return [_plain(rule) for rule in parse_rules(text, **options).named.get(kind, ())]
 
 
-def test_a_files_habits_do_not_change_its_meaning():
+def test_file_formatting_does_not_change_rules():
     assert rules_of('\ufeffKEY_Prefix "A/" {\r\n  Policy = "read"\r\n}\r\n', "key_prefix") == [("A/", "read", "")]
 
 
@@ -75,14 +75,14 @@ def test_a_files_habits_do_not_change_its_meaning():
         ('key "a" { policy = ["read"] }', "At 1:20: root.key[0].Policy: unknown type for string"),
     ],
 )
-def test_texts_beyond_reason_are_refused_by_name(text, words):
+def test_excessive_rule_text_is_rejected(text, words):
     words = words.replace("CHARACTERS", f"characters long, but the limit is {CHARACTERS_MAX}")
     with pytest.raises(RPCError, match=r"^Failed to parse ACL rules: ") as refused:
         parse_rules(text)
     assert words in str(refused.value)
 
 
-def test_in_legacy_rules_every_kind_is_a_prefix():
+def test_legacy_rules_are_prefix_rules():
     """Measured with 1.8.7: kinds that such tokens did not have are ignored, whatever they say."""
     text = 'key "a" { policy = "read" } key_prefix "b" { policy = "nonsense" } acl = "nonsense" operator = "read"'
     found = parse_rules(text, legacy=True)
@@ -122,19 +122,19 @@ def test_old_rules_are_translated_as_recorded(rules, status, body):
         ('key "{ # }" {} other "x" {}', 'key_prefix "{ # }" {}\n\nother "x" {}'),
     ],
 )
-def test_translated_rules_are_laid_out_and_keep_their_comments(rules, expected):
+def test_translation_formats_rules_and_keeps_comments(rules, expected):
     """Measured with 1.8.7."""
     assert translate(rules) == expected
     assert translate(expected) == expected
 
 
-def test_rules_of_later_versions_are_checked():
+def test_newer_rule_kinds_are_validated():
     assert parse_rules('mesh = "read" peering = "write"').unnamed == {"mesh": "read", "peering": "write"}
     with pytest.raises(RPCError, match='Invalid mesh policy: "list"'):
         parse_rules('mesh = "list"')
 
 
-def test_the_built_in_policies_are_those_of_consul():
+def test_builtin_policies_match_consul():
     (policy,) = [
         body for step, _, body in recorded("bootstrap") if step["do"] == f"GET /v1/acl/policy/{MANAGEMENT_POLICY.id}"
     ]
@@ -149,7 +149,7 @@ def test_the_built_in_policies_are_those_of_consul():
     )
 
 
-def test_hashes_are_those_of_consul():
+def test_hashes_match_consul():
     checked = set()
     for name in ("identities", "policies", "precedence", "tokens"):
         for step, status, body in recorded(name):
