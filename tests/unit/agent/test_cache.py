@@ -108,7 +108,7 @@ def hit(age=0):
 
 
 @scenario()
-async def test_what_was_asked_before_is_a_hit_and_stays_fresh(cache, servers):
+async def test_repeated_read_hits_and_stays_fresh(cache, servers):
     assert await nodes(cache) == ("n5", MISS)
     assert await nodes(cache) == ("n5", hit())
     servers.write(6)
@@ -121,7 +121,7 @@ async def test_what_was_asked_before_is_a_hit_and_stays_fresh(cache, servers):
 
 
 @scenario()
-async def test_a_refreshed_kind_does_not_heed_max_age_and_must_revalidate(cache, servers):
+async def test_background_refresh_ignores_max_age_and_must_revalidate(cache, servers):
     await nodes(cache)
     await asyncio.sleep(100)
     assert await nodes(cache, must_revalidate=True) == ("n5", hit())
@@ -129,7 +129,7 @@ async def test_a_refreshed_kind_does_not_heed_max_age_and_must_revalidate(cache,
 
 
 @scenario()
-async def test_a_kind_that_is_not_refreshed_is_as_old_as_its_fetch(cache, servers):
+async def test_unrefreshed_entry_ages_from_fetch(cache, servers):
     async def ask(**options):
         found = await cache.get(caches.DATACENTERS, replace(DATACENTERS, **options))
         return found.value, found.headers
@@ -151,14 +151,14 @@ async def test_a_kind_that_is_not_refreshed_is_as_old_as_its_fetch(cache, server
 
 
 @scenario()
-async def test_callers_at_the_same_time_share_one_fetch(cache, servers):
+async def test_concurrent_callers_share_fetch(cache, servers):
     found = await asyncio.gather(*(nodes(cache) for _ in range(10)))
     assert found == [("n5", MISS)] * 10
     assert len([request for _, request in servers.asked if not request.min_query_index]) == 1
 
 
 @scenario()
-async def test_a_read_of_the_next_index_waits_for_it_or_for_its_time(cache, servers):
+async def test_blocking_read_waits_for_index_or_timeout(cache, servers):
     loop = asyncio.get_running_loop()
     await nodes(cache)
     loop.call_later(3.0, servers.write, 8)
@@ -170,7 +170,7 @@ async def test_a_read_of_the_next_index_waits_for_it_or_for_its_time(cache, serv
 
 
 @scenario()
-async def test_the_value_ages_while_its_refresh_fails_and_the_refresh_backs_off(cache, servers):
+async def test_failed_refresh_ages_value_and_backs_off(cache, servers):
     await nodes(cache)
     servers.error = RPCError("No known Consul servers")
     servers.wake()
@@ -187,14 +187,14 @@ async def test_the_value_ages_while_its_refresh_fails_and_the_refresh_backs_off(
 
 
 @scenario()
-async def test_a_blocking_read_ends_when_a_restore_lowers_the_index(cache, servers):
+async def test_blocking_read_ends_when_restore_lowers_index(cache, servers):
     await nodes(cache)
     asyncio.get_running_loop().call_later(2.0, servers.write, 3)
     assert await asyncio.wait_for(nodes(cache, min_query_index=5), 3) == ("n3", MISS)
 
 
 @scenario()
-async def test_a_blocking_read_that_comes_after_a_restore_is_told_the_lower_index_after_a_second(cache, servers):
+async def test_blocking_read_after_restore_gets_lower_index_in_1s(cache, servers):
     await nodes(cache)
     await asyncio.sleep(2)
     servers.write(3)
@@ -207,7 +207,7 @@ async def test_a_blocking_read_that_comes_after_a_restore_is_told_the_lower_inde
 
 
 @scenario(entries_max=1)
-async def test_the_successor_of_an_entry_knows_which_indexes_a_restore_has_taken_back(cache, servers):
+async def test_replacement_entry_remembers_reverted_indexes(cache, servers):
     await nodes(cache)
     await nodes(cache, service_name="another")
     servers.write(3)
@@ -215,7 +215,7 @@ async def test_the_successor_of_an_entry_knows_which_indexes_a_restore_has_taken
 
 
 @scenario()
-async def test_a_change_is_not_lost_however_long_the_check_of_a_token_delays_the_wait(cache, servers):
+async def test_slow_token_check_does_not_lose_change(cache, servers):
     class SlowTokens:
         def resolve_nowait(self, secret):
             return UNRESTRICTED
@@ -231,7 +231,7 @@ async def test_a_change_is_not_lost_however_long_the_check_of_a_token_delays_the
 
 
 @scenario()
-async def test_a_blocking_read_is_told_the_error_of_the_refresh_at_once(cache, servers):
+async def test_blocking_read_gets_refresh_error_immediately(cache, servers):
     await nodes(cache)
     servers.error = RPCError("No cluster leader")
     asyncio.get_running_loop().call_later(2.0, servers.wake)
@@ -241,7 +241,7 @@ async def test_a_blocking_read_is_told_the_error_of_the_refresh_at_once(cache, s
 
 
 @scenario()
-async def test_an_error_without_a_value_is_passed_on_and_nothing_is_kept(cache, servers):
+async def test_initial_fetch_error_is_returned_and_not_cached(cache, servers):
     servers.error = RPCError("rpc error making call: No path to datacenter")
     with pytest.raises(RPCError, match="No path to datacenter"):
         await nodes(cache)
@@ -254,7 +254,7 @@ async def test_an_error_without_a_value_is_passed_on_and_nothing_is_kept(cache, 
 
 
 @scenario()
-async def test_refreshing_ends_when_nobody_asked_for_three_days(cache, servers):
+async def test_refresh_stops_after_three_idle_days(cache, servers):
     await nodes(cache)
     await asyncio.sleep(LAST_GET_TTL_S + 1200)
     assert (len(cache), cache.size_bytes, servers.under_way) == (0, 0, 0)
@@ -264,7 +264,7 @@ async def test_refreshing_ends_when_nobody_asked_for_three_days(cache, servers):
 
 
 @scenario(entries_max=10)
-async def test_of_many_questions_the_last_asked_are_kept_and_only_they_are_refreshed(cache, servers):
+async def test_least_recently_used_entries_are_evicted(cache, servers):
     for number in range(500):
         await nodes(cache, service_name=f"s{number}")
         assert await nodes(cache, service_name="s0") == ("n5", hit())
@@ -275,7 +275,7 @@ async def test_of_many_questions_the_last_asked_are_kept_and_only_they_are_refre
 
 
 @scenario(bytes_max=200_000)
-async def test_bytes_are_bounded_and_what_is_too_large_is_answered_but_not_kept(cache, servers):
+async def test_size_is_bounded_and_oversized_values_are_not_cached(cache, servers):
     servers.padding = "x" * 7_500
     for number in range(20):
         await nodes(cache, service_name=f"s{number}")
@@ -291,7 +291,7 @@ async def test_bytes_are_bounded_and_what_is_too_large_is_answered_but_not_kept(
 
 
 @scenario(entry_fetch_rate=0.1, entry_fetch_max_burst=2)
-async def test_each_entry_is_fetched_no_more_often_than_the_limit_says(cache, servers):
+async def test_fetches_are_rate_limited_per_entry(cache, servers):
     for index in range(6, 40):
         servers.write(index)
         await nodes(cache)
@@ -303,7 +303,7 @@ async def test_each_entry_is_fetched_no_more_often_than_the_limit_says(cache, se
 
 
 @scenario()
-async def test_a_server_that_answers_at_once_without_news_is_not_asked_in_a_loop(cache, servers):
+async def test_nonblocking_server_causes_no_busy_loop(cache, servers):
     async def at_once(method, request):
         servers.asked.append(request)
         return IndexedServiceNodes(index=5)
@@ -315,7 +315,7 @@ async def test_a_server_that_answers_at_once_without_news_is_not_asked_in_a_loop
 
 
 @scenario()
-async def test_a_deleted_token_ends_the_refresh(cache, servers):
+async def test_token_deletion_stops_refresh(cache, servers):
     await nodes(cache)
     servers.error = RPCError("rpc error making call: ACL not found")
     servers.wake()
@@ -324,7 +324,7 @@ async def test_a_deleted_token_ends_the_refresh(cache, servers):
 
 
 @scenario()
-async def test_who_leaves_while_waiting_leaves_the_fetch_to_the_others(cache, servers):
+async def test_cancelled_waiter_does_not_cancel_shared_fetch(cache, servers):
     await nodes(cache)
     waiting = [asyncio.ensure_future(nodes(cache, min_query_index=5)) for _ in range(2)]
     await asyncio.sleep(1)
@@ -336,7 +336,7 @@ async def test_who_leaves_while_waiting_leaves_the_fetch_to_the_others(cache, se
 
 
 @scenario()
-async def test_servers_that_begin_anew_are_not_waited_for(cache, servers):
+async def test_server_index_reset_does_not_block_reads(cache, servers):
     servers.index = 500
     assert (await nodes(cache))[0] == "n500"
     servers.error = RPCError("No cluster leader")
@@ -348,7 +348,7 @@ async def test_servers_that_begin_anew_are_not_waited_for(cache, servers):
 
 
 @scenario()
-async def test_who_waits_when_the_cache_closes_asks_a_server_instead(cache, servers):
+async def test_waiters_fall_back_to_server_on_close(cache, servers):
     await nodes(cache)
     waiting = asyncio.ensure_future(nodes(cache, min_query_index=5, max_query_time=duration(50.0)))
     await asyncio.sleep(1)
@@ -358,7 +358,7 @@ async def test_who_waits_when_the_cache_closes_asks_a_server_instead(cache, serv
 
 
 @scenario(entries_max=1)
-async def test_a_question_asked_again_while_its_old_entry_goes_has_an_entry_of_its_own(cache, servers):
+async def test_read_during_eviction_creates_new_entry(cache, servers):
     for _ in range(5):
         first = asyncio.ensure_future(nodes(cache))
         await asyncio.sleep(0)
@@ -370,14 +370,14 @@ async def test_a_question_asked_again_while_its_old_entry_goes_has_an_entry_of_i
 
 
 @scenario()
-async def test_a_closed_cache_only_passes_questions_on(cache, servers):
+async def test_closed_cache_forwards_reads(cache, servers):
     await nodes(cache)
     await cache.close()
     assert await nodes(cache) == ("n5", MISS)
     assert await nodes(cache) == ("n5", MISS)
 
 
-def test_the_key_holds_the_question_and_who_asks_but_not_how_fresh():
+def test_key_includes_query_and_token_but_not_freshness():
     def key(**changes):
         return cache_key(caches.SERVICE_NODES, replace(WEB, **changes))
 
@@ -391,7 +391,7 @@ def test_the_key_holds_the_question_and_who_asks_but_not_how_fresh():
     assert len(by_ip) == 1, "addresses of clients would fill the cache"
 
 
-def test_the_weight_of_a_long_answer_is_told_from_some_of_its_rows():
+def test_large_response_size_is_estimated_by_sampling():
     def reply(count):
         return IndexedServiceNodes(service_nodes=tuple(ServiceNode(node=f"node-{n}" * (n % 5)) for n in range(count)))
 

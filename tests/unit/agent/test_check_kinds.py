@@ -53,18 +53,18 @@ class Names:
         (CheckType(python="a:b\n", interval=TEN), "python", "python must be 'module:function'"),
     ],
 )
-def test_types_of_our_own(check, kind, problem):
+def test_pyconsul_specific_check_types_are_recognized(check, kind, problem):
     assert (check_type_name(check), check_problem(check)) == (kind, problem)
 
 
-def test_every_kind_that_repeats_has_its_probe():
+def test_every_periodic_check_type_has_probe():
     for kind in KINDS:
         if kind.repeats or kind.name == "docker":
             module = importlib.import_module(f"pyconsul_agent.agent.checks.{kind.name}")
             assert inspect.signature(module.probe) == inspect.signature(script.probe), kind.name
 
 
-def test_python_checks_need_what_scripts_need():
+def test_python_checks_require_script_permission():
     assert runs_code(CheckType(python="a:b"))
     assert not runs_code(CheckType(os_service="x"))
 
@@ -77,7 +77,7 @@ def run_script(text, *, timeout=0.0, limit=4096):
     return run_async(script_probe(check, RealProcess(), output_bytes_max=limit)())
 
 
-def test_outputs_are_kept_at_their_end_with_a_note():
+def test_truncated_output_keeps_tail_with_note():
     assert run_script("printf abcdef; printf g >&2; exit 1", limit=4) == Result(
         "warning", "Captured 4 of 7 bytes\n...\ndefg"
     )
@@ -95,7 +95,7 @@ async def flooding(folder, timeout_s):
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_a_flood_is_not_kept_and_ends_at_the_time_limit(uvloop, tmp_path):
+def test_output_flood_is_discarded_and_times_out(uvloop, tmp_path):
     async def scenario():
         return await (await flooding(tmp_path, 0.2))
 
@@ -106,7 +106,7 @@ def test_a_flood_is_not_kept_and_ends_at_the_time_limit(uvloop, tmp_path):
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_the_loop_goes_on_turning_during_a_flood(uvloop, tmp_path):
+def test_output_flood_does_not_block_event_loop(uvloop, tmp_path):
     async def scenario():
         check = await flooding(tmp_path, 60)
         for _ in range(150):
@@ -117,7 +117,7 @@ def test_the_loop_goes_on_turning_during_a_flood(uvloop, tmp_path):
     run_async(scenario(), uvloop=uvloop)
 
 
-def test_a_flood_is_read_at_a_bounded_rate():
+def test_output_flood_is_read_at_bounded_rate():
     check = CheckType(script_args=("sh", "-c", "head -c 9000000 /dev/zero"), interval=TEN)
 
     async def scenario():
@@ -130,7 +130,7 @@ def test_a_flood_is_read_at_a_bounded_rate():
     assert took_s > 0.3  # 8 pauses of 50 ms
 
 
-def test_what_cannot_be_started_is_critical_at_once():
+def test_spawn_failure_is_critical_immediately():
     result = run_async(script_probe(CheckType(script_args=("/nonexistent",)), RealProcess())())
     assert result == Result("critical", "fork/exec /nonexistent: no such file or directory", at_once=True)
     assert run_async(script_probe(CheckType(script_args=("a\0b",)), RealProcess())()).status == "critical"
@@ -142,7 +142,7 @@ CLOSED_PORT = 1
 """Not among those that the system gives to other programs."""
 
 
-def test_tcp_connects_by_name_and_says_what_is_wrong():
+def test_tcp_check_resolves_name_and_reports_errors():
     async def scenario():
         listener = await RealNet().listen(asyncio.Protocol, "127.0.0.1", 0)
         open_, closed = listener.local[1], CLOSED_PORT
@@ -162,7 +162,7 @@ def test_tcp_connects_by_name_and_says_what_is_wrong():
     run_async(scenario())
 
 
-def test_udp_is_critical_only_where_nobody_listens():
+def test_udp_check_is_critical_only_on_closed_port():
     async def scenario():
         heard = []
         listener = await RealNet().datagrams(lambda data, from_: heard.append(data), "127.0.0.1", 0)
@@ -198,7 +198,7 @@ def http(answer, **fields):
     return run_sim(1, scenario)
 
 
-def test_http_keeps_the_end_of_the_body_and_speaks_as_consul():
+def test_http_check_output_keeps_tail_and_matches_consul():
     result, (request,) = http(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 10\r\n\r\n0123456789")
     said = "HTTP GET http://10.0.0.1:8080/x: 429 Too Many Requests Output: 23456789"
     assert result == Result("warning", said)
@@ -206,7 +206,7 @@ def test_http_keeps_the_end_of_the_body_and_speaks_as_consul():
     assert "Accept: text/plain, text/*, */*\r\n" in request
 
 
-def test_http_sends_what_is_asked():
+def test_http_check_sends_configured_request():
     answer = b"HTTP/1.1 302 Found\r\nLocation: /y\r\nContent-Length: 0\r\n\r\n"
     header = {"Host": ("other",), "X-A": ("1", "2"), "User-Agent": ("me",)}
     result, (request,) = http(answer, header=header, method="POST", body="b=1", disable_redirects=True)
@@ -230,7 +230,7 @@ def test_http_sends_what_is_asked():
         (FileNotFoundError(2, "No such file or directory"), "critical", "systemctl: no such file or directory"),
     ],
 )
-def test_a_unit_of_systemd(ended, status, output):
+def test_systemd_check_reports_unit_state(ended, status, output):
     class Process:
         async def run(self, arguments, **_):
             assert tuple(arguments) == ("systemctl", "is-active", "--", "ssh")
@@ -277,12 +277,12 @@ def python(name, **fields):
         ("broken", "critical", "RuntimeError: dead"),
     ],
 )
-def test_a_function_is_called_in_a_process_of_its_own(module, name, status, output):
+def test_python_check_runs_in_subprocess(module, name, status, output):
     assert python(name) == Result(status, output)
     assert "mine" not in sys.modules
 
 
-def test_a_function_that_does_not_end_is_killed(module):
+def test_hung_python_check_is_killed(module):
     result = python("endless", timeout=duration(0.5))
     assert result == Result("critical", "Timed out (500ms) running check", at_once=True)
 
@@ -305,7 +305,7 @@ def test_modules_of_the_working_directory_are_not_found(tmp_path, monkeypatch):
         ("surrogate", 0, "a?"),
     ],
 )
-def test_what_functions_may_return(tmp_path, monkeypatch, capfd, name, code, output):
+def test_python_check_return_value_maps_to_status(tmp_path, monkeypatch, capfd, name, code, output):
     (tmp_path / "mine.py").write_text(MODULE)
     monkeypatch.syspath_prepend(str(tmp_path))
     assert python_worker.main([f"mine:{name}"]) == code
@@ -316,7 +316,7 @@ def test_what_functions_may_return(tmp_path, monkeypatch, capfd, name, code, out
 # --- whatever it is ------------------------------------------------------------------------------------------------
 
 
-def test_a_probe_that_breaks_turns_critical_and_goes_on():
+def test_probe_exception_is_critical_and_check_continues():
     async def scenario(world):
         reports, runs = [], 0
 
@@ -341,7 +341,7 @@ def test_a_probe_that_breaks_turns_critical_and_goes_on():
     run_sim(1, scenario)
 
 
-def test_first_runs_are_spread_and_done_within_the_interval_and_short_intervals_are_a_second():
+def test_first_runs_are_staggered_and_minimum_interval_is_1s():
     async def scenario(world):
         begin, first, again = world.loop.time(), [], []
 

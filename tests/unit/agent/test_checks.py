@@ -30,17 +30,17 @@ TEN = duration(10)
         (CheckType(ttl=TEN, output_max_size=-1), "MaxOutputMaxSize must be positive"),
     ],
 )
-def test_what_may_run(check, problem):
+def test_check_definitions_are_validated(check, problem):
     assert check_problem(check) == problem
 
 
-def test_types_have_their_order():
+def test_check_type_precedence():
     assert check_type_name(CheckType(grpc="x", http="y")) == "grpc"
     assert check_type_name(CheckType(http="y", ttl=TEN)) == "http"
     assert check_type_name(CheckType(docker_container_id="d", script_args=("a",))) == "docker"
 
 
-def test_ids_of_a_services_checks():
+def test_service_check_ids_are_generated():
     one = checks_with_ids([CheckType(ttl=TEN)], "web1", "web")
     assert [(c.check_id, c.name) for c in one] == [("service:web1", "Service 'web' check")]
     several = checks_with_ids([CheckType(ttl=TEN), CheckType(check_id="own"), CheckType(ttl=TEN)], "web1", "web")
@@ -51,17 +51,17 @@ def shown(thresholds, results):
     return "".join("x" if thresholds.count(result) else "." for result in results)
 
 
-def test_without_thresholds_every_result_shows():
+def test_results_apply_immediately_without_thresholds():
     assert shown(Thresholds(), ["passing", "critical", "warning"]) == "xxx"
 
 
-def test_the_first_result_always_shows_and_then_counts_must_be_reached():
+def test_thresholds_apply_after_first_result():
     """With thresholds of 2, Consul 1.8.7 changes the status at the second result."""
     critical, passing = "critical", "passing"
     assert shown(Thresholds(2, 2), [critical, passing, passing, passing, critical, critical, critical]) == "x.xx.xx"
 
 
-def test_failures_are_a_warning_from_their_own_threshold_until_they_are_critical():
+def test_failures_reach_warning_then_critical_threshold():
     thresholds = Thresholds(0, 4, 2)
     results = ["passing", *["critical"] * 4, "passing", "critical"]
     assert [thresholds.count(each) for each in results] == [
@@ -75,7 +75,7 @@ def test_failures_are_a_warning_from_their_own_threshold_until_they_are_critical
     ]
 
 
-def test_an_alias_has_the_worst_of_its_checks():
+def test_alias_reports_worst_status():
     rows = [HealthCheck(name="w", status="warning", output="o"), HealthCheck(name="c", status="critical", output="p")]
     assert alias_result("s", True, rows).output == 'Aliased check "c" failing: p'
     assert alias_result("s", True, rows[:1]).status == "warning"
@@ -85,7 +85,7 @@ def test_an_alias_has_the_worst_of_its_checks():
 
 
 @pytest.mark.parametrize("turns", range(3))
-def test_an_update_at_the_moment_of_expiry_is_not_overwritten(turns):
+def test_update_at_expiry_is_not_overwritten(turns):
     async def scenario(world):
         statuses = []
         timer = TTLTimer(CheckType(check_id="c", ttl=TEN), lambda _, status, output: statuses.append(status))
@@ -109,7 +109,7 @@ def test_an_update_at_the_moment_of_expiry_is_not_overwritten(turns):
     run_sim(1, scenario)
 
 
-def test_a_silent_ttl_check_turns_critical_once_and_speaking_restarts_it():
+def test_ttl_check_expires_once_and_update_resets_it():
     async def scenario(world):
         reports = []
         timer = TTLTimer(CheckType(check_id="c", ttl=TEN), lambda *report: reports.append((world.loop.time(), report)))

@@ -92,7 +92,7 @@ def runs(engine, count=1, *, container="c/1", limit=4096, host=f"tcp://{ENGINE}:
 
 
 @pytest.mark.parametrize(("code", "status"), [(0, "passing"), (1, "warning"), (2, "critical"), (None, "critical")])
-def test_the_exit_code_is_the_status(code, status):
+def test_exit_code_sets_status(code, status):
     engine = Engine(code=code)
     (result,) = runs(engine)
     assert (result.status, result.output) == (status, "fine\n")
@@ -101,19 +101,19 @@ def test_the_exit_code_is_the_status(code, status):
     ]
 
 
-def test_an_unknown_container_is_critical():
+def test_unknown_container_is_critical():
     (result,) = runs(Engine(), container="nope")
     assert (result.status, result.output) == ("critical", "create exec failed for unknown container nope")
 
 
-def test_both_streams_are_shown_and_the_end_of_a_long_output_is_kept():
+def test_output_merges_streams_and_keeps_tail():
     (result,) = runs(Engine(output=frame(1, b"out ") + frame(2, b"curl: (7) refused\n")))
     assert result.output == "out curl: (7) refused\n"
     (result,) = runs(Engine(output=frame(1, b"a" * 100_000) + frame(2, b"end")), limit=10)
     assert result.output == "Captured 10 of 100003 bytes\n...\naaaaaaaend"
 
 
-def test_frames_may_come_in_any_pieces():
+def test_fragmented_frames_are_reassembled():
     whole = frame(1, b"one") + frame(2, b"") + frame(2, b"two")
     for size in range(1, len(whole) + 1):
         tail = TailBuffer(100)
@@ -123,12 +123,12 @@ def test_frames_may_come_in_any_pieces():
         assert tail.data == b"onetwo", size
 
 
-def test_what_the_engine_refuses_is_told():
+def test_engine_errors_are_reported():
     (result,) = runs(Engine(start_status=409))
     assert result.output == "start exec failed for container c/1 with status 409: paused"
 
 
-def test_the_engine_is_asked_in_the_version_that_it_speaks():
+def test_api_version_is_negotiated():
     engine = Engine(version="1.52")
     runs(engine, 2)
     assert engine.paths[:2] == ["/_ping", "/v1.52/containers/c%2F1/exec"]
@@ -138,7 +138,7 @@ def test_the_engine_is_asked_in_the_version_that_it_speaks():
     assert old.paths[1] == "/containers/c%2F1/exec"
 
 
-def test_a_command_that_timed_out_has_ended_before_the_next_begins():
+def test_timed_out_command_ends_before_next_run():
     engine = Engine(takes_s=3.5)
     results = runs(engine, 4, timeout_s=1.0, pause_s=1.0)
     assert [result.output for result in results] == [
@@ -152,5 +152,5 @@ def test_a_command_that_timed_out_has_ended_before_the_next_begins():
 
 
 @pytest.mark.parametrize("host", ["unix:///nowhere/d.sock", "ssh://x", "tcp://", "tcp://10.0.0.2:1"])
-def test_an_engine_that_is_not_there_is_critical(host):
+def test_missing_engine_is_critical(host):
     assert runs(Engine(), host=host)[0].status == "critical"

@@ -67,18 +67,18 @@ ANSWERS = {
         ("/silent", "critical", "rpc error: code = DeadlineExceeded desc = context deadline exceeded"),
     ],
 )
-def test_the_health_of_a_grpc_service(service, status, output):
+def test_grpc_check_reports_service_health(service, status, output):
     result = probe(f"{THERE}:50051{service}", grpc_server(ANSWERS))
     assert result.status == status
     assert result.output.startswith(output)
 
 
-def test_an_http2_ping_goes_in_the_clear_when_tls_is_switched_off():
+def test_h2ping_uses_plaintext_when_tls_is_disabled():
     result = probe("", grpc_server({}), h2ping=f"{THERE}:50051", h2ping_use_tls=False)
     assert (result.status, result.output) == ("passing", "HTTP2 ping was successful")
 
 
-def test_a_grpc_server_that_is_not_there_or_speaks_something_else():
+def test_grpc_check_fails_on_missing_or_non_grpc_server():
     text = "dial tcp 10.0.0.2:50051: connect: connection refused"
     assert text in probe(f"{THERE}:50051").output
 
@@ -91,13 +91,13 @@ def test_a_grpc_server_that_is_not_there_or_speaks_something_else():
     assert (result.status, "http2: frame too large" in result.output) == ("critical", True)
 
 
-def test_a_grpc_server_may_have_only_ipv6_addresses():
+def test_grpc_check_supports_ipv6_only_server():
     names = {"six.example": ["fd00::2"]}
     assert probe("six.example:50051", grpc_server(ANSWERS), names=names, host="fd00::2").status == "passing"
 
 
 @pytest.mark.parametrize(("last", "code", "passes"), [(1, 0, True), (0, 0, False), (1, 11, False)])
-def test_a_call_that_has_begun_is_answered_behind_a_goaway(last, code, passes):
+def test_started_call_completes_after_goaway(last, code, passes):
     """As servers say it whose connections have an age: calls up to the last one named still count."""
     farewell = (8).to_bytes(3, "big") + b"\x07\0" + bytes(4) + struct.pack(">II", last, code)
 
@@ -119,12 +119,12 @@ def test_a_call_that_has_begun_is_answered_behind_a_goaway(last, code, passes):
 
 
 @pytest.mark.parametrize("target", ["", "host", "host:", "host:x", "host:99999"])
-def test_a_target_needs_a_port(target):
+def test_target_requires_port(target):
     with pytest.raises(ValueError, match="port"):
         split_target(target)
 
 
-def test_targets_are_taken_apart():
+def test_targets_are_parsed():
     assert split_target("[::1]:80/a/b") == ("a/b", "::1", 80)
     assert split_target(":80") == ("", "127.0.0.1", 80)
 
@@ -176,7 +176,7 @@ def rows(index, *checks):
     return IndexedHealthChecks(index=index, health_checks=tuple(checks))
 
 
-def test_an_alias_follows_the_checks_of_a_service_on_another_node():
+def test_alias_tracks_service_on_other_node():
     bad = HealthCheck(name="c", status="critical", service_id="web", output="o")
     other = HealthCheck(name="x", status="critical", service_id="db")
     check = CheckType(check_id="a", alias_node="n2", alias_service="web")
@@ -189,12 +189,12 @@ def test_an_alias_follows_the_checks_of_a_service_on_another_node():
     assert asked == [(0, "n2"), (5, "n2"), (7, "n2"), (0, "n2")], "an index that went back is not asked for"
 
 
-def test_an_alias_of_a_service_that_is_not_there_is_critical():
+def test_alias_of_missing_service_is_critical():
     reports, _ = follow(CheckType(check_id="a", alias_node="n2", alias_service="db"), [rows(5)])
     assert reports == [("critical", "Service db could not be found on node n2")]
 
 
-def test_one_failure_of_the_servers_is_forgiven_and_retries_slow_down():
+def test_alias_tolerates_one_rpc_failure_and_backs_off():
     failed = RPCError("No cluster leader")
     reports, _ = follow(CheckType(check_id="a", alias_node="n2"), [failed, rows(4), *[failed] * 3])
     text = "Failure checking aliased node or service: No cluster leader"

@@ -94,7 +94,7 @@ def checked(kind, authority, names, *, as_agent="", asks=False, **fields):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_check_trusts_whom_the_system_trusts_and_expects_the_host(kind):
+def test_check_verifies_host_with_system_cas(kind):
     assert checked(kind, PUBLIC, [HOST])[0] == "passing"
     for authority, name in ((CA, HOST), (PUBLIC, "other.example")):
         status, output = checked(kind, authority, [name])
@@ -103,13 +103,13 @@ def test_a_check_trusts_whom_the_system_trusts_and_expects_the_host(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_check_may_expect_another_name_or_verify_nothing(kind):
+def test_check_supports_server_name_and_skip_verify(kind):
     assert checked(kind, PUBLIC, ["web.example"], tls_server_name="web.example")[0] == "passing"
     assert checked(kind, CA, ["other.example"], tls_skip_verify=True)[0] == "passing"
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_with_the_agents_tls_its_authorities_and_its_name_count(kind):
+def test_agent_tls_supplies_cas_and_server_name(kind):
     """The name is that of `server_name` or of the node, not the host of the URL, as in Consul."""
     assert checked(kind, CA, ["node1"], as_agent="node1", asks=True)[0] == "passing"
     assert checked(kind, CA, ["web"], as_agent="node1", asks=True, tls_server_name="web")[0] == "passing"
@@ -118,5 +118,5 @@ def test_with_the_agents_tls_its_authorities_and_its_name_count(kind):
     assert checked(kind, PUBLIC, ["node1"], as_agent="node1")[0] == "critical"
 
 
-def test_without_it_the_agents_certificate_is_not_shown():
+def test_agent_certificate_is_not_sent_by_default():
     assert checked("http", PUBLIC, [HOST], asks=True)[0] == "critical"

@@ -90,7 +90,7 @@ def now():
     return asyncio.get_running_loop().time()
 
 
-def test_gce_lists_the_tagged_instances_of_matching_zones_through_all_pages():
+def test_gce_pages_through_tagged_instances_in_matching_zones():
     async def scenario(site):
         others = [instance("10.1.0.2", "web"), instance("10.1.0.3", "consul", status="TERMINATED"), {"tags": {}}]
         site.pages = [
@@ -107,7 +107,7 @@ def test_gce_lists_the_tagged_instances_of_matching_zones_through_all_pages():
     simulate(scenario)
 
 
-def test_gce_does_not_take_an_unreachable_zone_for_an_empty_one():
+def test_gce_unreachable_zone_is_not_treated_as_empty():
     async def scenario(site):
         partial = {"unreachables": ["zones/us-west1-a"]}
         text = site.gce("project_name=other")
@@ -163,7 +163,7 @@ def test_gce_finds_the_default_credentials_of_a_user(path, variables):
         ({"type": "service_account", "private_key": "-----BEGIN HUSH"}, "the private key is malformed or encrypted"),
     ],
 )
-def test_a_bad_credentials_file_is_named_and_nothing_is_sent(content, cause):
+def test_invalid_credentials_file_fails_before_any_request(content, cause):
     async def scenario(site):
         if content is not None:
             site.write("/etc/key.json", content if isinstance(content, str) else site.credentials(**content))
@@ -173,7 +173,7 @@ def test_a_bad_credentials_file_is_named_and_nothing_is_sent(content, cause):
     simulate(scenario)
 
 
-def test_gce_waits_a_minute_for_its_quota_and_not_for_a_permission():
+def test_gce_retries_quota_errors_but_not_permission_errors():
     async def scenario(site):
         site.pages, began = [{}], now()
         site.trouble = dict.fromkeys(range(3, 3 + rest.RETRIES_MAX), (403, "", QUOTA))
@@ -190,7 +190,7 @@ def test_gce_waits_a_minute_for_its_quota_and_not_for_a_permission():
     simulate(scenario)
 
 
-def test_azure_lists_tagged_interfaces_through_all_pages_with_a_managed_identity():
+def test_azure_pages_through_tagged_interfaces_with_managed_identity():
     async def scenario(site):
         first = [interface("10.1.0.1", "10.1.0.2", role="consul"), interface("10.1.0.3", role="Consul")]
         site.pages = [first, [], [interface("10.1.0.4"), interface(None, "10.1.0.5", Role="consul")]]
@@ -226,7 +226,7 @@ def test_azure_lists_a_scale_set_with_a_client_secret_from_the_environment(prefi
         ({"AZURE_ENVIRONMENT": "Mars"}, "AZURE_ENVIRONMENT must be"),
     ],
 )
-def test_azure_does_not_replace_incomplete_credentials_by_the_managed_identity(variables, cause):
+def test_azure_incomplete_credentials_do_not_use_managed_identity(variables, cause):
     async def scenario(site):
         assert cause in await site.error_of(site.azure("tag_name=a tag_value=b subscription_id=sub"))
         assert site.asked == []
@@ -250,7 +250,7 @@ def test_retry_after_is_honored_also_by_the_next_lookups():
     simulate(scenario)
 
 
-def test_a_token_that_expires_between_pages_is_replaced_once():
+def test_token_expiring_between_pages_is_refreshed_once():
     async def scenario(site):
         site.pages = [[interface("10.1.0.1", role="consul")], [interface("10.1.0.2", role="consul")]]
         site.trouble = {4: lambda: setattr(site, "token", "HUSH-token-2")}
@@ -272,7 +272,7 @@ def test_a_token_that_expires_between_pages_is_replaced_once():
         ((200, "Content-Length: 99\r\n", {"value": []}), "is incomplete: unexpected EOF"),
     ],
 )
-def test_a_bad_response_ends_the_lookup(response, cause):
+def test_invalid_response_aborts_lookup(response, cause):
     async def scenario(site):
         site.pages, site.trouble = [[]], {3: response}
         assert cause in await site.error_of(site.azure())
@@ -281,7 +281,7 @@ def test_a_bad_response_ends_the_lookup(response, cause):
     simulate(scenario)
 
 
-def test_an_endless_listing_is_given_up(monkeypatch):
+def test_endless_pagination_is_aborted(monkeypatch):
     monkeypatch.setattr(rest, "PAGES_MAX", 3)
 
     async def scenario(site):

@@ -73,11 +73,11 @@ def simulate(scenario):
         ({"port": "none"}, "", ""),
     ],
 )
-def test_the_address_of_a_pod(how, in_cluster, on_host):
+def test_pod_maps_to_join_address(how, in_cluster, on_host):
     assert [pod_address(pod("10.1.0.1", **how), on_host=each) for each in (False, True)] == [in_cluster, on_host]
 
 
-def test_selectors_and_the_namespace_arrive_as_they_were_written():
+def test_selectors_and_namespace_are_sent_verbatim():
     async def scenario(site):
         await site.pods({"namespace": "a/b", "label_selector": "app in (a, b),x=y&z", "field_selector": "f!=g"})
         query = {"labelSelector": "app in (a, b),x=y&z", "fieldSelector": "f!=g", "limit": "100"}
@@ -86,7 +86,7 @@ def test_selectors_and_the_namespace_arrive_as_they_were_written():
     simulate(scenario)
 
 
-def test_a_listing_outlasts_throttling_an_expired_token_and_an_expired_snapshot():
+def test_listing_survives_throttling_and_expired_tokens():
     async def scenario(site):
         def rotate():
             site.server.token = "second-secret"
@@ -105,7 +105,7 @@ def test_a_listing_outlasts_throttling_an_expired_token_and_an_expired_snapshot(
 
 
 @pytest.mark.parametrize(("status", "requests"), [(401, 1), (403, 1), (429, RETRIES_MAX + 1)])
-def test_a_refusal_is_told_in_the_servers_words(status, requests):
+def test_denial_includes_server_message(status, requests):
     async def scenario(site):
         site.server.trouble = dict.fromkeys(range(20), lambda: (status, ""))
         with pytest.raises(NetError, match=f"status {status}: refused with {status}"):
@@ -115,7 +115,7 @@ def test_a_refusal_is_told_in_the_servers_words(status, requests):
     simulate(scenario)
 
 
-def test_a_redirect_is_followed():
+def test_redirect_is_followed():
     async def scenario(site):
         site.server.trouble = {1: lambda: (307, "Location: /api/v1/namespaces/other/pods?limit=100\r\n")}
         assert await site.pods({}) == ["10.1.0.1"]
@@ -124,7 +124,7 @@ def test_a_redirect_is_followed():
     simulate(scenario)
 
 
-def test_a_server_of_another_authority_gets_no_token():
+def test_untrusted_server_gets_no_token():
     async def scenario(site):
         site.write(f"{ACCOUNT}/ca.crt", Authority("other").pem)
         with pytest.raises(NetError, match="unknown authority"):
@@ -136,7 +136,7 @@ def test_a_server_of_another_authority_gets_no_token():
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("user", ["{token: other-secret}", "{tokenFile: token}"])
-def test_a_kubeconfig_wins_over_the_pods_account_and_its_paths_are_relative_to_it(user, encoding):
+def test_kubeconfig_takes_precedence_and_resolves_relative_paths(user, encoding):
     async def scenario(site):
         site.server.token = "other-secret"
         site.write("/k/config", (KUBECONFIG % user).replace("\n", "\r\n"), encoding)
@@ -146,7 +146,7 @@ def test_a_kubeconfig_wins_over_the_pods_account_and_its_paths_are_relative_to_i
     simulate(scenario)
 
 
-def test_a_kubeconfig_may_stand_between_document_marks():
+def test_kubeconfig_may_have_yaml_document_markers():
     async def scenario(site):
         site.server.token = "mine"
         site.write("/k/config", f"---\n{KUBECONFIG % '{token: mine}'}\n---\n")
@@ -155,7 +155,7 @@ def test_a_kubeconfig_may_stand_between_document_marks():
     simulate(scenario)
 
 
-def test_the_files_of_the_variable_are_merged_and_the_first_wins():
+def test_kubeconfig_files_are_merged_and_first_wins():
     async def scenario(site):
         site.env.environ["KUBECONFIG"] = "/none:/k/mine:/k/config"
         site.server.token = "mine"
@@ -166,7 +166,7 @@ def test_the_files_of_the_variable_are_merged_and_the_first_wins():
     simulate(scenario)
 
 
-def test_a_client_certificate_is_taken_from_the_kubeconfig():
+def test_kubeconfig_client_certificate_is_used():
     async def scenario(site):
         certificate, key = Authority().sign("admin")
         data = {"client-certificate-data": certificate, "client-key-data": key}
@@ -182,7 +182,7 @@ def test_a_client_certificate_is_taken_from_the_kubeconfig():
     "user",
     ["{token: TOKEN, exec: {apiVersion: v1, command: absent}}", "{token: TOKEN, tokenFile: absent}", "{token:\tTOKEN}"],
 )
-def test_a_token_counts_beside_a_plugin_a_missing_file_and_a_tab(user):
+def test_token_is_used_despite_plugin_missing_file_or_tab(user):
     async def scenario(site):
         site.write("/k/config", KUBECONFIG % user.replace("TOKEN", site.server.token))
         assert await site.pods({"kubeconfig": "/k/config"}) == ["10.1.0.1"]
@@ -190,7 +190,7 @@ def test_a_token_counts_beside_a_plugin_a_missing_file_and_a_tab(user):
     simulate(scenario)
 
 
-def test_a_pod_uses_its_account_where_the_usual_kubeconfig_names_no_context():
+def test_service_account_is_used_without_kubeconfig_context():
     async def scenario(site):
         site.write("/home/.kube/config", 'apiVersion: v1\ncurrent-context: ""\n')
         assert await site.pods({}) == ["10.1.0.1"]
@@ -198,7 +198,7 @@ def test_a_pod_uses_its_account_where_the_usual_kubeconfig_names_no_context():
     simulate(scenario)
 
 
-def test_a_plugin_is_asked_for_a_token_at_each_listing():
+def test_exec_plugin_runs_for_each_listing():
     async def scenario(site):
         async def plugin(arguments, _):
             answer = {"kind": "ExecCredential", "status": {"token": site.server.token}}
@@ -230,7 +230,7 @@ def test_a_plugin_is_asked_for_a_token_at_each_listing():
         (KUBECONFIG % "{exec: {apiVersion: v1, command: ./login}}", "/k/./login: no such file"),
     ],
 )
-def test_a_kubeconfig_that_cannot_be_used_is_named_and_not_quoted(text, cause):
+def test_invalid_kubeconfig_error_omits_content(text, cause):
     async def scenario(site):
         if text is not None:
             site.write("/k/config", text)

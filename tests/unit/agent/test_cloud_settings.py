@@ -24,7 +24,7 @@ AWS = "provider=aws tag_key=role tag_value=consul"
         ("a=b\n  c=d", {"a": "b", "c": "d"}),
     ],
 )
-def test_pairs_are_read_as_go_discover_reads_them(text, settings):
+def test_parsing_matches_go_discover(text, settings):
     assert parse(text) == settings
 
 
@@ -59,7 +59,7 @@ def validated(tmp_path, capsys, text, key="retry_join"):
         ("provider=k8s host_network=yes", "host_network must be true or false"),
     ],
 )
-def test_a_string_that_cannot_be_used_is_refused_with_its_place_and_without_its_secret(tmp_path, capsys, text, cause):
+def test_invalid_string_error_has_location_but_no_secret(tmp_path, capsys, text, cause):
     code, said = validated(tmp_path, capsys, text)
     assert code == 1
     assert cause in said
@@ -70,7 +70,7 @@ def test_a_string_that_cannot_be_used_is_refused_with_its_place_and_without_its_
 @pytest.mark.parametrize(
     ("module", "text", "extra"), [("botocore", AWS, "aws"), ("yaml", "provider=k8s kubeconfig=/k", "k8s")]
 )
-def test_a_missing_extra_is_named(tmp_path, capsys, monkeypatch, module, text, extra):
+def test_missing_extra_is_reported(tmp_path, capsys, monkeypatch, module, text, extra):
     assert validated(tmp_path, capsys, text, "retry_join_wan") == (0, "")
     monkeypatch.setitem(sys.modules, module, None)
     code, said = validated(tmp_path, capsys, text, "retry_join_wan")
@@ -78,12 +78,12 @@ def test_a_missing_extra_is_named(tmp_path, capsys, monkeypatch, module, text, e
     assert validated(tmp_path, capsys, "provider=k8s") == (0, "")  # a pod needs none
 
 
-def test_a_first_join_takes_no_provider(tmp_path, capsys):
+def test_start_join_rejects_provider(tmp_path, capsys):
     code, said = validated(tmp_path, capsys, AWS, "start_join")
     assert (code, "cloud auto-join works only in retry_join" in said) == (1, True)
 
 
-def test_what_consul_passes_over_is_a_warning(tmp_path, capsys):
+def test_settings_ignored_by_consul_warn(tmp_path, capsys):
     assert validated(tmp_path, capsys, f"{AWS} regoin=eu-west-1 addr_type=public") == (
         0,
         "retry_join: provider=aws does not support the key regoin; ignoring it\n"
@@ -91,7 +91,7 @@ def test_what_consul_passes_over_is_a_warning(tmp_path, capsys):
     )
 
 
-def test_a_string_that_will_find_nothing_is_a_warning(tmp_path, capsys):
+def test_unmatchable_settings_warn(tmp_path, capsys):
     assert validated(tmp_path, capsys, "provider=aws tag_key='role'") == (
         0,
         'retry_join: the single quotes in tag_key are part of its value: use double quotes, as in key="value"\n'
@@ -107,19 +107,19 @@ def test_a_string_that_will_find_nothing_is_a_warning(tmp_path, capsys):
         ("provider=azure tag_name=a tag_value=b secret_access_key='HUSH'", "the single quotes in secret_access_key"),
     ],
 )
-def test_a_common_mistake_is_a_warning(tmp_path, capsys, text, warning):
+def test_common_mistakes_warn(tmp_path, capsys, text, warning):
     code, said = validated(tmp_path, capsys, text)
     assert (code, warning in said, "HUSH" in said) == (0, True, False)
 
 
-def test_a_command_is_only_for_retry_join(tmp_path, capsys):
+def test_command_provider_requires_retry_join(tmp_path, capsys):
     assert validated(tmp_path, capsys, "exec=list-servers --format={{.IP}} provider=aws") == (0, "")
     assert validated(tmp_path, capsys, "exec=list-servers", "start_join")[0] == 1
     code = main(["join", "-http-addr=unix://none", "exec=list-servers"], stdin=io.BytesIO(), environ={})
     assert (code, capsys.readouterr().err) == (1, "join does not accept exec=: use it in retry_join instead\n")
 
 
-def test_the_command_join_takes_no_provider_and_sends_its_secret_nowhere(capsys):
+def test_join_command_rejects_provider_without_leaking_secret(capsys):
     code = main(["join", "-http-addr=unix://none", f"{AWS} secret_access_key=HUSH"], stdin=io.BytesIO(), environ={})
     assert (code, capsys.readouterr().err) == (
         1,

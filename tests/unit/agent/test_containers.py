@@ -31,7 +31,7 @@ def brief(found):
     return [(one.service.id, one.service.service, one.service.address, one.service.port) for one in found]
 
 
-def test_a_published_port_is_a_service_of_the_node():
+def test_published_port_becomes_service():
     (found,) = described(ports={"80/tcp": 8000, "9000/tcp": None})
     assert brief([found]) == [("n1:web.0:80", "web", "", 8000)]
     assert found.service.meta == {"external-source": "docker", "container": "web.0"}
@@ -39,18 +39,18 @@ def test_a_published_port_is_a_service_of_the_node():
     assert found.checks == ()
 
 
-def test_internal_ports_are_those_of_the_container():
+def test_internal_mode_uses_container_ports():
     assert brief(described("internal", ports={"80/tcp": 8000, "53/udp": None})) == [
         ("n1:web.0:53:udp", "web-53", "172.17.0.9", 53),
         ("n1:web.0:80", "web-80", "172.17.0.9", 80),
     ]
 
 
-def test_a_container_in_the_hosts_network_is_where_it_says():
+def test_host_network_container_uses_declared_ports():
     assert brief(described(ports={"80/tcp": 80}, network="host")) == [("n1:web.0:80", "web", "", 80)]
 
 
-def test_labels_name_services_and_win_over_the_environment():
+def test_labels_override_environment():
     found = described(
         ports={"80/tcp": 8000, "443/tcp": 4443, "22/tcp": 2222},
         environ={"SERVICE_NAME": "other", "SERVICE_REGION": "us2"},
@@ -64,13 +64,13 @@ def test_labels_name_services_and_win_over_the_environment():
     assert found[0].service.meta["region"] == "us2"
 
 
-def test_the_service_of_a_udp_port_has_that_tag_once():
+def test_udp_port_gets_one_udp_tag():
     for tags in ("eu", "eu,udp"):
         udp, tcp = described(ports={"514/udp": 9514, "80/tcp": 8000}, labels={"SERVICE_514_TAGS": tags})
         assert (udp.service.tags, tcp.service.tags) == (("eu", "udp"), ())
 
 
-def test_a_label_about_checks_that_has_no_effect_is_named_and_never_leaves_a_service_unchecked():
+def test_ineffective_check_label_is_reported_and_service_stays_checked():
     labels = {"SERVICE_CHECK_CMD": "/ready"}
     with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not define a supported check"):
         described(ports={"80/tcp": 8000}, labels=labels)
@@ -78,7 +78,7 @@ def test_a_label_about_checks_that_has_no_effect_is_named_and_never_leaves_a_ser
     assert found.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
 
 
-def test_an_ignored_container_has_none():
+def test_ignored_container_has_no_services():
     assert described(ports={"80/tcp": 8000}, environ={"SERVICE_IGNORE": "yes"}) == []
 
 
@@ -99,7 +99,7 @@ def test_an_ignored_container_has_none():
          {"script_args": ("/bin/sh", "-c", "nc 10.0.0.1 8000"), "interval": duration(10)}),
     ],
 )  # fmt: skip
-def test_checks_that_labels_ask_for(labels, fields):
+def test_labels_define_checks(labels, fields):
     (found,) = described(ports={"80/tcp": 8000}, labels={f"SERVICE_{name}": text for name, text in labels.items()})
     (check,) = found.checks
     assert replace(check, **fields) == check
@@ -161,7 +161,7 @@ STALE = NodeService(id="n1:gone:80", service="gone", meta={"external-source": "d
 
 
 @pytest.mark.parametrize("version", ["1.24", "1.41", "1.52"])
-def test_services_come_and_go_with_their_containers(tmp_path, version):
+def test_services_track_container_lifecycle(tmp_path, version):
     async def scenario(engine, registry, log):
         await until(lambda: registry.services.keys() == {"mine", "n1:web.0:80"})
         engine.run("db", image="postgres", ports={"5432/tcp": 5432})
@@ -173,7 +173,7 @@ def test_services_come_and_go_with_their_containers(tmp_path, version):
     following(tmp_path, scenario, Registry(**{"mine": OWN, STALE.id: STALE}), version=version)
 
 
-def test_services_stay_while_the_engine_is_away_and_are_right_when_it_is_back(tmp_path):
+def test_services_survive_engine_outage_and_resync(tmp_path):
     async def scenario(engine, registry, log):
         await until(lambda: registry.services)
         await engine.stop()
@@ -188,7 +188,7 @@ def test_services_stay_while_the_engine_is_away_and_are_right_when_it_is_back(tm
     following(tmp_path, scenario, Registry())
 
 
-def test_an_engine_that_was_never_there_leaves_nothing_of_an_earlier_start(tmp_path):
+def test_unavailable_engine_at_startup_clears_old_services(tmp_path):
     async def whole():
         registry, log = Registry(**{"mine": OWN, STALE.id: STALE}), Recorder()
         engine = engine_at(f"unix://{tmp_path}/none.sock")
@@ -216,7 +216,7 @@ def test_containers_are_registered_again_when_their_token_has_changed(tmp_path):
     run_async(whole())
 
 
-def test_a_container_with_a_bad_label_is_named_and_harms_no_other(tmp_path):
+def test_invalid_label_is_reported_and_isolated(tmp_path):
     async def scenario(engine, registry, log):
         engine.run("bad", ports={"81/tcp": 81}, labels={"SERVICE_CHECK_TTL": "soon"})
         await until(lambda: any("/bad: SERVICE_CHECK_TTL: time: invalid duration" in str(line) for line in log.lines))
@@ -233,20 +233,20 @@ def test_a_container_with_a_bad_label_is_named_and_harms_no_other(tmp_path):
         ("tcp://x", "unable to parse docker host `tcp://x`"),
     ],
 )
-def test_an_engine_that_cannot_be_asked_is_named(host, text):
+def test_unreachable_engine_is_reported(host, text):
     with pytest.raises(NetError) as refused:
         run_async(engine_at(host).get("/containers/json"))
     assert str(refused.value) == text
 
 
-def test_nobody_looks_at_containers_unasked():
+def test_container_registration_is_off_by_default():
     env = real_env()
     assert make_containers(Options(), env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is None
     asked = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
     assert make_containers(asked, env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is not None
 
 
-def test_a_container_that_loses_its_network_loses_its_services(tmp_path):
+def test_disconnected_container_is_deregistered(tmp_path):
     async def scenario(engine, registry, log):
         await until(lambda: registry.services)
         engine.disconnect("web.0")
@@ -255,7 +255,7 @@ def test_a_container_that_loses_its_network_loses_its_services(tmp_path):
     following(tmp_path, scenario, Registry())
 
 
-def test_a_port_that_is_published_on_one_address_is_registered_and_checked_there():
+def test_bound_address_is_used_for_service_and_check():
     made = container("web", ports={"80/tcp": 8000}, labels={"SERVICE_CHECK_TCP": "true"})
     made["NetworkSettings"]["Ports"]["80/tcp"][0]["HostIp"] = "10.7.0.1"
     (found,) = container_services(made, "published", node="n1", address="10.0.0.1")
@@ -266,7 +266,7 @@ def test_a_port_that_is_published_on_one_address_is_registered_and_checked_there
     ("labels", "text"),
     [({"SERVICE_a.b": "c"}, "Key contains invalid characters"), ({"SERVICE_ID": "x"}, "x: several ports")],
 )
-def test_labels_that_keep_a_service_out_of_the_catalog_are_named(tmp_path, labels, text):
+def test_labels_blocking_registration_are_reported(tmp_path, labels, text):
     async def scenario(engine, registry, log):
         engine.run("bad", ports={"81/tcp": 81, "82/tcp": 82}, labels=labels)
         await until(lambda: any(text in str(line) for line in log.lines))
@@ -275,7 +275,7 @@ def test_labels_that_keep_a_service_out_of_the_catalog_are_named(tmp_path, label
     following(tmp_path, scenario, Registry())
 
 
-def test_services_stay_when_the_engine_lists_a_container_and_then_falls_silent():
+def test_services_survive_engine_hang_after_listing():
     answers = [[{"Id": "a"}], container("web", ports={"80/tcp": 8000}), [{"Id": "a"}]]
 
     async def get(path):
@@ -292,7 +292,7 @@ def test_services_stay_when_the_engine_lists_a_container_and_then_falls_silent()
         assert registry.services.keys() == {"n1:web:80"}
 
 
-def test_requests_are_in_proportion_to_the_containers_that_change(tmp_path):
+def test_requests_scale_with_changed_containers(tmp_path):
     async def scenario(engine, registry, log):
         await until(lambda: registry.services)
         engine.asked.clear()
@@ -308,7 +308,7 @@ def test_requests_are_in_proportion_to_the_containers_that_change(tmp_path):
     following(tmp_path, scenario, Registry())
 
 
-def test_a_container_that_waits_for_its_restart_has_no_services(tmp_path):
+def test_restarting_container_has_no_services(tmp_path):
     async def scenario(engine, registry, log):
         for _ in range(2):
             engine.run("db", ports={"5432/tcp": None}, network="host")
@@ -328,7 +328,7 @@ def test_a_container_that_waits_for_its_restart_has_no_services(tmp_path):
         (["::1", "127.0.0.1", "10.9.9.9"], "10.9.9.9", 2),
     ],
 )
-def test_of_several_bindings_that_one_is_registered_which_others_reach(bindings, address, port):
+def test_externally_reachable_binding_is_preferred(bindings, address, port):
     made = container("web.0", ports={"80/tcp": 8000})
     made["NetworkSettings"]["Ports"]["80/tcp"] = [{"HostIp": ip, "HostPort": str(n)} for n, ip in enumerate(bindings)]
     assert brief(container_services(made, "published", node="n1", address="10.0.0.1")) == [
@@ -337,7 +337,7 @@ def test_of_several_bindings_that_one_is_registered_which_others_reach(bindings,
 
 
 @pytest.mark.parametrize(("network", "lacks"), [("bridge", "published port"), ("host", "exposed port")])
-def test_a_named_service_without_a_port_is_told(network, lacks):
+def test_named_service_without_port_is_reported(network, lacks):
     assert described(network=network) == []
     for label in ("SERVICE_NAME", "SERVICE_80_NAME"):
         with pytest.raises(ValueError, match=f"the container has a SERVICE_NAME, but no {lacks}"):
@@ -345,7 +345,7 @@ def test_a_named_service_without_a_port_is_told(network, lacks):
 
 
 @pytest.mark.parametrize(("others", "address"), [({}, "fd00::5"), ({"v4": {"IPAddress": "172.18.0.5"}}, "172.18.0.5")])
-def test_a_container_without_an_ipv4_address_is_registered_at_its_ipv6_address(others, address):
+def test_ipv6_only_container_uses_ipv6_address(others, address):
     given = container("web.0", ports={"80/tcp": 8000})
     given["NetworkSettings"]["Networks"] = {"v6": {"IPAddress": "", "GlobalIPv6Address": "fd00::5"}, **others}
     (found,) = container_services(given, "internal", node="n1", address="10.0.0.1")

@@ -40,7 +40,7 @@ class Tokens:
         return SimpleNamespace(authorizer=Authorizer(rules, default_allow=False))
 
 
-def test_a_container_touches_only_what_the_registration_token_may_write(tmp_path):
+def test_container_is_limited_by_registration_token(tmp_path):
     async def scenario():
         log, tokens = Recorder(), Tokens()
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
@@ -99,7 +99,7 @@ def described(variables=(), labels=None):
     ],
     ids=lambda variable: variable[:24],
 )
-def test_a_variable_that_may_be_a_secret_is_no_metadata(variable):
+def test_secret_like_variable_is_omitted_from_metadata(variable):
     assert described([variable, "SERVICE_REGION=north"]).service.meta == {
         "region": "north",
         "container": "web",
@@ -107,12 +107,12 @@ def test_a_variable_that_may_be_a_secret_is_no_metadata(variable):
     }
 
 
-def test_a_label_is_published_as_it_is_and_refused_without_its_value():
+def test_label_is_published_verbatim_and_errors_omit_value():
     assert described(labels={"SERVICE_ROUTING_KEY": "a"}).service.meta["routing_key"] == "a"
     with pytest.raises(ValueError, match=r"\('notes', '\*\*\*'\): Value is too long"):
         described(labels={"SERVICE_NOTES": "tiger" * 200})
 
 
-def test_a_status_that_there_is_not_is_refused():
+def test_invalid_status_is_rejected():
     with pytest.raises(ValueError, match="SERVICE_CHECK_INITIAL_STATUS must be one of"):
         described(labels={"SERVICE_CHECK_TTL": "1m", "SERVICE_CHECK_INITIAL_STATUS": "fine"})

@@ -55,7 +55,7 @@ def refusal(text, kind="json", **flags):
 # --- names ---------------------------------------------------------------------------------------------------------
 
 
-def test_keys_match_in_any_letter_case_and_keys_of_users_stay_as_they_are():
+def test_keys_are_case_insensitive_and_user_keys_preserved():
     found = service(
         {"Name": "web", "PORT": 80, "Check": {"HTTP": "http://h", "Interval": "10s"}, "Meta": {"build_Id": "7"}}
     )
@@ -63,7 +63,7 @@ def test_keys_match_in_any_letter_case_and_keys_of_users_stay_as_they_are():
     assert definition_checks(found) == (CheckType(http="http://h", interval=duration(10)),)
 
 
-def test_old_spellings_of_checks_are_known():
+def test_legacy_check_keys_are_accepted():
     block = {"name": "c", "ScriptArgs": ["a"], "dockercontainerid": "d", "tlsskipverify": True, "ServiceID": "web",
              "deregistercriticalserviceafter": "2m", "interval": "10s"}  # fmt: skip
     (check,) = configured({"service": {"name": "web"}, "check": block}).checks
@@ -71,7 +71,7 @@ def test_old_spellings_of_checks_are_known():
     assert (check.service_id, check.deregister_critical_service_after) == ("web", duration(120))
 
 
-def test_a_services_check_may_name_a_service_and_a_token_which_mean_nothing():
+def test_service_check_ignores_service_and_token_fields():
     for key in ("service_id", "ServiceID", "serviceid", "token"):
         found = service({"name": "web", "check": {"ttl": "10s", key: "x"}})
         assert definition_checks(found) == (CheckType(ttl=duration(10)),)
@@ -122,23 +122,23 @@ def test_types_are_strict(block, text):
     assert text in told
 
 
-def test_null_is_what_is_not_given():
+def test_null_means_unset():
     found = service({"name": "web", "check": None, "checks": None, "meta": {"owner": None}, "tags": ["a", None]})
     assert (definition_checks(found), found.meta, found.tags) == ((), {"owner": ""}, ("a", ""))
     options = configured('{"service": null, "check": null, "services": null}')
     assert (options.services, options.checks) == ((), ())
 
 
-def test_a_whole_number_may_have_a_point():
+def test_integer_may_have_decimal_point():
     assert service({"name": "web", "port": 80.0}).port == 80
 
 
-def test_a_list_of_one_stands_for_its_element():
+def test_single_element_list_is_unwrapped():
     assert service({"name": ["web"], "meta": [{"v": ["1"]}]}).meta == {"v": "1"}
     assert "got unconvertible type '[]interface {}'" in refusal({"service": {"name": ["a", "b"]}})
 
 
-def test_weights_that_are_missing_are_one():
+def test_weights_default_to_one():
     assert service({"name": "web", "weights": {"warning": 5}}).weights == Weights(passing=1, warning=5)
     assert service({"name": "web", "weights": {}}).weights == Weights(passing=1, warning=1)
 
@@ -146,7 +146,7 @@ def test_weights_that_are_missing_are_one():
 # --- HCL -----------------------------------------------------------------------------------------------------------
 
 
-def test_blocks_of_hcl_are_objects():
+def test_hcl_blocks_decode_as_objects():
     found = service(
         """
         name = "web"
@@ -169,13 +169,13 @@ def test_blocks_of_hcl_are_objects():
     assert [check.ttl for check in definition_checks(found)] == [duration(10), duration(20)]
 
 
-def test_settings_of_proxies_are_unpacked_as_deep_as_blocks_go():
+def test_nested_proxy_config_blocks_are_unwrapped():
     text = 'name = "gw" kind = "mesh-gateway" port = 1 proxy { config { a { b { c = 1 } } d = [1, 2] } }'
     assert service(text, "hcl").proxy.config == {"a": {"b": {"c": 1}}, "d": [1, 2]}
 
 
 @pytest.mark.parametrize("key", ["service", "check"])
-def test_single_blocks_may_not_come_twice(key):
+def test_duplicate_singleton_block_is_rejected(key):
     text = f'{key} {{ name = "a" }}\n{key} {{ name = "b" }}'
     assert f"'{key}' expected a map, got 'slice'" in refusal(text, "hcl")
     assert "'service.check' expected a map" in refusal('service { name = "a" check {} check {} }', "hcl")
@@ -202,7 +202,7 @@ def test_single_blocks_may_not_come_twice(key):
         ({"name": "a", "connect": {"sidecar_service": {"check": {"tcp": "x:1"}}}}, "Interval must be > 0"),
     ],
 )  # fmt: skip
-def test_what_no_agent_starts_with_is_refused_before(block, text):
+def test_invalid_definitions_fail_validation(block, text):
     assert text in refusal({"service": block})
 
 
@@ -214,17 +214,17 @@ def test_what_no_agent_starts_with_is_refused_before(block, text):
         ({"id": "c", "http": "x"}, "Failed to register check 'c': Check is not valid: Interval must be > 0"),
     ],
 )
-def test_checks_are_judged_too(block, text):
+def test_checks_are_validated(block, text):
     assert text in refusal({"check": block})
 
 
-def test_all_faults_are_told_at_once_and_where_they_are():
+def test_all_errors_are_reported_with_locations():
     text = refusal('{"services": [{"port": 1},\n{"name": "a", "weights": {"passing": 0}}]}')
     assert text.startswith("2 errors occurred:\n\t* services[0]: ")
     assert "(x.json:1)" in text and "(x.json:2)" in text
 
 
-def test_what_depends_on_flags_or_on_the_agents_data_is_a_warning():
+def test_context_dependent_problems_are_warnings():
     options = configured(
         {"checks": [{"name": "c", "ttl": "1s", "service_id": "db"}, {"name": "s", "args": ["x"], "interval": "1s"}]}
     )
@@ -238,7 +238,7 @@ def test_what_depends_on_flags_or_on_the_agents_data_is_a_warning():
 # --- files from before 1.0 -------------------------------------------------------------------------------------------
 
 
-def test_a_script_is_run_by_the_shell_where_scripts_are_allowed():
+def test_script_runs_in_shell_when_enabled():
     block = {"name": "web", "check": {"script": "curl x | grep ok", "interval": "10s"}}
     options = configured({"service": block}, enable_local_script_checks=True)
     assert definition_checks(options.services[0])[0].script_args == ("/bin/sh", "-c", "curl x | grep ok")
@@ -249,7 +249,7 @@ def test_a_script_is_run_by_the_shell_where_scripts_are_allowed():
 # --- HTTP bodies -----------------------------------------------------------------------------------------------------
 
 
-def test_an_upstream_in_a_file_is_an_upstream():
+def test_upstream_is_parsed_from_file():
     up = {"destination_name": "db", "local_bind_port": 5, "local_bind_socket_mode": "0600"}
     found = service(
         {

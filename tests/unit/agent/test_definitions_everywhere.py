@@ -285,7 +285,7 @@ def meaning(definition):
 
 
 @pytest.mark.heavy
-def test_a_service_is_the_same_by_whatever_way_it_comes(monkeypatch):
+def test_service_is_identical_from_every_source(monkeypatch):
     told = Told()
 
     @settings(
@@ -326,7 +326,7 @@ def test_a_service_is_the_same_by_whatever_way_it_comes(monkeypatch):
         told.close()
 
 
-def test_what_a_file_says_of_checks_and_proxies_is_shown_again():
+def test_api_returns_checks_and_proxies_from_config_file():
     path = {"path": "/x", "local_path_port": 1, "listener_port": 2}
     proxy = {"destination_service_name": "web", "expose": {"paths": [path]}}
     check = {"name": "port", "tcp": "10.0.0.1:1", "interval": "90s", "timeout": "2s"}

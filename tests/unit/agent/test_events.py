@@ -13,7 +13,7 @@ def taken(**parts):
     return [kept.name for kept in events.list()]
 
 
-def test_an_event_is_kept_by_those_whom_its_filters_name():
+def test_event_is_stored_only_by_matching_agents():
     assert taken() == ["deploy"]
     assert taken(node_filter="^node[0-9]$") == ["deploy"]
     assert taken(node_filter="^other") == []
@@ -23,13 +23,13 @@ def test_an_event_is_kept_by_those_whom_its_filters_name():
     assert taken(service_filter="^web", tag_filter="green") == []
 
 
-def test_filters_that_are_wrong_or_too_large_keep_nothing():
+def test_invalid_or_oversized_filters_match_nothing():
     for bad in ("[", "(" * 200, "a{1000}" * 5):
         assert filter_problem(Event(id="", name="x", node_filter=bad)).startswith("Invalid node filter: ")
         assert taken(node_filter=bad) == []
 
 
-def test_the_event_of_remote_execution_is_told_of_but_not_kept():
+def test_remote_exec_event_is_dispatched_but_not_stored():
     service = Events("node1", dict)
     event = Event(id="", name="_rexec")
     taken = service.ingest(UserEvent(lamport_time=1, name="x", payload=event.encode(), coalesce=False))

@@ -47,17 +47,17 @@ def test_listed_status_codes_pass_and_no_others():
     assert judged({"Status": [200]}, status=429) == ("critical", "Expect.Status: wanted 200, got 429")
 
 
-def test_one_status_code_stands_for_a_list_and_anything_else_is_refused_in_plain_words():
+def test_status_accepts_code_or_list_only():
     assert judged({"Status": 401}, status=401) == ("passing",)
     with pytest.raises(ValueError, match="takes a status code or a list"):
         decode(Expectation, {"Status": "2xx"})
 
 
-def test_a_wanted_redirect_that_was_followed_is_explained():
+def test_followed_expected_redirect_is_explained():
     assert judged({"Status": [302]})[1].endswith("redirects are followed unless the check has disable_redirects")
 
 
-def test_the_costliest_expression_that_is_taken_passes_on_the_longest_body():
+def test_costliest_allowed_regex_passes_on_largest_body():
     def problem(count):
         return new_expectation_problem(CheckType(http=URL, expect=Expectation(body=f"<[^<]{{1,{count}}}")))
 
@@ -66,13 +66,13 @@ def test_the_costliest_expression_that_is_taken_passes_on_the_longest_body():
     assert judged({"Body": f"<[^<]{{1,{most}}}"}, b"<b" + b"\xff" * BODY_BYTES_MAX) == ("passing",)
 
 
-def test_without_a_list_the_status_code_counts_as_usual():
+def test_default_status_rules_apply_without_list():
     assert [judged({"Body": "up"}, b"up", status) for status in (201, 429, 500)] == [
         ("passing",), ("warning",), ("critical",),
     ]  # fmt: skip
 
 
-def test_every_failure_is_named_with_what_came():
+def test_failures_include_actual_value():
     wanted = {"status": "DOWN", "db.ok": 1, "db.lag": False, "db": "x", "disks.1.free": 1, "none": None}
     assert judged({"Body": "ready", "JSON": wanted}, DOCUMENT) == (
         "critical",
@@ -86,7 +86,7 @@ def test_every_failure_is_named_with_what_came():
     )
 
 
-def test_paths_reach_members_with_dots_and_elements_of_arrays():
+def test_json_paths_support_dotted_keys_and_array_indexes():
     assert judged({"JSON": {"status": "UP", "db.ok": True, "a.b.c": None, "disks.0.free": 1}}, DOCUMENT) == ("passing",)
 
 
@@ -99,18 +99,18 @@ def test_paths_reach_members_with_dots_and_elements_of_arrays():
         (gzip.compress('{"é": 1}'.encode(), mtime=0), b"Content-Encoding: gzip\r\n"),
     ],
 )
-def test_a_body_is_read_in_its_encoding(body, head):
+def test_body_is_decoded_by_charset(body, head):
     assert judged({"Body": '^{"é"', "JSON": {"é": 1}}, body, head=head) == ("passing",)
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[" * 100_000, b'{"a": 1} more', b"9" * 5000])
-def test_what_is_no_json_is_shown_in_short(body):
+def test_non_json_body_is_shown_truncated(body):
     status, line = judged({"JSON": {"a": 1}}, body)
     assert (status, line[:30]) == ("critical", "Expect.JSON: wanted JSON, got ")
     assert len(line) < 120
 
 
-def test_only_the_start_of_a_long_body_is_judged():
+def test_only_start_of_long_body_is_evaluated():
     body, sizes = b"up" + b"a" * BODY_BYTES_MAX + b"z", f"{BODY_BYTES_MAX} of {BODY_BYTES_MAX + 3}"
     assert judged({"Body": "^up"}, body) == ("passing",)
     for pattern in ("z", "a$"):
@@ -119,12 +119,12 @@ def test_only_the_start_of_a_long_body_is_judged():
     assert judged({"JSON": {"a": 1}}, body)[1].startswith(f"Expect.JSON: wanted at most {BODY_BYTES_MAX} bytes")
 
 
-def test_a_body_that_breaks_off_meets_no_expectation():
+def test_truncated_body_fails_expectations():
     failure = "Expect.Body: wanted a complete body, got unexpected EOF"
     assert judged({"Body": "up"}, b"up", head=b"Content-Length: 9\r\n") == ("critical", failure)
 
 
-def test_no_expression_makes_a_search_long():
+def test_regex_search_time_is_bounded():
     assert judged({"Body": "(a+)+b"}, b"a" * 100_000)[1].startswith("Expect.Body: wanted a match")
     assert judged({"Body": "[ab]{900}c"}, b"a" * 100_000)[1].endswith("simplify the regular expression")
 
@@ -141,7 +141,7 @@ def test_no_expression_makes_a_search_long():
         ({"Expect": {"JSON": {"": 1}}}, "paths of 1 to 256 characters"),
     ],
 )
-def test_what_cannot_be_met_is_refused(fields, problem):
+def test_unsatisfiable_expectation_is_rejected(fields, problem):
     assert problem in expectation_problem(decode(CheckType, {"HTTP": URL, **fields}))
 
 
@@ -149,7 +149,7 @@ def of_file(text):
     return options(**parse_file("a.hcl", text, "hcl")[0])
 
 
-def test_a_file_has_expectations_and_its_mistakes_are_named():
+def test_config_file_expectations_are_parsed_and_validated():
     expect = r'expect { status = [200, 401], body = "^\\w+$", json { "db.ok" = true, Status = "UP" } }'
     check = f'check {{ name = "c", http = "{URL}", interval = "1s", {expect} }}'
     assert of_file(check).checks[0].expect == READ
@@ -161,7 +161,7 @@ def test_a_file_has_expectations_and_its_mistakes_are_named():
         of_file(check.replace("status", "stauts"))
 
 
-def test_a_container_has_expectations_in_a_label():
+def test_container_label_defines_expectations():
     def check_of(**labels):
         told = container("web.0", ports={"80/tcp": 8000}, labels=labels)
         return container_services(told, "published", node="n1", address="10.0.0.1")[0].checks[0]
@@ -173,7 +173,7 @@ def test_a_container_has_expectations_in_a_label():
         check_of(SERVICE_CHECK_TTL="1s", SERVICE_CHECK_EXPECT="{}")
 
 
-def test_the_client_sends_expectations_only_when_there_are_some():
+def test_client_omits_empty_expectations():
     check = Check.http(URL, expect_status=[200, 401], expect_body=READ.body, expect_json=READ.json)
     assert json.loads(json.dumps(check.definition))["Expect"] == WRITTEN
     assert "Expect" not in Check.http(URL).definition

@@ -99,19 +99,19 @@ def test_observations_give_findings(seen, found):
     assert ", ".join(f"{each.severity} {each.kind} {each.node}" for each in judged(**seen).findings) == found
 
 
-def test_a_stalled_cluster_is_not_said_to_stop_at_the_next_failure():
+def test_stalled_cluster_omits_failure_tolerance_warning():
     stalled = judged(**leading(A, B, EvaluatedServer("c", True, lag="slow"), commit_stalled_s=9.0))
     (summary,) = (each.summary for each in stalled.findings if each.kind == "no-failure-tolerance")
     assert "already stalled" in summary
 
 
 @pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((heard("b"),), False)])
-def test_a_lone_enrolled_server_that_strangers_call_may_be_a_wiped_founder(peers, is_warned):
+def test_unknown_callers_suggest_wiped_founder(peers, is_warned):
     ledger = judged(**leading(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_KEY_FITS})
     assert ledger.findings[0].summary.endswith("a join token from the original cluster.") == is_warned
 
 
-def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
+def test_finding_keeps_start_time_and_brief_lag_is_ignored():
     ledger, lagging = FindingTracker(), leading(A, B, EvaluatedServer("c", True, lag="slow"))
     for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
         ledger.evaluate(Observations(node="a", wall_s=now, **seen), now)
@@ -119,21 +119,21 @@ def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():
     assert ledger.findings[0].since == "1970-01-01T00:00:10Z"
 
 
-def test_other_agents_are_told_no_name_of_a_service_check_or_external_node():
+def test_shared_findings_omit_service_check_and_external_node_names():
     state = ServerObservations(divergence=("check secret",), unattended={"secret": "nobody"})
     ledger = judged(refusals={'service "secret"': "denied"}, server=state)
     assert ["secret" in repr(each) for each in ledger.findings] == [True] * 3
     assert ["secret" in repr(each) for each in ledger.told] == [False] * 3
 
 
-def test_what_a_peer_tells_is_made_safe_to_show():
+def test_peer_findings_are_sanitized():
     fault = ReportedFault(kind="later", severity="dire", node="b", summary="\x1b[2J\n" + "x" * 900, age_s=1 << 62)
     (finding,) = judged(peers=(heard("b", 0, fault),)).findings
     assert (finding.severity, finding.action, len(finding.summary)) == ("unknown", UNKNOWN_KIND.action, TEXT_MAX)
     assert finding.summary.isprintable()
 
 
-def test_the_manual_has_every_kind():
+def test_every_finding_kind_is_documented():
     page = (Path(__file__).parents[3] / "docs/guides/troubleshooting.md").read_text()
     assert KINDS.keys() <= set(re.findall(r"`([a-z-]+)`", page))
 
@@ -145,7 +145,7 @@ def exchange():
     return Reports("a", clock, Mock(), member=members.get, send=lambda to, data: sent.append((to, data))), sent
 
 
-def test_an_answer_fits_a_packet_and_says_how_much_is_left_out():
+def test_response_fits_packet_and_counts_omitted_findings():
     reports, sent = exchange()
     reports.publish([ReportedFault(kind="k", summary="x" * 300)] * 10, leads=False)
     reports.receive(REPORT_TYPE + msgpack.encode(Report(sender="b", stamp=7.5)))
@@ -167,7 +167,7 @@ def test_an_answer_fits_a_packet_and_says_how_much_is_left_out():
     ],
     ids=["empty", "no msgpack", "wrong type", "no member", "not asked", "too long"],
 )
-def test_a_bad_report_is_neither_answered_nor_kept(body):
+def test_invalid_report_is_ignored(body):
     reports, sent = exchange()
     reports.publish([], leads=False)
     reports.receive(REPORT_TYPE + body)

@@ -112,7 +112,7 @@ def run(scenario, *, agent=None, **options):
         simulated.run(main())
 
 
-def test_commands_are_answered_like_the_agent_answers():
+def test_commands_return_agent_results():
     async def scenario(world):
         client = await (await world.dial()).greet()
         members = (await client.ask("members-lan", form=ipc.Members))[1].members
@@ -137,7 +137,7 @@ def test_force_leave_of_an_unknown_node_succeeds():
     run(scenario)
 
 
-def test_leave_is_answered_when_it_is_done():
+def test_leave_responds_after_completion():
     async def scenario(world):
         client = await (await world.dial()).greet()
         before = asyncio.get_running_loop().time()
@@ -164,7 +164,7 @@ def test_wan_join_of_a_client_agent_is_refused():
 # --- keyring -------------------------------------------------------------------------------------------------------
 
 
-def test_keyring_without_encryption_says_so_for_each_node_that_is_alive():
+def test_keyring_without_encryption_fails_per_live_node():
     async def scenario(world):
         client = await (await world.dial()).greet()
         error, answer = await client.ask("list-keys", form=ipc.KeyringAnswer)
@@ -186,7 +186,7 @@ def test_keyring_without_encryption_says_so_for_each_node_that_is_alive():
     run(scenario)
 
 
-def test_keyring_with_encryption_is_the_servers_business():
+def test_keyring_commands_are_forwarded_to_servers():
     async def scenario(world):
         client = await (await world.dial()).greet()
         body = ipc.KeyOperation(key="k", relay_factor=3)
@@ -203,7 +203,7 @@ def test_keyring_with_encryption_is_the_servers_business():
     run(scenario, agent=agent)
 
 
-def test_the_body_that_newer_clients_send_after_list_keys_is_dropped():
+def test_extra_body_after_list_keys_is_discarded():
     async def scenario(world):
         client = await (await world.dial()).greet()
         for body in (None, ipc.KeyOperation()):
@@ -221,7 +221,7 @@ def test_the_body_that_newer_clients_send_after_list_keys_is_dropped():
 
 
 @pytest.mark.parametrize(("text", "at"), [("abc", 0), ("ab?d", 2), ("AAAAabc", 4), ("é", 0)])
-def test_bad_base64_is_told_in_gos_words(text, at):
+def test_base64_error_matches_go(text, at):
     assert base64_problem(text) == f"illegal base64 data at input byte {at}"
     assert base64_problem("AAAA") is None
 
@@ -230,7 +230,7 @@ def test_bad_base64_is_told_in_gos_words(text, at):
 
 
 @pytest.mark.parametrize("command", ["members-lan", "frobnicate", "monitor", ""])
-def test_nothing_is_done_before_the_handshake(command):
+def test_commands_require_handshake(command):
     async def scenario(world):
         client = await world.dial()
         assert await client.ask(command) == "Handshake required"
@@ -240,7 +240,7 @@ def test_nothing_is_done_before_the_handshake(command):
     run(scenario)
 
 
-def test_an_unknown_command_ends_the_connection():
+def test_unknown_command_closes_connection():
     async def scenario(world):
         client = await (await world.dial()).greet()
         assert await client.ask("auth") == "Unsupported command"
@@ -250,7 +250,7 @@ def test_an_unknown_command_ends_the_connection():
     run(scenario)
 
 
-def test_a_bad_version_may_be_corrected():
+def test_handshake_can_be_retried_after_bad_version():
     async def scenario(world):
         client = await world.dial()
         assert await client.ask("handshake", ipc.Handshake(version=2)) == "Unsupported RPC version"
@@ -260,7 +260,7 @@ def test_a_bad_version_may_be_corrected():
     run(scenario)
 
 
-def test_a_client_is_logged_once():
+def test_client_is_logged_once():
     async def scenario(world):
         await (await world.dial()).greet()
         assert sum("Accepted client" in line for line in world.agent.console) == 1
@@ -268,7 +268,7 @@ def test_a_client_is_logged_once():
     run(scenario)
 
 
-def test_with_acls_each_command_asks_for_what_its_route_asks_for():
+def test_commands_require_same_permissions_as_http_routes():
     rules = {"default": 'node "b" { policy = "read" }', "admin": 'agent "a" { policy = "write" }'}
 
     async def resolve(secret):
@@ -302,7 +302,7 @@ def test_with_acls_each_command_asks_for_what_its_route_asks_for():
 
 
 @pytest.mark.parametrize("said", [b"", b"\x82\xa7Comm", b"\x81\xa7Command\xa9handshake"])
-def test_a_client_that_does_not_greet_in_time_is_cut_off(said):
+def test_handshake_times_out(said):
     async def scenario(world):
         client = await world.dial()
         client.writer.write(said)
@@ -315,7 +315,7 @@ def test_a_client_that_does_not_greet_in_time_is_cut_off(said):
     run(scenario)
 
 
-def test_a_message_must_be_complete_in_time_but_the_next_one_may_wait():
+def test_partial_message_times_out_but_idle_connection_does_not():
     async def scenario(world):
         client = await (await world.dial()).greet()
         await asyncio.sleep(3600)
@@ -328,7 +328,7 @@ def test_a_message_must_be_complete_in_time_but_the_next_one_may_wait():
     run(scenario)
 
 
-def test_a_body_that_never_comes_ends_the_connection():
+def test_missing_body_closes_connection():
     async def scenario(world):
         client = await (await world.dial()).greet()
         client.send("join")
@@ -339,7 +339,7 @@ def test_a_body_that_never_comes_ends_the_connection():
 
 
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", b"\xc1", b"\xdd\x7f\xff\xff\xff", b"\xc6\x00\x10\x00\x00"])
-def test_what_is_no_request_ends_the_connection_with_a_line_in_the_log(data):
+def test_malformed_request_is_logged_and_closes_connection(data):
     async def scenario(world):
         client = await (await world.dial()).greet()
         client.writer.write(data)
@@ -362,7 +362,7 @@ def test_connections_are_counted():
 
 @given(st.binary(max_size=60), st.booleans())
 @settings(max_examples=40, deadline=None)
-def test_any_bytes_leave_the_server_well(data, greeted):
+def test_server_survives_arbitrary_bytes(data, greeted):
     async def scenario(world):
         client = await world.dial()
         if greeted:
@@ -380,7 +380,7 @@ def test_any_bytes_leave_the_server_well(data, greeted):
 # --- monitor -------------------------------------------------------------------------------------------------------
 
 
-def test_a_monitor_gets_the_backlog_and_then_every_line_without_blanks_in_front():
+def test_monitor_streams_backlog_then_unindented_lines():
     async def scenario(world):
         log = world.agent.logs.logger("agent.server")
         log.info("before")
@@ -396,7 +396,7 @@ def test_a_monitor_gets_the_backlog_and_then_every_line_without_blanks_in_front(
     run(scenario)
 
 
-def test_one_monitor_a_connection_until_it_is_stopped():
+def test_connection_allows_one_active_monitor():
     async def scenario(world):
         client = await (await world.dial()).greet()
         assert await client.ask("monitor", ipc.Monitor(log_level="foo")) == "Unknown log level: FOO"
@@ -414,7 +414,7 @@ def test_one_monitor_a_connection_until_it_is_stopped():
     run(scenario)
 
 
-def test_there_are_sixteen_monitors_at_most():
+def test_monitors_are_limited_to_16():
     async def scenario(world):
         clients = [await (await world.dial()).greet() for _ in range(module.MONITORS_MAX + 1)]
         answers = [await client.ask("monitor", ipc.Monitor(log_level="ERR")) for client in clients]
@@ -426,7 +426,7 @@ def test_there_are_sixteen_monitors_at_most():
     run(scenario)
 
 
-def test_a_slow_reader_loses_lines_not_memory():
+def test_slow_monitor_drops_lines():
     async def scenario(world):
         client = await (await world.dial()).greet()
         assert await client.ask("monitor", ipc.Monitor(log_level="ERR")) == ""
@@ -445,7 +445,7 @@ def test_a_slow_reader_loses_lines_not_memory():
     run(scenario)
 
 
-def test_a_monitor_ends_with_the_agent():
+def test_monitor_ends_on_shutdown():
     async def scenario(world):
         client = await (await world.dial()).greet()
         assert await client.ask("monitor", ipc.Monitor(log_level="ERR")) == ""

@@ -44,7 +44,7 @@ def scene(work):
     return run_sim(1, lambda world: work())
 
 
-def test_a_join_tells_how_many_answered_and_why_none_did():
+def test_join_reports_count_or_errors():
     async def work():
         assert await join_once(Pool().join, ["a", "b"], Recorder(), pool="lan") == 2
         with pytest.raises(JoinFailed, match="nobody there"):
@@ -53,7 +53,7 @@ def test_a_join_tells_how_many_answered_and_why_none_did():
     scene(work)
 
 
-def test_a_join_is_retried_at_its_interval_for_ever_or_so_often():
+def test_retry_join_honors_interval_and_max_attempts():
     async def work():
         patient = Pool(answers_from=8)
         await join_until_done(patient.join, ["a"], RetryRules(5.0), Recorder(), pool="lan")
@@ -69,7 +69,7 @@ def test_a_join_is_retried_at_its_interval_for_ever_or_so_often():
     scene(work)
 
 
-def test_the_first_join_has_some_seconds_for_somebody_who_starts_as_well():
+def test_initial_join_waits_briefly_for_starting_peer():
     async def work():
         late = Pool(answers_from=6)
         await join_with_own_name(late.join, ["a"], late.taken_by, Recorder(), name="n1")
@@ -82,7 +82,7 @@ def test_the_first_join_has_some_seconds_for_somebody_who_starts_as_well():
     scene(work)
 
 
-def test_nobody_waits_for_an_id_that_another_living_node_has():
+def test_node_id_conflict_fails_without_waiting():
     async def work():
         async def join(addresses):
             raise IDTaken("Member 'a' has conflicting node ID 'i' with this agent's ID")
@@ -95,7 +95,7 @@ def test_nobody_waits_for_an_id_that_another_living_node_has():
     scene(work)
 
 
-def test_a_name_that_stays_taken_ends_the_start():
+def test_persistent_name_conflict_fails_startup():
     async def work():
         pool = Pool(free_from=100)
         with pytest.raises(JoinFailed, match=r"Node name 'n1' is taken by another node at 10\.0\.0\.9:8301"):
@@ -105,7 +105,7 @@ def test_a_name_that_stays_taken_ends_the_start():
     scene(work)
 
 
-def test_a_name_that_becomes_free_does_not():
+def test_transient_name_conflict_allows_startup():
     async def work():
         pool = Pool(free_from=4)
         await join_with_own_name(pool.join, ["a"], pool.taken_by, Recorder(), name="n1")

@@ -42,7 +42,7 @@ def perform(state):
     return writes
 
 
-def test_everything_new_is_planned_once():
+def test_new_entries_are_synced_once():
     state, changes = make()
     state.add_service(WEB)
     state.add_check(CHECK)
@@ -54,7 +54,7 @@ def test_everything_new_is_planned_once():
     assert state.plan() == []
 
 
-def test_the_same_registration_again_is_planned_only_with_another_token_or_after_a_denial():
+def test_identical_registration_resyncs_only_on_new_token_or_denial():
     state, _ = make()
 
     def register(token=""):
@@ -88,7 +88,7 @@ def test_services_that_changed_together_are_written_together():
     drive(scenario)
 
 
-def test_a_check_takes_name_and_tags_of_its_service_and_needs_it():
+def test_check_requires_service_and_inherits_name_and_tags():
     state, _ = make()
     with pytest.raises(ValueError, match="refers to non-existent service"):
         state.add_check(CHECK)
@@ -98,7 +98,7 @@ def test_a_check_takes_name_and_tags_of_its_service_and_needs_it():
     assert (check.service_name, check.service_tags) == ("web", ("t",))
 
 
-def test_checks_with_another_token_than_their_service_travel_alone():
+def test_checks_with_different_token_sync_separately():
     state, _ = make(tokens=OwnTokens({"default": "user", "agent": "agent"}))
     state.add_service(WEB, "one")
     state.add_check(CHECK, "two")
@@ -108,7 +108,7 @@ def test_checks_with_another_token_than_their_service_travel_alone():
     assert check.request.service.id == "web1"
 
 
-def test_a_removed_service_stays_until_its_removal_is_confirmed_and_takes_its_checks_along():
+def test_removed_service_and_checks_are_tracked_until_confirmed():
     state, _ = make(tokens=OwnTokens({"default": "user", "agent": "agent"}))
     state.add_service(WEB)
     state.add_check(CHECK)
@@ -125,7 +125,7 @@ def test_a_removed_service_stays_until_its_removal_is_confirmed_and_takes_its_ch
     assert state.services == {} == state.checks
 
 
-def test_a_change_during_a_write_stays_out_of_sync():
+def test_change_during_write_stays_out_of_sync():
     state, _ = make()
     state.add_service(WEB)
     writes = state.plan()
@@ -136,7 +136,7 @@ def test_a_change_during_a_write_stays_out_of_sync():
     assert again.request.service.port == 81
 
 
-def test_what_only_the_catalog_has_is_removed_except_consuls_own():
+def test_catalog_only_entries_are_removed_except_builtins():
     state, _ = make()
     foreign = NodeService(id="x", service="x")
     state.compare(
@@ -156,14 +156,14 @@ def test_what_only_the_catalog_has_is_removed_except_consuls_own():
         (replace(WEB, port=81), False),
     ],
 )
-def test_comparing_services(theirs, in_sync):
+def test_service_comparison_detects_differences(theirs, in_sync):
     state, _ = make()
     state.add_service(WEB)
     state.compare(NODE, [theirs], [])
     assert (state.plan() == []) is in_sync
 
 
-def test_tags_of_the_catalog_win_where_the_service_allows_it():
+def test_tag_override_keeps_catalog_tags():
     state, _ = make()
     state.add_service(replace(WEB, enable_tag_override=True))
     state.compare(NODE, [replace(WEB, enable_tag_override=True, tags=("theirs",))], [])
@@ -172,7 +172,7 @@ def test_tags_of_the_catalog_win_where_the_service_allows_it():
 
 
 @pytest.mark.parametrize("tags", [WEB.tags, ("new",)])
-def test_a_reload_sends_tags_only_where_the_definition_has_others(tags):
+def test_reload_syncs_tags_only_when_changed(tags):
     state, _ = make()
     mine = replace(WEB, enable_tag_override=True)
     state.add_service(mine)
@@ -188,7 +188,7 @@ def test_a_reload_sends_tags_only_where_the_definition_has_others(tags):
 
 
 @pytest.mark.parametrize("change", [{"meta": {}}, {"tagged_addresses": {}}, {"id": "other"}])
-def test_a_node_that_differs_is_written(change):
+def test_changed_node_is_synced(change):
     state, _ = make()
     state.compare(replace(NODE, **change), [], [])
     (write,) = state.plan()
@@ -196,13 +196,13 @@ def test_a_node_that_differs_is_written(change):
     assert not write.request.skip_node_update
 
 
-def test_the_address_alone_is_not_compared():
+def test_address_only_difference_is_ignored():
     state, _ = make()
     state.compare(replace(NODE, address="1.2.3.4"), [], [])
     assert state.plan() == []
 
 
-def test_a_refused_write_waits_for_the_next_comparison():
+def test_denied_write_waits_for_next_full_sync():
     state, _ = make()
     state.add_service(WEB)
     for write in state.plan():
@@ -212,7 +212,7 @@ def test_a_refused_write_waits_for_the_next_comparison():
     assert [write.services for write in state.plan()] == [("web1",)]
 
 
-def test_a_new_status_is_sent_and_new_output_alone_is_deferred():
+def test_status_syncs_immediately_and_output_is_deferred():
     state, changes = make()
     state.add_check(replace(CHECK, service_id=""))
     perform(state)
@@ -229,14 +229,14 @@ def test_a_new_status_is_sent_and_new_output_alone_is_deferred():
     assert len(changes) == 2
 
 
-def test_an_output_may_be_discarded():
+def test_check_output_can_be_discarded():
     state, _ = make(discard_output=True)
     state.add_check(replace(CHECK, service_id="", output="secret"))
     state.update_check("c", "critical", "more", 1.0, defer_output=False)
     assert state.check("c").output == ""
 
 
-def test_critical_time_counts_from_the_first_of_a_row():
+def test_critical_time_starts_at_first_consecutive_failure():
     state, _ = make()
     state.add_service(WEB)
     state.add_check(CHECK)
@@ -248,7 +248,7 @@ def test_critical_time_counts_from_the_first_of_a_row():
     assert state.critical_too_long({"c": 60.0}, 1000.0) == []
 
 
-def test_watchers_hear_of_a_services_checks_until_they_leave():
+def test_check_watchers_are_notified_until_unsubscribed():
     state, _ = make()
     heard = []
     state.watch(heard.append)
@@ -317,7 +317,7 @@ def drive(scenario, **options):
     return run_sim(1, whole, **options)
 
 
-def test_the_first_sync_is_at_once_and_changes_follow_at_once():
+def test_initial_sync_and_changes_are_immediate():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(0.1)
         assert servers.node is not None
@@ -333,7 +333,7 @@ def test_the_first_sync_is_at_once_and_changes_follow_at_once():
     drive(scenario)
 
 
-def test_a_service_that_the_servers_refuse_holds_back_no_other_and_no_check():
+def test_rejected_service_does_not_block_others():
     async def scenario(world, state, sync, servers):
         call = servers.call
 
@@ -356,7 +356,7 @@ def test_a_service_that_the_servers_refuse_holds_back_no_other_and_no_check():
     drive(scenario)
 
 
-def test_a_foreign_change_is_undone_within_two_minutes():
+def test_external_change_is_reverted_within_two_minutes():
     async def scenario(world, state, sync, servers):
         state.add_service(WEB)
         await asyncio.sleep(1)
@@ -369,7 +369,7 @@ def test_a_foreign_change_is_undone_within_two_minutes():
     drive(scenario)
 
 
-def test_tags_that_the_catalog_alone_has_stay():
+def test_catalog_only_tags_are_kept():
     """Whatever is written of the service meanwhile, until its definition has other tags."""
     mine = replace(WEB, enable_tag_override=True)
     check = HealthCheck(check_id="c", name="c", status="passing", service_id="web1")
@@ -402,7 +402,7 @@ def test_tags_that_the_catalog_alone_has_stay():
     drive(scenario)
 
 
-def test_a_service_that_somebody_removed_comes_back_when_its_check_is_refused():
+def test_rejected_check_resyncs_removed_service():
     check = HealthCheck(check_id="c", name="c", status="passing", service_id="web1")
 
     async def scenario(world, state, sync, servers):
@@ -418,7 +418,7 @@ def test_a_service_that_somebody_removed_comes_back_when_its_check_is_refused():
     drive(scenario)
 
 
-def test_a_failed_full_sync_is_retried_within_half_a_minute():
+def test_failed_full_sync_is_retried_within_30s():
     async def scenario(world, state, sync, servers):
         servers.failures = [RPCError("No cluster leader")]
         await asyncio.sleep(1)
@@ -429,7 +429,7 @@ def test_a_failed_full_sync_is_retried_within_half_a_minute():
     drive(scenario)
 
 
-def test_a_new_server_is_told_within_seconds():
+def test_new_server_triggers_sync():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         sync.on_server_joined()
@@ -439,7 +439,7 @@ def test_a_new_server_is_told_within_seconds():
     drive(scenario)
 
 
-def test_a_change_does_not_wait_for_the_sync_with_a_new_server():
+def test_change_does_not_wait_for_new_server_sync():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         for _ in range(5):
@@ -455,7 +455,7 @@ def test_a_change_does_not_wait_for_the_sync_with_a_new_server():
     drive(scenario)
 
 
-def test_a_change_that_could_not_be_written_is_tried_again_soon():
+def test_failed_change_is_retried_soon():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         servers.failures = [RPCError("No cluster leader")]
@@ -485,7 +485,7 @@ async def waited_s(sync):
     return round(loop.time() - start, 2)
 
 
-def test_a_change_during_a_sync_waits_for_the_next_one():
+def test_change_during_sync_waits_for_next_sync():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         delay(servers, 0.2)
@@ -499,7 +499,7 @@ def test_a_change_during_a_sync_waits_for_the_next_one():
     drive(scenario)
 
 
-def test_a_failed_sync_ends_the_wait():
+def test_failed_sync_releases_waiters():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         servers.failures = [RPCError("No known Consul servers")]
@@ -510,7 +510,7 @@ def test_a_failed_sync_ends_the_wait():
     drive(scenario)
 
 
-def test_silent_servers_are_waited_for_once_and_again_when_they_answer():
+def test_unresponsive_servers_are_awaited_once_until_recovery():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         delay(servers, 7)
@@ -526,7 +526,7 @@ def test_silent_servers_are_waited_for_once_and_again_when_they_answer():
     drive(scenario)
 
 
-def test_a_pause_gathers_changes():
+def test_pause_batches_changes():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         count = len(servers.writes)
@@ -542,7 +542,7 @@ def test_a_pause_gathers_changes():
     drive(scenario)
 
 
-def test_a_denied_write_does_not_hold_up_the_others_and_is_repeated_once():
+def test_denied_write_is_retried_once_without_blocking_others():
     async def scenario(world, state, sync, servers):
         async def deny_web(method, request):
             if isinstance(request, RegisterRequest) and request.service == WEB:

@@ -71,12 +71,12 @@ def get(replies, path="/", **options):
         ),
     ],
 )
-def test_the_status_counts_whatever_headers_and_body_are(reply, body, problem):
+def test_status_is_used_regardless_of_headers_and_body(reply, body, problem):
     assert get({"/": reply})[0] == (200, body, problem)
 
 
 @pytest.mark.parametrize("case", TAKEN)
-def test_what_consul_takes_is_taken_however_its_bytes_arrive(case):
+def test_responses_valid_for_consul_parse_in_any_fragments(case):
     reply = TAKEN[case]
     for size in (len(reply), 1 + len(reply) // 2000):
         body = TailBuffer(100)
@@ -87,17 +87,17 @@ def test_what_consul_takes_is_taken_however_its_bytes_arrive(case):
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_consul_refuses_is_refused(case):
+def test_responses_invalid_for_consul_are_rejected(case):
     assert get({"/": REFUSED[case]})[0].startswith(f'Get "http://{THERE}/": ')
 
 
-def test_a_broken_body_takes_no_status_back():
+def test_broken_body_keeps_status():
     status, body, problem = get({"/": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\nzz\r\n"})[0]
     assert (status, body) == (200, b"hi")
     assert problem
 
 
-def test_a_body_without_an_end_is_given_up_in_time():
+def test_endless_body_times_out():
     endless = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhi"
     (outcome,), _, took_s = ask({"/": endless}, Request(url=f"http://{THERE}/"), holds=True)
     assert outcome[:2] == (200, b"hi")
@@ -105,7 +105,7 @@ def test_a_body_without_an_end_is_given_up_in_time():
     assert took_s == pytest.approx(5, abs=0.1)
 
 
-def test_a_long_body_is_read_up_to_a_limit(monkeypatch):
+def test_body_read_is_limited(monkeypatch):
     monkeypatch.setattr(answers, "BODY_BYTES_MAX", 100_000)
     long = b"HTTP/1.1 200 OK\r\n\r\n" + bytes(500_000)
     assert get({"/": long}, bytes_max=3)[0] == (200, bytes(3), "")
@@ -122,19 +122,19 @@ def test_a_long_body_is_read_up_to_a_limit(monkeypatch):
         ),
     ],
 )
-def test_what_is_no_answer_is_named(reply, reason):
+def test_malformed_response_is_reported(reply, reason):
     outcome, _ = get({"/": reply})
     assert outcome.startswith(f'Get "http://{THERE}/": {reason}')
 
 
-def test_silence_is_named():
+def test_timeout_is_reported():
     (outcome,), _, took_s = ask({"/": None}, Request(url=f"http://{THERE}/"))
     late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
     assert outcome == f'Get "http://{THERE}/": {late}'
     assert took_s == pytest.approx(5, abs=0.1)
 
 
-def test_compressed_answers_are_unpacked_where_nobody_asked_for_them():
+def test_response_is_decompressed_unless_encoding_was_requested():
     packed = gzip.compress(b'{"status":"UP"}')
     reply = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n%s" % (len(packed), packed)
     outcome, (request,) = get({"/": reply})
@@ -145,7 +145,7 @@ def test_compressed_answers_are_unpacked_where_nobody_asked_for_them():
     assert get({"/": reply[:-8]})[0][:2] == (200, b'{"status":"UP"}'), "the status counts"
 
 
-def test_nothing_is_remembered_between_requests():
+def test_requests_share_no_state():
     reply = b"HTTP/1.1 200 OK\r\nSet-Cookie: a=b\r\nContent-Length: 0\r\n\r\n"
     request = Request(url=f"http://{THERE}/")
     _, requests, _ = ask({"/": reply}, request, request)
@@ -157,7 +157,7 @@ def test_nothing_is_remembered_between_requests():
 # --- what they are asked -------------------------------------------------------------------------------------------
 
 
-def test_a_request_has_what_was_asked_for():
+def test_request_uses_given_options():
     header = (("Host", "virtual.example"), ("X-A", "1"), ("X-A", "2"), ("Content-Length", "77"))
     _, (sent,), _ = ask({"/a%20b?q=1%202": OK}, Request(
         url=f"http://me:pa%3Ass@{THERE}/a b?q=1 2#part", method="POST", headers=header, body=b"b=1",
@@ -181,19 +181,19 @@ def test_a_request_has_what_was_asked_for():
         ("http://10.0.0.2:81/", "dial tcp 10.0.0.2:81: connect: connection refused"),
     ],
 )
-def test_what_cannot_be_asked_is_named(url, reason):
+def test_invalid_request_is_reported(url, reason):
     (outcome,), _, _ = ask({}, Request(url=url))
     assert outcome == f'Get "{url}": {reason}'
 
 
 @pytest.mark.parametrize("header", [("A b", "c"), ("A", "b\r\nC: d"), ("", "x")])
-def test_headers_cannot_break_out(header):
+def test_header_injection_is_prevented(header):
     (outcome,), requests, _ = ask({"/": OK}, Request(url=f"http://{THERE}/", headers=(header,)))
     assert "net/http: invalid header field" in outcome
     assert not requests
 
 
-def test_a_name_may_have_ipv6_addresses_or_a_dead_first_one():
+def test_dial_handles_ipv6_and_dead_first_address():
     names = {"six.example": ["fd00::2"], "two.example": ["10.0.0.9", THERE], "silent.example": ["10.9.9.9", THERE]}
     requests = [Request(url=f"http://{name}/") for name in names]
     outcomes, sent, took_s = ask({"/": OK}, *requests, names=names, servers=(THERE, "fd00::2"), timeout_s=10)
@@ -209,7 +209,7 @@ def moved(to, status=302):
     return b"HTTP/1.1 %d Moved\r\nLocation: %s\r\nContent-Length: 6\r\n\r\nmoved!" % (status, to.encode())
 
 
-def test_redirects_keep_what_is_meant_for_where_they_lead():
+def test_redirects_forward_only_data_meant_for_target():
     headers = (("Host", "virtual.example"), ("Authorization", "secret"), ("X-A", "1"))
     request = Request(url=f"http://{THERE}/a", method="POST", headers=headers, body=b"b")
     replies = {"/a": moved("/b", 307), "/b": moved(f"http://{THIRD}/c"), "/c": OK}
@@ -221,7 +221,7 @@ def test_redirects_keep_what_is_meant_for_where_they_lead():
     assert f"Host: {THIRD}\r\n" in third and "secret" not in third and "X-A: 1" in third
 
 
-def test_redirects_end():
+def test_redirects_are_limited():
     outcome, requests = get({"/": moved("/")})
     assert outcome == f'Get "http://{THERE}/": stopped after 10 redirects'
     assert len(requests) == 10
@@ -254,19 +254,19 @@ def test_redirects_end():
         ("web.example", "*", True),
     ],
 )
-def test_who_is_asked_without_a_proxy(host, no_proxy, is_spared):
+def test_proxy_bypass_rules(host, no_proxy, is_spared):
     proxies = Proxies({"http_proxy": "proxy.example:3128", "NO_PROXY": no_proxy})
     assert (proxies.for_url(parse(f"http://{host}/")) is None) == is_spared
 
 
-def test_proxies_that_cannot_be_used_are_named():
+def test_invalid_proxy_is_reported():
     with pytest.raises(BadURL, match="unsupported protocol scheme"):
         Proxies({"HTTP_PROXY": "socks5://10.0.0.1"}).for_url(parse("http://a/"))
     with pytest.raises(BadURL, match="proxies with the scheme https are not supported"):
         Proxies({"HTTPS_PROXY": "https://10.0.0.1"}).for_url(parse("https://a/"))
 
 
-def test_a_proxy_is_asked_for_the_whole_url():
+def test_proxy_request_uses_absolute_url():
     environ = {"HTTP_PROXY": f"http://me:secret@{THERE}"}
     outcomes, (sent,), _ = ask({"http://web.example:81/x": OK}, Request(url="http://web.example:81/x"), environ=environ)
     assert outcomes == [(200, b"fine", "")]
@@ -274,7 +274,7 @@ def test_a_proxy_is_asked_for_the_whole_url():
     assert "Proxy-Authorization: Basic bWU6c2VjcmV0\r\n" in sent
 
 
-def test_a_proxy_that_opens_no_tunnel_is_named():
+def test_failed_proxy_tunnel_is_reported():
     refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
     environ = {"HTTPS_PROXY": f"http://{THERE}"}
     (outcome,), (sent,), _ = ask({"web.example:443": refusal}, Request(url="https://web.example/"), environ=environ)
@@ -285,7 +285,7 @@ def test_a_proxy_that_opens_no_tunnel_is_named():
 # --- what is kept --------------------------------------------------------------------------------------------------
 
 
-def test_heads_and_tails():
+def test_body_head_and_tail_are_kept():
     for kind, kept in ((HeadBuffer, b"abc"), (TailBuffer, b"xyz")):
         body = kind(3)
         for piece in (b"ab", b"cdefghijklm", b"n", b"opqrstuvwxyz"):
@@ -294,7 +294,7 @@ def test_heads_and_tails():
         assert kind(0).data == b""
 
 
-def test_many_may_wait_at_once():
+def test_requests_run_concurrently():
     """No request waits for another."""
 
     async def scenario(world):

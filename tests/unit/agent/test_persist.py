@@ -42,7 +42,7 @@ def kept(folder, log=None, worker=at_once, files=None):
     return Persistence(files or RealFiles(), str(folder), worker, log or Recorder())
 
 
-def test_the_same_state_of_a_check_is_written_once_and_again_after_its_removal(folder):
+def test_unchanged_check_state_is_rewritten_only_after_removal(folder):
     persistence, state = kept(folder), TTLState("c", "passing", "", 100)
     persistence.save_state(state)
     persistence.save_state(TTLState("c", "passing", "", 100))
@@ -60,7 +60,7 @@ def service(identity, **more):
     return json.dumps({"Token": "", "Service": {"ID": identity, "Service": identity}, "Source": "remote", **more})
 
 
-def test_what_was_saved_comes_back(folder):
+def test_saved_state_is_restored(folder):
     saving = kept(folder)
     saving.save_service(NodeService(id="web", service="web", tags=("a",)), "secret")
     check = CheckType(check_id="c", http="http://x", interval=MINUTE, header={"A": ("b",)}, python="", udp="")
@@ -91,7 +91,7 @@ def test_what_was_saved_comes_back(folder):
         b" " * (FILE_BYTES_MAX + 1),
     ],
 )
-def test_a_corrupt_file_is_named_and_set_aside(folder, content):
+def test_corrupt_file_is_reported_and_quarantined(folder, content):
     (folder / "services" / "0bad").write_bytes(content)
     (folder / "services" / named("good")).write_text(service("good"))
     log = Recorder()
@@ -103,7 +103,7 @@ def test_a_corrupt_file_is_named_and_set_aside(folder, content):
     assert len(log.lines) == 1, "told once"
 
 
-def test_a_corrupt_check_or_ttl_state_is_set_aside_too(folder):
+def test_corrupt_check_or_ttl_state_is_quarantined(folder):
     (folder / "checks" / "1bad").write_text('{"Check": {"CheckID": "c"}, "ChkType": 7, "Source": "remote"}')
     state = folder / "checks" / "state" / named("c")
     state.write_text('{"CheckID": "c", "Status": "passing", "Output": "", "Expires": "soon"}')
@@ -113,7 +113,7 @@ def test_a_corrupt_check_or_ttl_state_is_set_aside_too(folder):
     assert (folder / "checks" / "state" / (named("c") + ".corrupt")).exists()
 
 
-def test_files_named_by_md5_are_renamed_so_that_they_can_be_removed(folder):
+def test_md5_file_names_are_migrated(folder):
     (folder / "services" / named("web", "md5")).write_text(service("web"))
     assert [saved.service.id for saved in kept(folder).services()] == ["web"]
     assert [path.name for path in (folder / "services").iterdir()] == [named("web")]
@@ -123,7 +123,7 @@ def test_files_named_by_md5_are_renamed_so_that_they_can_be_removed(folder):
     assert kept(folder).services() == []
 
 
-def test_an_unknown_source_is_purged_and_unfinished_files_are_skipped(folder):
+def test_unknown_source_is_purged_and_partial_files_skipped(folder):
     (folder / "services" / "x").write_text(service("x", Source="elsewhere"))
     (folder / "services" / ".y.abc.tmp").write_text(service("y"))
     (folder / "services" / "configs").mkdir()
@@ -161,7 +161,7 @@ async def turns():
         await asyncio.sleep(0)
 
 
-def test_nobody_is_told_before_it_is_on_disk_and_those_who_wait_share_a_job(folder):
+def test_writes_are_batched_and_acknowledged_when_durable(folder):
     async def scenario():
         worker = Held()
         persistence = kept(folder, worker=worker)
@@ -185,7 +185,7 @@ def test_nobody_is_told_before_it_is_on_disk_and_those_who_wait_share_a_job(fold
     asyncio.run(scenario())
 
 
-def test_what_waits_is_there_already_for_who_reads(folder):
+def test_pending_writes_are_visible_to_readers(folder):
     (folder / "services" / named("old")).write_text(service("old"))
     persistence = kept(folder, worker=Held())
     save(persistence, "new")
@@ -199,7 +199,7 @@ def test_what_waits_is_there_already_for_who_reads(folder):
     assert persistence.services() == []
 
 
-def test_the_last_change_of_a_file_counts_though_a_waiter_goes_away(folder):
+def test_last_write_wins_despite_cancelled_waiter(folder):
     async def scenario():
         worker = Held()
         persistence = kept(folder, worker=worker)
@@ -229,7 +229,7 @@ class FullFor(RealFiles):
         super().write_atomic(path, data, **more)
 
 
-def test_a_full_disk_is_told_to_whom_it_concerns(folder):
+def test_full_disk_fails_affected_writers(folder):
     async def scenario():
         log, worker = Recorder(), Held()
         persistence = kept(folder, log, worker, FullFor("bad"))
@@ -249,7 +249,7 @@ def test_a_full_disk_is_told_to_whom_it_concerns(folder):
     assert sorted(saved.service.id for saved in kept(folder).services()) == ["fine", "good"]
 
 
-def test_a_full_disk_is_no_matter_of_who_changed_nothing(folder):
+def test_full_disk_does_not_fail_noop_writers(folder):
     """The reaper of services waits so; an error would end it."""
 
     async def scenario():
@@ -271,7 +271,7 @@ def test_a_full_disk_is_no_matter_of_who_changed_nothing(folder):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_was_kept_outlives_a_power_failure_also_the_first_of_a_folder(seed):
+def test_saved_files_survive_power_loss(seed):
     disk = SimDisk(random.Random(seed))
     files = SimFiles(disk)
     files.make_dirs("/data")
@@ -311,7 +311,7 @@ class _Clock:
         return 1_000 * 1_000_000_000
 
 
-def test_maintenance_is_the_agents_own_and_outlives_it(folder):
+def test_maintenance_mode_survives_restart(folder):
     registered(folder, lambda registry: registry.set_node_maintenance(True, "tea", ""))
     body = json.loads((folder / "checks" / named("_node_maintenance")).read_text())
     assert (body["Source"], body["ChkType"]) == ("local", None)
@@ -326,7 +326,7 @@ def test_maintenance_is_the_agents_own_and_outlives_it(folder):
 @pytest.mark.parametrize(
     "check", [CheckType(script_args=("true",), interval=MINUTE), CheckType(python="a:b", interval=MINUTE)]
 )
-def test_a_restored_script_needs_the_permission_that_its_source_needs(folder, check):
+def test_restored_script_check_requires_permission_of_its_source(folder, check):
     (folder / "checks" / named("c")).write_text("")
 
     def save(registry):
@@ -348,7 +348,7 @@ def _fields(check):
     return {name: getattr(check, name) for name in ("script_args", "python", "interval")}
 
 
-def test_a_check_without_its_service_is_purged(folder):
+def test_orphaned_check_is_purged(folder):
     body = {"Check": {"CheckID": "c", "Name": "c", "ServiceID": "gone"}, "ChkType": {"TTL": 10**10}, "Source": "remote"}
     (folder / "checks" / named("c")).write_text(json.dumps(body))
 
@@ -360,7 +360,7 @@ def test_a_check_without_its_service_is_purged(folder):
     assert not (folder / "checks" / named("c")).exists()
 
 
-def test_a_ttl_check_takes_its_last_word_back_until_that_expires(folder):
+def test_ttl_status_is_restored_until_expiry(folder):
     def save(registry):
         registry.add_check(CheckType(check_id="c", name="c", ttl=MINUTE))
         registry.update_ttl("c", "passing", "fine")
@@ -381,7 +381,7 @@ def test_a_ttl_check_takes_its_last_word_back_until_that_expires(folder):
     assert not state.exists()
 
 
-def test_an_interval_below_a_second_is_warned_about(folder):
+def test_subsecond_interval_warns(folder):
     log = Recorder()
 
     def scenario(registry):
@@ -391,7 +391,7 @@ def test_an_interval_below_a_second_is_warned_about(folder):
     registered(folder, scenario, log=log)
 
 
-def test_services_critical_for_too_long_are_removed_unless_only_an_alias_says_so(folder):
+def test_critical_services_are_reaped_except_by_alias_checks(folder):
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
         clock = _Clock()
@@ -414,7 +414,7 @@ def test_services_critical_for_too_long_are_removed_unless_only_an_alias_says_so
     run_sim(1, whole)
 
 
-def test_a_check_registered_during_the_shutdown_is_kept_but_not_run(folder):
+def test_check_registered_during_shutdown_is_saved_but_not_run(folder):
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
@@ -442,7 +442,7 @@ class HostFiles:
         return self.texts[path].encode()
 
 
-def test_a_node_id_of_the_host_is_the_hash_that_consul_makes():
+def test_host_node_id_matches_consul():
     uuid = "4c4c4544-0039-4a10-8052-b7c04f4e4332"
     digits = hashlib.sha512(uuid.encode()).hexdigest()
     expected = f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:32]}"
@@ -480,7 +480,7 @@ def on_a_disk_that_fills(folder, scenario):
 
 
 @pytest.mark.parametrize("names", [["new"], ["web"], ["web", "web"], ["new", "new"]])
-def test_a_registration_that_finds_the_disk_full_changes_nothing(folder, names):
+def test_registration_on_full_disk_changes_nothing(folder, names):
     async def scenario(registry, register):
         tries = (register(name, port, "bad") for port, name in enumerate(names, 2))
         assert {type(each) for each in await asyncio.gather(*tries, return_exceptions=True)} == {OSError}
@@ -491,7 +491,7 @@ def test_a_registration_that_finds_the_disk_full_changes_nothing(folder, names):
     assert on_a_disk_that_fills(folder, scenario) == ({"web": 1}, {"good"})
 
 
-def test_a_failed_registration_does_not_bring_back_what_was_deregistered_meanwhile(folder):
+def test_failed_registration_does_not_undo_concurrent_deregistration(folder):
     async def scenario(registry, register):
         removal = registry.run_durably(lambda: registry.remove_service("web"))
         await asyncio.gather(register("web", 2, "bad"), _after(0.5, removal), return_exceptions=True)

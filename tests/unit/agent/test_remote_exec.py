@@ -108,7 +108,7 @@ def execute(store, program, files=None, event=EVENT):
     return log
 
 
-def test_a_command_runs_in_the_shell_and_its_words_and_exit_code_are_written():
+def test_shell_command_writes_output_and_exit_code():
     store, program = Store(spec("echo hello")), Program(b"hello\n", code=3)
     execute(store, program)
     assert program.arguments == ["/bin/sh", "-c", "echo hello"]
@@ -123,7 +123,7 @@ def test_arguments_run_without_a_shell():
     assert store.written == {"ack": None, "exit": b"0"}
 
 
-def test_a_script_lies_in_a_file_of_its_own_that_goes_again():
+def test_script_runs_from_temporary_file():
     store, program, files = Store(spec(script=b"#!/bin/sh\ntrue\n")), Program(), Files()
     execute(store, program, files)
     assert program.arguments == ["/bin/sh", "-c", "/tmp/script"]
@@ -131,20 +131,20 @@ def test_a_script_lies_in_a_file_of_its_own_that_goes_again():
     assert files.kept == {}
 
 
-def test_much_output_goes_in_chunks_and_little_after_half_a_second():
+def test_output_is_flushed_by_size_or_after_500ms():
     store, program = Store(spec("x")), Program(b"a" * 10_000, 1.0, b"tail", 1.0)
     execute(store, program)
     sizes = [len(value) for name, value in store.written.items() if name.startswith("out/")]
     assert sizes == [4096, 4096, 10_000 - 2 * 4096, 4]
 
 
-def test_silence_is_told_by_empty_outputs():
+def test_idle_job_sends_empty_heartbeats():
     store, program = Store(spec("x", wait=1_000_000_000)), Program(3.5, b"late")
     execute(store, program)
     assert [value for name, value in store.written.items() if name.startswith("out/")] == [None, None, None, b"late"]
 
 
-def test_a_flood_is_cut_and_the_output_says_so():
+def test_excess_output_is_truncated_with_note():
     flood = b"x" * (remote_exec.BACKLOG_BYTES_MAX + 100_000)
     store = Store(spec("x"))
     execute(store, Program(flood, flood))
@@ -152,7 +152,7 @@ def test_a_flood_is_cut_and_the_output_says_so():
     assert written == b"x" * remote_exec.BACKLOG_BYTES_MAX + remote_exec.DROPPED
 
 
-def test_the_program_is_killed_when_the_session_is_over():
+def test_process_is_killed_when_session_ends():
     store, program = Store(spec("x"), open_writes=2), Program(b"one", 1.0, b"two", 100.0)
     log = execute(store, program)
     assert program.killed
@@ -160,13 +160,13 @@ def test_the_program_is_killed_when_the_session_is_over():
     assert log.lines[-1][:2] == ("error", "remote exec ended early")
 
 
-def test_a_job_that_nobody_waits_for_is_not_run():
+def test_abandoned_job_is_not_run():
     store, program = Store(spec("x"), open_writes=0), Program()
     execute(store, program)
     assert program.arguments is None
 
 
-def test_a_job_is_asked_of_the_leader_when_the_near_server_has_not_heard_of_it():
+def test_job_lookup_falls_back_to_leader():
     store, program = Store(spec("x"), stale_has_it=False), Program()
     execute(store, program)
     assert store.reads == [True, False]
@@ -176,13 +176,13 @@ def test_a_job_is_asked_of_the_leader_when_the_near_server_has_not_heard_of_it()
     assert nothing.written == {}
 
 
-def test_a_program_that_cannot_be_started_has_exit_code_255():
+def test_spawn_failure_exits_255():
     store = Store(spec(args=["/nowhere"]))
     execute(store, Program(missing=True))
     assert store.written == {"ack": None, "exit": b"255"}
 
 
-def test_errors_of_the_servers_end_the_job_only():
+def test_rpc_errors_end_only_the_job():
     class Down(Store):
         async def call(self, method, request):
             raise RPCError("No cluster leader")
@@ -191,7 +191,7 @@ def test_errors_of_the_servers_end_the_job_only():
     assert log.lines[-1] == ("error", "remote exec ended early", {"id": "e1", "error": "No cluster leader"})
 
 
-def test_no_more_jobs_than_allowed_run_at_a_time(monkeypatch):
+def test_concurrent_jobs_are_limited(monkeypatch):
     monkeypatch.setattr(remote_exec, "JOBS_MAX", 1)
     log, store, program = Log(), Store(spec("x")), Program(5.0)
 
@@ -208,7 +208,7 @@ def test_no_more_jobs_than_allowed_run_at_a_time(monkeypatch):
 
 
 @pytest.mark.parametrize("payload", [None, b"", b"[]", b"{}", b'{"Prefix":"a","Session":1}', b"\xff", b"[" * 5000])
-def test_an_event_that_names_no_job_is_refused(payload):
+def test_event_without_job_is_rejected(payload):
     with pytest.raises(DecodeError):
         read_target(payload)
     assert execute(Store(spec("x")), Program(), event=Event(id="e", name="_rexec", payload=payload)).lines

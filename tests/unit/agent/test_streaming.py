@@ -93,7 +93,7 @@ def without_grpc(test):
 
 
 @with_agent
-async def test_first_answer_is_the_snapshot_and_later_ones_follow_the_servers(agent):
+async def test_view_starts_from_snapshot_and_applies_updates(agent):
     agent.write(register("web"), register("db"))
     assert await agent.get() == (["web1"], 11, 1, False)
     assert await agent.get() == (["web1"], 11, 1, True)
@@ -107,7 +107,7 @@ async def test_first_answer_is_the_snapshot_and_later_ones_follow_the_servers(ag
 
 
 @with_agent
-async def test_blocking_question_is_answered_by_the_change(agent):
+async def test_blocking_query_returns_on_change(agent):
     agent.write(register("web"))
     began = asyncio.get_running_loop().time()
     waiting = asyncio.create_task(agent.get(min_query_index=11, max_query_time=duration(30)))
@@ -122,12 +122,12 @@ async def test_blocking_question_is_answered_by_the_change(agent):
 
 
 @with_agent
-async def test_absent_service_is_an_answer_at_once(agent):
+async def test_missing_service_returns_immediately(agent):
     assert (await agent.get(min_query_index=0))[:3] == ([], 1, 1)
 
 
 @with_agent
-async def test_tags_metadata_and_filters_count(agent):
+async def test_tags_metadata_and_filters_apply(agent):
     agent.write(register("web", tags=("Red",)), register("web", 2, tags=("blue",)), register("web", 3, port=81))
     assert (await agent.get(service_tags=("rED",), tag_filter=True))[0] == ["web1"]
     assert (await agent.get(filter="Service.Port == 81"))[0] == ["web3"]
@@ -139,7 +139,7 @@ async def test_tags_metadata_and_filters_count(agent):
 
 
 @with_agent
-async def test_restored_servers_are_followed_without_an_error(agent):
+async def test_subscription_survives_restore(agent):
     agent.write(register("web"))
     await agent.get()
     old = copy_of(agent.store)
@@ -152,7 +152,7 @@ async def test_restored_servers_are_followed_without_an_error(agent):
 
 
 @with_agent
-async def test_lost_server_is_followed_at_another_from_the_same_index(agent):
+async def test_subscription_resumes_on_other_server_at_same_index(agent):
     agent.write(register("web"))
     await agent.get()
     second = RPCServer(MemoryNet("127.0.0.3", agent.network), Clock(), agent.log, None, grpc=agent.streaming.serve)
@@ -169,7 +169,7 @@ async def test_lost_server_is_followed_at_another_from_the_same_index(agent):
 
 
 @without_grpc
-async def test_servers_without_subscriptions_are_asked_by_calls(agent):
+async def test_falls_back_to_rpc_without_streaming_support(agent):
     agent.write(register("web"))
     assert await agent.get() == (["web1"], 11, 0, False)
     await asyncio.sleep(0.1)
@@ -189,7 +189,7 @@ async def test_subscriptions_are_tried_again_after_a_while(agent):
 
 
 @without_grpc
-async def test_a_followed_service_is_subscribed_to_as_soon_as_that_may_be_tried_again(agent):
+async def test_watched_service_resubscribes_after_backoff(agent):
     agent.write(register("web"))
     await agent.get()
     await agent.learn_subscriptions()
@@ -200,7 +200,7 @@ async def test_a_followed_service_is_subscribed_to_as_soon_as_that_may_be_tried_
 
 
 @with_agent
-async def test_calls_that_no_subscription_could_replace_block_as_long_as_ever(agent):
+async def test_non_streamable_calls_block_for_full_wait(agent):
     agent.write(register("web"))
     await agent.get(ingress=True)
     await asyncio.sleep(1)
@@ -208,7 +208,7 @@ async def test_calls_that_no_subscription_could_replace_block_as_long_as_ever(ag
 
 
 @with_agent
-async def test_without_any_server_the_call_says_so(agent):
+async def test_call_fails_without_servers(agent):
     agent.servers.clear()
     agent.error = NoServers()
     with pytest.raises(RPCError, match="No known Consul servers"):
@@ -218,7 +218,7 @@ async def test_without_any_server_the_call_says_so(agent):
 
 
 @with_agent
-async def test_a_refused_first_subscription_gives_way_to_a_call_at_once(agent):
+async def test_rejected_subscription_falls_back_to_rpc_immediately(agent):
     agent.error, began = RPCError("No path to datacenter"), asyncio.get_running_loop().time()
     with pytest.raises(RPCError, match="No path to datacenter"):
         await agent.get(datacenter="dc2")
@@ -226,20 +226,20 @@ async def test_a_refused_first_subscription_gives_way_to_a_call_at_once(agent):
 
 
 @with_agent
-async def test_ingress_and_near_are_no_subscriptions(agent):
+async def test_ingress_and_near_queries_do_not_stream(agent):
     agent.write(register("web"))
     assert (await agent.get(ingress=True))[2] == 0
     assert (await agent.get(source=QuerySource(node="n1")))[2] == 0
 
 
 @with_agent
-async def test_wrong_filter_is_the_servers_to_refuse(agent):
+async def test_invalid_filter_is_left_to_server(agent):
     agent.error = RPCError("Failed to create boolean expression evaluator")
     with pytest.raises(RPCError, match="boolean"):
         await agent.get(filter="===")
 
 
-def test_server_that_never_tells_a_snapshot_is_asked_by_a_call():
+def test_missing_snapshot_falls_back_to_rpc():
     async def silent(reader, writer, peer):
         writer.write(b"\0\0\0\x04\0\0\0\0\0")
         await reader.read()
@@ -260,7 +260,7 @@ def test_server_that_never_tells_a_snapshot_is_asked_by_a_call():
 
 
 @with_agent
-async def test_subscription_that_nobody_asks_for_ends(agent):
+async def test_idle_subscription_is_closed(agent):
     agent.write(register("web"))
     await agent.get()
     await asyncio.sleep(STREAM_IDLE_S - 10)
@@ -309,6 +309,6 @@ def test_batches_change_several_instances():
         SubscribeEvent(event_batch=EventBatch(events=(SubscribeEvent(index=1),))),
     ],
 )
-def test_events_about_nothing_are_refused(bad):
+def test_empty_events_are_rejected(bad):
     with pytest.raises(DecodeError):
         HealthView(WEB).apply(bad)

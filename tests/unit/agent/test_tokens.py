@@ -19,7 +19,7 @@ def token_file(own, folder, *, keeps=True):
     return TokenFile(own, RealFiles(), at_once, str(folder), keeps=keeps)
 
 
-def test_each_use_has_its_own_token_or_the_default_one():
+def test_token_slots_fall_back_to_default():
     own = OwnTokens({"default": "d"})
     assert (own.default, own.agent, own.dns, own.registration) == ("d",) * 4
     assert (own.recovery, own.replication) == ("", "")
@@ -31,7 +31,7 @@ def test_no_secret_is_printed():
     assert repr(OwnTokens({"default": "s3cret"}, {"agent": "s3cret2"})) == "OwnTokens(default, agent)"
 
 
-def test_who_watches_hears_of_changes_only():
+def test_watchers_are_notified_only_on_change():
     own, heard = OwnTokens({"default": "d"}), []
     own.watch(lambda: heard.append(own.default))
     own.set_secret("default", "d")
@@ -40,7 +40,7 @@ def test_who_watches_hears_of_changes_only():
     assert heard == ["new"]
 
 
-def test_what_was_given_outlives_the_process_and_wins(tmp_path):
+def test_persisted_token_overrides_config_after_restart(tmp_path):
     own = OwnTokens({"default": "configured", "agent": "a"})
     file = token_file(own, tmp_path)
     asyncio.run(file.set_secret("default", "given"))
@@ -51,7 +51,7 @@ def test_what_was_given_outlives_the_process_and_wins(tmp_path):
     assert (after.default, after.recovery) == ("given", "r")
 
 
-def test_an_empty_token_gives_way_to_the_configuration_at_the_next_start(tmp_path):
+def test_empty_token_falls_back_to_config_on_restart(tmp_path):
     own = OwnTokens({"default": "configured"})
     asyncio.run(token_file(own, tmp_path).set_secret("default", ""))
     assert own.default == ""
@@ -60,7 +60,7 @@ def test_an_empty_token_gives_way_to_the_configuration_at_the_next_start(tmp_pat
     assert own.default == "configured"
 
 
-def test_without_persistence_nothing_is_written_and_a_reload_brings_the_configuration_back(tmp_path):
+def test_reload_resets_tokens_without_persistence(tmp_path):
     own = OwnTokens({"default": "configured"})
     asyncio.run(token_file(own, tmp_path, keeps=False).set_secret("default", "given"))
     assert own.default == "given"
@@ -69,7 +69,7 @@ def test_without_persistence_nothing_is_written_and_a_reload_brings_the_configur
     assert own.default == "configured"
 
 
-def test_a_token_that_cannot_be_kept_is_not_used(tmp_path):
+def test_token_is_not_applied_if_saving_fails(tmp_path):
     own = OwnTokens({"default": "configured"})
     file = token_file(own, tmp_path / "missing")
     with pytest.raises(OSError, match="missing"):
@@ -78,13 +78,13 @@ def test_a_token_that_cannot_be_kept_is_not_used(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", " \r\n"])
-def test_an_empty_file_holds_no_tokens(tmp_path, text):
+def test_empty_file_has_no_tokens(tmp_path, text):
     (tmp_path / FILE_NAME).write_text(text)
     assert load_tokens(RealFiles(), str(tmp_path)) == {}
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"default": 1}', "[" * 10_000])
-def test_a_broken_file_stops_the_agent_and_shows_no_secret(tmp_path, text):
+def test_corrupt_file_stops_agent_without_leaking_secret(tmp_path, text):
     (tmp_path / FILE_NAME).write_text(text)
     with pytest.raises(ConfigError, match="cannot be read"):
         load_tokens(RealFiles(), str(tmp_path))

@@ -34,7 +34,7 @@ def body(value):
         ({"type": "event", "name": "deploy"}, "/v1/event/list", {"name": "deploy"}),
     ],
 )
-def test_each_type_asks_its_endpoint(definition, path, query):
+def test_each_watch_type_queries_its_endpoint(definition, path, query):
     request = parse(definition).request()
     assert (request.path, request.query) == (path, query)
 
@@ -57,19 +57,19 @@ def test_each_type_asks_its_endpoint(definition, path, query):
         ({"type": "event", "stale": True}, "Invalid parameters: [stale]"),
     ],
 )
-def test_a_definition_that_is_none_is_refused_with_consuls_words(definition, text):
+def test_invalid_definition_error_matches_consul(definition, text):
     with pytest.raises(BadWatch) as refused:
         parse(definition)
     assert str(refused.value) == text
 
 
-def test_the_first_answer_is_news_also_when_there_is_nothing():
+def test_first_result_fires_even_when_empty():
     plan = parse({"type": "key", "key": "a"})
     assert plan.handle_response(404, 7, b"") == WatchUpdate(None, 7)
     assert plan.request().query == {"index": "7"}
 
 
-def test_only_a_changed_answer_is_news():
+def test_only_changed_results_fire():
     plan = parse({"type": "services"})
     assert isinstance(plan.handle_response(200, 5, body({"web": ["a"]})), WatchUpdate)
     assert plan.handle_response(200, 5, body({"web": ["b"]})) is None  # the wait was over: same index
@@ -77,14 +77,14 @@ def test_only_a_changed_answer_is_news():
     assert plan.handle_response(200, 7, body({"web": ["b"]})) == WatchUpdate({"web": ["b"]}, 7)
 
 
-def test_an_index_that_went_back_starts_over():
+def test_index_regression_resets_watch():
     plan = parse({"type": "services"})
     plan.handle_response(200, 50, body({}))
     assert plan.handle_response(200, 3, body({"a": []})) == WatchUpdate({"a": []}, 3)
     assert plan.request().query == {}
 
 
-def test_failures_wait_longer_and_longer_but_not_for_ever():
+def test_failure_backoff_is_capped():
     plan = parse({"type": "nodes"})
     waits = [plan.handle_failure("x").retry_s for _ in range(10)]
     assert waits[:3] == [5.0, 20.0, 45.0]
@@ -93,7 +93,7 @@ def test_failures_wait_longer_and_longer_but_not_for_ever():
     assert plan.handle_failure("x").retry_s == 5.0
 
 
-def test_after_a_failure_the_same_answer_is_no_news():
+def test_unchanged_result_after_failure_does_not_fire():
     plan = parse({"type": "services"})
     plan.handle_response(200, 5, body({"web": []}))
     plan.handle_failure("gone")
@@ -101,7 +101,7 @@ def test_after_a_failure_the_same_answer_is_no_news():
     assert plan.handle_response(200, 5, body({"web": []})) is None
 
 
-def test_a_refusal_is_a_failure_with_the_servers_words():
+def test_error_response_includes_server_message():
     nodes, key = parse({"type": "nodes"}), parse({"type": "key", "key": "a"})
     assert nodes.handle_response(500, 0, b"No cluster leader\n") == Failure(
         "Unexpected response code: 500 (No cluster leader)", 5.0
@@ -112,7 +112,7 @@ def test_a_refusal_is_a_failure_with_the_servers_words():
 
 
 @given(st.sampled_from(TYPES), st.binary(max_size=200))
-def test_any_answer_is_news_or_a_failure(kind, data):
+def test_arbitrary_response_fires_or_fails(kind, data):
     needed = {"key": {"key": "a"}, "keyprefix": {"prefix": "a"}, "service": {"service": "a"}}
     outcome = parse({"type": kind, **needed.get(kind, {})}).handle_response(200, 1, data)
     assert isinstance(outcome, WatchUpdate | Failure)
@@ -129,7 +129,7 @@ def index_of(event):
     return int(digits[:16], 16) ^ int(digits[16:], 16)
 
 
-def test_events_are_told_once_each_also_across_a_failure():
+def test_events_are_delivered_once_across_failures():
     plan = parse({"type": "event"})
     first = plan.handle_response(200, index_of(EVENTS[1]), body(EVENTS[:2]))
     assert [event["LTime"] for event in first.value] == [1, 2]
@@ -139,13 +139,13 @@ def test_events_are_told_once_each_also_across_a_failure():
     assert [event["LTime"] for event in second.value] == [3]
 
 
-def test_news_are_printed_as_go_prints_them():
+def test_output_format_matches_go():
     news = WatchUpdate({"Key": "<a>", "Value": None}, 3)
     assert news.compact() == b'{"Key":"\\u003ca\\u003e","Value":null}\n'
     assert news.pretty() == '{\n    "Key": "\\u003ca\\u003e",\n    "Value": null\n}'
 
 
-def test_a_service_has_the_keys_of_the_go_client_in_its_order():
+def test_service_fields_match_go_client_order():
     source = {"Address": "", "ID": "w", "Service": "web", "Tags": [], "Meta": {"b": "1", "a": "2"}, "Port": 1,
               "Weights": {"Passing": 1, "Warning": 1}, "Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}},
               "Connect": {}, "RaftIndex": 1, "TaggedAddresses": {}}  # fmt: skip
@@ -176,7 +176,7 @@ def test_a_service_has_the_keys_of_the_go_client_in_its_order():
         ),
     ],
 )  # fmt: skip
-def test_handlers_of_definitions(definition, wanted):
+def test_handlers_are_parsed_from_definitions(definition, wanted):
     assert handler.parse(definition, {}) == wanted
 
 
@@ -193,13 +193,13 @@ def test_handlers_of_definitions(definition, wanted):
         ({"args": [1]}, "Watch args must be a list of strings"),
     ],
 )
-def test_handlers_that_are_none(definition, text):
+def test_invalid_handlers_are_rejected(definition, text):
     with pytest.raises(BadWatch) as refused:
         handler.parse(definition, {})
     assert text in str(refused.value)
 
 
-def test_the_users_shell_runs_a_text_and_learns_the_index():
+def test_shell_handler_receives_index():
     assert handler.shell_arguments("a | b", {"SHELL": "/bin/zsh"}) == ("/bin/zsh", "-c", "a | b")
     assert handler.environment({"A": "1"}, 7) == {"A": "1", "CONSUL_INDEX": "7"}
     assert handler.headers(HTTP("u", headers=(("A", "b"),)), WatchUpdate(None, 7)) == [

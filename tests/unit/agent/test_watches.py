@@ -40,13 +40,13 @@ OTHER = {"type": "nodes", "args": ["other"]}
         ({**KEY, "bogus": 1}, "Invalid parameters: [bogus]"),
     ],
 )
-def test_a_watch_that_is_none_is_refused_by_its_place(block, reason):
+def test_invalid_watch_error_has_location(block, reason):
     with pytest.raises(ConfigError, match=r"watches\[1\]") as refused:
         parse_watches([KEY, block], {})
     assert reason in str(refused.value)
 
 
-def test_the_old_spelling_of_a_handler_is_warned_about():
+def test_deprecated_handler_key_warns():
     log = Recorder()
     parse_watches([{"type": "nodes", "handler": "echo hi"}], {"SHELL": "/bin/dash"}, log=log)
     assert "'handler' field in watches has been deprecated" in str(log.lines)
@@ -116,7 +116,7 @@ async def turns():
     await asyncio.sleep(0.01)
 
 
-def test_the_handler_runs_at_the_first_answer_and_at_changes_only():
+def test_handler_runs_on_first_result_and_changes():
     async def scenario(it):
         it.exchange(KEY)
         for index, value in ((5, "Ag=="), (6, "Ag=="), (7, "Aw==")):
@@ -129,7 +129,7 @@ def test_the_handler_runs_at_the_first_answer_and_at_changes_only():
     run(scenario)
 
 
-def test_a_handler_that_does_not_end_is_alone_and_ends_with_its_watch():
+def test_hung_handler_never_overlaps_and_stops_with_watch():
     async def scenario(it):
         it.programs.gate.clear()
         it.exchange(KEY)
@@ -147,7 +147,7 @@ def test_a_handler_that_does_not_end_is_alone_and_ends_with_its_watch():
 @pytest.mark.parametrize(
     "trouble", [FileNotFoundError(2, "No such file or directory"), ValueError("embedded null byte")]
 )
-def test_a_handler_that_cannot_run_is_logged_and_tried_again_at_the_next_news(trouble):
+def test_handler_spawn_failure_is_logged_and_retried_on_change(trouble):
     async def scenario(it):
         it.programs.fail = trouble
         it.exchange(KEY)
@@ -161,7 +161,7 @@ def test_a_handler_that_cannot_run_is_logged_and_tried_again_at_the_next_news(tr
     run(scenario)
 
 
-def test_a_handler_that_fails_is_logged():
+def test_handler_failure_is_logged():
     async def scenario(it):
         it.programs.exit_code = 3
         it.exchange(KEY)
@@ -197,7 +197,7 @@ def test_http_handlers_get_the_json_and_the_index():
     run(scenario)
 
 
-def test_errors_of_the_api_are_waited_for_ever_longer():
+def test_api_errors_back_off():
     async def scenario(it):
         it.exchange(KEY)
         for _ in range(3):
@@ -212,7 +212,7 @@ def test_errors_of_the_api_are_waited_for_ever_longer():
     run(scenario)
 
 
-def test_a_reload_ends_what_is_gone_and_leaves_the_rest_alone():
+def test_reload_stops_only_removed_watches():
     async def scenario(it):
         it.exchange(KEY, OTHER, KEY)
         await turns()
@@ -236,7 +236,7 @@ def test_a_reload_ends_what_is_gone_and_leaves_the_rest_alone():
 
 @pytest.mark.parametrize("uvloop", [False, True])
 @needs_proc
-def test_a_program_is_killed_with_its_children_when_the_watch_ends(tmp_path, uvloop):
+def test_stopping_watch_kills_process_group(tmp_path, uvloop):
     script = f"sleep 1000 & echo $! $$ > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/pids; cat >/dev/null; wait"
 
     async def scenario():
@@ -260,7 +260,7 @@ def test_a_program_is_killed_with_its_children_when_the_watch_ends(tmp_path, uvl
 # --- the own API ---------------------------------------------------------------------------------------------------
 
 
-def test_the_api_is_asked_as_a_client_would():
+def test_watch_queries_api_like_client():
     seen = []
 
     async def handler(request):
@@ -283,7 +283,7 @@ def test_the_api_is_asked_as_a_client_would():
     ("version", "page"),
     [("1.10.11", "options.html"), ("1.16.4", "config/config-files"), ("1.22", "config/config-files")],
 )
-def test_a_body_that_is_too_large_gets_the_link_of_the_presented_version(version, page):
+def test_oversized_body_error_links_to_presented_version(version, page):
     async def handler(request):
         return Response(200)
 
