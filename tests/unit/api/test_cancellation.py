@@ -100,7 +100,7 @@ async def assert_is_free(consul, kind, step):
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("way", [ByAsyncio, InEachTurn, ByAnyio])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_cancellation_at_any_step_arrives_and_leaves_nothing(consul, kind, way):
+async def test_cancellation_at_any_step_propagates_and_cleans_up(consul, kind, way):
     for step in itertools.count():
         canceller = way()
         caller = Faulty(consul, step, canceller.cancel)
@@ -114,7 +114,7 @@ async def test_a_cancellation_at_any_step_arrives_and_leaves_nothing(consul, kin
 
 @pytest.mark.parametrize("way", [ByAsyncio, ByAnyio])
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
-async def test_a_cancelled_waiter_leaves_nothing_and_spares_the_holder(consul, kind, way):
+async def test_cancelled_waiter_cleans_up_without_affecting_holder(consul, kind, way):
     async def cancel_the_wait():
         await caller.is_watching.wait()
         canceller.cancel()
@@ -127,7 +127,7 @@ async def test_a_cancelled_waiter_leaves_nothing_and_spares_the_holder(consul, k
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "registered"])
-async def test_a_connection_that_breaks_at_any_write_leaves_nothing(consul, kind):
+async def test_connection_loss_at_any_write_cleans_up(consul, kind):
     class Breaking(Faulty):
         async def send(self, method, target, body=b"", timeout_s=None):
             if method == "GET":
@@ -151,7 +151,7 @@ async def test_a_connection_that_breaks_at_any_write_leaves_nothing(consul, kind
     assert step >= 4
 
 
-async def test_a_session_whose_answer_never_comes_is_found_and_ended(consul, monkeypatch):
+async def test_session_with_lost_response_is_destroyed(consul, monkeypatch):
     class Silent(Caller):
         async def send(self, method, target, body=b"", timeout_s=None):
             reply = await super().send(method, target, body)
@@ -168,7 +168,7 @@ async def test_a_session_whose_answer_never_comes_is_found_and_ended(consul, mon
     assert [session.id for session in await consul.client.sessions.all()] == [other]
 
 
-async def test_a_write_in_flight_is_not_overtaken_by_its_undoing(consul):
+async def test_cleanup_waits_for_in_flight_write(consul):
     class Slow(Caller):
         async def send(self, method, target, body=b"", timeout_s=None):
             if target.endswith("/register"):
@@ -183,7 +183,7 @@ async def test_a_write_in_flight_is_not_overtaken_by_its_undoing(consul):
     assert sent == ["register", "deregister"]
 
 
-async def test_a_scope_of_anyio_does_not_cancel_in_each_turn_of_a_clean_up():
+async def test_anyio_scope_does_not_repeatedly_cancel_cleanup():
     async def clean_up():
         for _ in range(100):
             await asyncio.sleep(0)
@@ -196,7 +196,7 @@ async def test_a_scope_of_anyio_does_not_cancel_in_each_turn_of_a_clean_up():
     assert (counts, scope.cancelled_caught) == ([1], True)
 
 
-async def test_a_waiter_that_gives_up_leaves_the_key_of_the_holder(consul):
+async def test_aborted_waiter_keeps_holder_key(consul):
     async with consul.client.lock("job", delete_key=True) as holder:
         with pytest.raises(LockTimeout):
             await consul.client.lock("job", timeout=0, delete_key=True).acquire()

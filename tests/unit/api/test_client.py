@@ -77,7 +77,7 @@ def test_every_route_has_a_typed_call_or_a_reason():
     assert set(routes) - called == excused
 
 
-def test_both_forms_have_the_same_names_and_arguments():
+def test_sync_and_async_signatures_match():
     names = {name for name in dir(Consul("localhost")) if name[0] != "_"} - {"aclose", "connector", "resolver"}
     only_blocking = {"close", "requests_adapter", "settings_source"}
     assert names | only_blocking == {name for name in dir(sync.Consul("localhost")) if name[0] != "_"}
@@ -91,7 +91,7 @@ def test_every_exported_name_exists():
         assert all(getattr(module, name) is not None for name in module.__all__)
 
 
-def test_threads_share_a_client_that_starts_none_itself(consul):
+def test_client_is_thread_safe_and_starts_no_threads(consul):
     before = set(threading.enumerate())
     with sync.Consul(consul.url) as client:
         assert client.kv.get("a") is None and set(threading.enumerate()) <= before
@@ -151,11 +151,11 @@ print(sorted({"asyncio", "aiohttp"} & set(sys.modules)))
 """
 
 
-def test_a_forked_child_has_its_own_connections_and_leaves_lock_and_entry_to_its_parent(consul):
+def test_forked_child_shares_no_connections_locks_or_registrations(consul):
     run(FORK, **consul.env)
 
 
-def test_the_client_needs_nothing_that_only_unix_has(consul):
+def test_client_needs_no_unix_only_modules(consul):
     run(WINDOWS, **consul.env)
 
 
@@ -164,7 +164,7 @@ def test_commands_import_no_event_loop():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_token_file_wins_however_it_was_saved_and_an_empty_one_is_refused(tmp_path, encoding):
+def test_token_file_takes_precedence_and_must_not_be_empty(tmp_path, encoding):
     file = tmp_path / "token"
     file.write_text("secret\r\n", encoding)
     assert from_environment({"CONSUL_HTTP_TOKEN_FILE": str(file), "CONSUL_HTTP_TOKEN": "other"}).token == "secret"
@@ -173,7 +173,7 @@ def test_a_token_file_wins_however_it_was_saved_and_an_empty_one_is_refused(tmp_
         from_environment({"CONSUL_HTTP_TOKEN_FILE": str(file)})
 
 
-def test_a_password_becomes_a_header_and_is_not_shown():
+def test_url_password_becomes_header_and_is_hidden():
     for connection in (from_environment({"CONSUL_HTTP_AUTH": "a:b"}, "host"), from_environment({}, "http://a:b@host")):
         assert (connection.url, connection.headers) == ("http://host", {"Authorization": "Basic YTpi"})
 
@@ -188,25 +188,25 @@ def test_a_password_becomes_a_header_and_is_not_shown():
         ("host/consul?dc=a&token=secret", "CONSUL_HTTP_TOKEN"),
     ],
 )
-def test_a_secret_in_the_wrong_place_of_a_url_is_refused_and_not_shown(url, advice):
+def test_misplaced_url_secret_is_rejected_and_hidden(url, advice):
     with pytest.raises(ConfigError, match=advice) as raised:
         from_environment({}, url)
     assert "secret" not in str(raised.value)
 
 
 @pytest.mark.parametrize("url", ["http://host/a@b", "http://host:8500/a@b", "http://[::1]/a@b"])
-def test_a_path_may_have_an_at_sign(url):
+def test_path_may_contain_at_sign(url):
     assert from_environment({}, url).url == url
 
 
-def test_a_web_page_is_never_the_text_of_an_error():
+def test_errors_omit_html_bodies():
     assert "<" not in str(error_for_response("GET", "/v1/kv/a", 502, b"<html>Bad Gateway</html>"))
     assert isinstance(
         error_for_response("GET", "/v1/kv/a", 500, b"rpc error making call: No cluster leader"), pyconsul_agent.NoLeader
     )
 
 
-def test_an_answer_of_another_server_is_neither_a_missing_key_nor_a_done_write():
+def test_non_consul_response_is_error():
     consul, reply = Consul("localhost"), pyconsul_agent.Reply
     assert call_of(consul.kv.entries).result(reply(404, 7, b"")) == []
     with pytest.raises(pyconsul_agent.NotFound):
@@ -216,7 +216,7 @@ def test_an_answer_of_another_server_is_neither_a_missing_key_nor_a_done_write()
             call.result(reply(200, 0, b"<html>Please log in</html>"))
 
 
-def test_a_dc_that_consul_would_ignore_is_refused():
+def test_unsupported_dc_argument_is_rejected():
     consul = Consul("localhost")
     operator = consul.operator
     plain = consul.catalog.datacenters, operator.keyrings, operator.wan_coordinates, operator.usage
@@ -226,13 +226,13 @@ def test_a_dc_that_consul_would_ignore_is_refused():
             call_of(method, *arguments, dc="dc2")
 
 
-def test_a_key_with_dots_between_its_slashes_is_a_bad_request_and_a_value_error():
+def test_key_with_dot_segments_raises_value_error():
     with pytest.raises(pyconsul_agent.BadRequest, match="between slashes") as caught:
         call_of(Consul("localhost").kv.get, "a/../b")
     assert isinstance(caught.value, ValueError)
 
 
-def test_a_subclass_keeps_its_own_members_that_are_named_like_groups():
+def test_subclass_attributes_override_api_groups():
     class Own(Consul):
         events = property(lambda self: "own events")
 
@@ -244,13 +244,13 @@ def test_a_subclass_keeps_its_own_members_that_are_named_like_groups():
     assert own.catalog is not Consul.catalog
 
 
-def test_the_frames_of_a_grpc_port_are_never_the_text_of_an_error():
+def test_errors_omit_grpc_frames():
     error = no_response_error("http://host:8502", "GET", "/v1/kv/a", http.client.BadStatusLine("\0\0\x06\x04\0"))
     assert str(error) == "http://host:8502 did not respond: that port does not speak HTTP/1"
 
 
 @pytest.mark.parametrize("number", [-1, 2**64, 1.5, True, [0], "x"])
-def test_an_index_or_flags_that_consul_cannot_store_are_refused_by_name(number):
+def test_out_of_range_index_or_flags_are_rejected(number):
     for name in ("cas", "flags"):
         with pytest.raises((TypeError, ValueError), match=f"^{name} must be"):
             call_of(Consul("localhost").kv.put, "a", "1", **{name: number})
@@ -263,12 +263,12 @@ def test_checks_from_a_generator_are_registered():
     assert call_of(Consul("localhost").agent.register, "web", checks=checks).body.count(b'"TTL"') == 2
 
 
-def test_a_service_that_could_not_be_deregistered_is_refused():
+def test_service_that_cannot_be_deregistered_is_rejected():
     with pytest.raises(ValueError, match="does not accept a name"):
         call_of(Consul("localhost").agent.register, "web", id="..")
 
 
-def test_a_used_blocking_client_is_pickled_for_another_process(consul):
+def test_used_sync_client_is_picklable(consul):
     with sync.Consul(consul.url) as client:
         client.kv.put("a", "1")
         copy = pickle.loads(pickle.dumps(client))
@@ -276,7 +276,7 @@ def test_a_used_blocking_client_is_pickled_for_another_process(consul):
         assert copy.kv.get("a") == "1"
 
 
-def test_a_mock_of_the_class_has_the_calls_of_its_groups():
+def test_class_mock_includes_group_methods():
     blocking, awaited = (mock.create_autospec(kind, instance=True) for kind in (sync.Consul, Consul))
     blocking.kv.get.return_value = awaited.kv.get.return_value = "blue"
     assert blocking.kv.get("a", stale=True) == asyncio.run(awaited.kv.get("a")) == "blue"
@@ -284,7 +284,7 @@ def test_a_mock_of_the_class_has_the_calls_of_its_groups():
         blocking.kv.put("a")
 
 
-def test_a_mocked_sleep_does_not_make_renewals_spin(consul):
+def test_mocked_sleep_does_not_spin_renewals(consul):
     async def hold():
         async with Consul(consul.url) as client, client.registered("web"), client.lock("a"):
             await client.kv.put("b", "1")
@@ -302,11 +302,11 @@ print(rows.parser_for(acl_rows.Token)({"CreateTime": "2020-01-01T00:00:00Z"}).cr
 """
 
 
-def test_times_are_read_by_a_client_that_was_imported_under_freezegun():
+def test_timestamps_parse_after_import_under_freezegun():
     assert run(FROZEN).strip() == "2020"
 
 
-def test_none_stands_for_no_port_no_value_and_no_prefix_but_clears_nothing(consul):
+def test_none_means_unset_and_clears_nothing(consul):
     with sync.Consul(consul.url) as client, client.registered("web", port=None, meta={"build": None}):
         assert (client.agent.service("web").port, client.agent.service("web").meta) == (0, {"build": ""})
         client.kv.put("a", "1")
@@ -315,7 +315,7 @@ def test_none_stands_for_no_port_no_value_and_no_prefix_but_clears_nothing(consu
         assert [entry.key for entry in client.kv.entries(None)] == ["a"]
 
 
-def test_a_watch_that_a_restored_snapshot_wakes_with_the_old_answer_asks_anew():
+def test_watch_repolls_after_restore_with_unchanged_result():
     class Restored(Caller):
         """HashiCorp's Consul, which is restored during the first blocking query."""
 

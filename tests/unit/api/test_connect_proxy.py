@@ -62,7 +62,7 @@ async def followed(consul, monkeypatch):
 
 
 @needs_loopback_addresses
-async def test_a_proxy_follows_its_registration_and_keeps_open_connections(followed):
+async def test_proxy_tracks_registration_and_keeps_connections(followed):
     caller, proxy, local, _ = followed
     await caller.put(REGISTER, definition(local, at(9191)))
     await eventually(lambda: echoes((HOST, 9191)))
@@ -83,7 +83,7 @@ async def test_a_proxy_follows_its_registration_and_keeps_open_connections(follo
 
 
 @needs_loopback_addresses
-async def test_a_taken_port_is_tried_again_while_a_query_on_a_unix_socket_serves(followed, tmp_path):
+async def test_busy_port_is_retried_while_socket_upstream_serves(followed, tmp_path):
     caller, _, local, lines = followed
     path = str(tmp_path / "s")
     with socket.socket(socket.AF_UNIX) as stale:
@@ -99,7 +99,7 @@ async def test_a_taken_port_is_tried_again_while_a_query_on_a_unix_socket_serves
 
 
 @needs_loopback_addresses
-async def test_a_proxy_serves_again_after_a_restart_of_its_agent(consul, followed):
+async def test_proxy_recovers_after_agent_restart(consul, followed):
     caller, _, local, _ = followed
     await caller.put(REGISTER, definition(local, at(9191)))
     await eventually(lambda: echoes((HOST, 9191)))
@@ -110,7 +110,7 @@ async def test_a_proxy_serves_again_after_a_restart_of_its_agent(consul, followe
     await eventually(lambda: echoes((HOST, 9191)))
 
 
-async def test_a_starting_proxy_outlasts_an_outage_once_its_agent_has_answered(monkeypatch):
+async def test_starting_proxy_survives_outage_after_first_response(monkeypatch):
     monkeypatch.setattr(running, "RETRY_S", 0)
     agent, lines = ScriptedAgent(), []
     script = iter([NoAnswer("wrong address"), *[Reply(500, 0, b"No cluster leader")] * 100, NoAnswer("restarting")])
@@ -128,7 +128,7 @@ async def test_a_starting_proxy_outlasts_an_outage_once_its_agent_has_answered(m
 
 
 @pytest.mark.heavy
-async def test_a_rotation_of_the_root_refuses_no_connection(consul):
+async def test_root_rotation_refuses_no_connection(consul):
     turns = iter(range(40))  # a leaf is valid from a minute before the agent's time
 
     async def pause():
@@ -157,7 +157,7 @@ def test_programs_without_asyncio_relay_through_private_sockets(consul):
     assert not Path(path).parent.exists()
 
 
-async def test_the_connector_sends_nothing_in_clear(consul):
+async def test_connector_never_sends_plaintext(consul):
     async with Consul(consul.url) as client, client.tls("web") as tls:
         session = aiohttp.ClientSession(connector=tls.connector())
         async with session:
@@ -168,7 +168,7 @@ async def test_the_connector_sends_nothing_in_clear(consul):
 
 
 @pytest.mark.process
-async def test_the_command_registers_itself_and_leaves_at_a_signal(consul):
+async def test_command_registers_and_deregisters_on_signal(consul):
     async def registered():
         return list((await consul.send("GET", "/v1/agent/services")).json())
 
@@ -213,12 +213,12 @@ async def test_the_command_registers_itself_and_leaves_at_a_signal(consul):
         ("expose -service web -ingress-gateway in -port -1", "from 1 to 65535"),
     ],
 )
-def test_wrong_flags_are_named(line, why):
+def test_invalid_flags_are_reported(line, why):
     code, _, err = connect(line)
     assert code == 1 and why in err
 
 
-def test_a_wrong_id_is_named(consul):
+def test_unknown_proxy_id_is_reported(consul):
     consul.service("web")
     for name in "ab":
         body = definition((HOST, 1), DestinationServiceID="db") | {"ID": name}
@@ -234,12 +234,12 @@ def test_a_wrong_id_is_named(consul):
 
 
 @pytest.mark.parametrize("key", ["bind_port", "handshake_timeout_ms", "local_service_address"])
-def test_a_wrong_key_of_the_registration_is_named(key):
+def test_invalid_registration_key_is_reported(key):
     with pytest.raises(ConfigError, match=key):
         from_registration(definition((HOST, 1), Config={key: "soon"}))
 
 
-def test_expose_adds_to_the_entry_and_leaves_an_intention_as_it_is(consul):
+def test_expose_extends_entry_and_keeps_existing_intention(consul):
     def expose(flags):
         return connect(f"expose -ingress-gateway in -port 80 {flags}", consul.http)
 

@@ -33,7 +33,7 @@ def client(consul):
         yield client
 
 
-def test_the_next_leader_is_elected_only_after_on_lost_has_returned(client):
+def test_next_election_waits_for_on_lost(client):
     def stop_working():
         seen.append((first.is_leader, client.leader("jobs")))
 
@@ -49,7 +49,7 @@ def test_the_next_leader_is_elected_only_after_on_lost_has_returned(client):
     assert (client.leader("jobs"), client.sessions.all()) == (None, [])
 
 
-def test_a_leader_whose_session_ends_stops_and_is_elected_again_without_a_delay(client):
+def test_leader_is_reelected_without_delay_after_session_loss(client):
     events = queue.SimpleQueue()
     with client.election("jobs", ttl=60, on_elected=lambda: events.put("elected"), on_lost=lambda: events.put("lost")):
         assert events.get(timeout=PATIENCE_S) == "elected"
@@ -68,7 +68,7 @@ def try_once(caller, hold):
     return run_blocking(hold._attempt(0)) is None
 
 
-def test_others_wait_for_the_delay_of_a_leader_that_may_still_be_working(consul):
+def test_candidates_wait_for_lock_delay(consul):
     caller = Clocked(consul)
     old, new = (
         ElectionHold(caller, KEY, b"", LockSettings("old", ttl_s=40)),
@@ -83,7 +83,7 @@ def test_others_wait_for_the_delay_of_a_leader_that_may_still_be_working(consul)
     assert try_once(caller, new)
 
 
-def test_a_term_between_a_candidates_read_and_its_write_is_noticed(consul):
+def test_term_between_read_and_write_is_detected(consul):
     caller = Clocked(consul)
     slow, quick = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
     run_blocking(slow._open())
@@ -94,7 +94,7 @@ def test_a_term_between_a_candidates_read_and_its_write_is_noticed(consul):
     assert not consul.kv.entry(KEY).session
 
 
-def test_an_election_waits_for_a_lock_and_a_lock_refuses_an_election(client):
+def test_election_waits_for_lock_and_lock_rejects_election_key(client):
     lock = client.leading("jobs", "old", interrupt=False)
     lock.acquire()
     with client.election("jobs", "new") as election:
@@ -107,7 +107,7 @@ def test_an_election_waits_for_a_lock_and_a_lock_refuses_an_election(client):
         client.leading("jobs", "other", timeout=0, interrupt=False).acquire()
 
 
-def test_a_candidate_that_stops_leaves_no_session(client):
+def test_stopped_candidate_destroys_session(client):
     with client.election("jobs") as leader:
         assert leader.wait_elected(PATIENCE_S)
         with client.election("jobs") as candidate:
@@ -117,14 +117,14 @@ def test_a_candidate_that_stops_leaves_no_session(client):
             candidate.wait_elected()
 
 
-def test_a_leader_whose_on_elected_fails_steps_down(client, caplog):
+def test_leader_steps_down_when_on_elected_fails(client, caplog):
     has_lost = threading.Event()
     with client.election("jobs", on_elected=lambda: 1 / 0, on_lost=has_lost.set):
         assert has_lost.wait(PATIENCE_S)
     assert "the on_elected callback for election service/jobs/leader failed" in caplog.messages
 
 
-def test_a_key_of_another_use_is_logged_once_and_can_be_removed(client, caplog):
+def test_conflicting_key_is_logged_once_and_removable(client, caplog):
     client.kv.put(KEY, "precious")
     with client.election("jobs") as election:
         wait_for(lambda: caplog.messages, "the error")
@@ -134,12 +134,12 @@ def test_a_key_of_another_use_is_logged_once_and_can_be_removed(client, caplog):
     assert len(caplog.messages) == 1
 
 
-def test_a_callback_that_would_never_be_awaited_is_refused(client):
+def test_sync_election_rejects_async_callback(client):
     with pytest.raises(TypeError, match="plain function"):
         client.election("jobs", on_lost=asyncio.sleep)
 
 
-async def test_a_task_campaigns_from_before_consul_starts_and_awaits_its_callbacks(consul):
+async def test_async_election_waits_for_consul_and_awaits_callbacks(consul):
     async def note():
         await asyncio.sleep(0)
         seen.append(election.is_leader)
@@ -193,7 +193,7 @@ def test_others_wait_for_a_leader_whose_key_was_deleted_or_restored(consul, clie
     assert old.lost and try_once(caller, new) and new.fencing_token > old.fencing_token
 
 
-def test_a_leader_stops_leading_before_its_session_can_end(consul):
+def test_leader_steps_down_before_session_expiry(consul):
     caller = Clocked(consul)
     hold = ElectionHold(caller, KEY, b"", LockSettings("old"))
     run_blocking(hold.acquire())
@@ -211,7 +211,7 @@ def test_sys_exit_in_a_callback_does_not_end_the_campaign(client, caplog):
     assert f"the on_lost callback for election {KEY} failed" in caplog.messages and client.leader("jobs") is None
 
 
-def test_an_on_elected_that_does_not_return_is_logged(client, caplog, monkeypatch):
+def test_hung_on_elected_is_logged(client, caplog, monkeypatch):
     monkeypatch.setattr(jobs, "SLOW_CALLBACK_S", 0.01)
     may_return = threading.Event()
     with client.election("jobs", on_elected=lambda: may_return.wait(PATIENCE_S)):
@@ -221,7 +221,7 @@ def test_an_on_elected_that_does_not_return_is_logged(client, caplog, monkeypatc
         may_return.set()
 
 
-async def test_an_on_lost_that_awaits_its_cancelled_work_does_not_end_the_campaign(consul):
+async def test_cancellation_inside_on_lost_does_not_end_campaign(consul):
     async def stop_working():
         work = await works.get()
         work.cancel()
@@ -251,7 +251,7 @@ def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client
 
 
 @pytest.mark.parametrize("is_own_term", [False, True])
-def test_a_term_that_a_restore_brings_back_costs_at_most_the_lock_delay(consul, client, is_own_term):
+def test_restored_term_blocks_for_at_most_lock_delay(consul, client, is_own_term):
     caller = Clocked(consul)
     earlier = ElectionHold(caller, KEY, b"", LockSettings("earlier"))
     run_blocking(earlier.acquire())
@@ -301,7 +301,7 @@ asyncio.run(main())
     ],
     ids=["job too slow", "event loop blocked", "longer than the default"],
 )
-def test_the_key_is_released_no_later_than_the_end_of_the_grace_period(consul, program, output):
+def test_key_is_released_within_grace_period(consul, program, output):
     done = subprocess.run([sys.executable, "-c", program, consul.url], capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.returncode) == (output, -signal.SIGTERM), done.stderr
     entry = consul.kv.entry(KEY)

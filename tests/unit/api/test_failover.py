@@ -39,7 +39,7 @@ def refused():
 @pytest.mark.parametrize(
     ("timeout", "patience_s", "left_s"), [(None, FAILOVER_TIMEOUT_S, None), (60, 3, 57), (5, 2.5, 2.5)]
 )
-def test_a_silent_agent_leaves_time_for_the_next(agents, clock, timeout, patience_s, left_s):
+def test_unresponsive_agent_leaves_time_for_next(agents, clock, timeout, patience_s, left_s):
     route = Route(agents, "GET", KEY, timeout)
     assert route.patience_s == patience_s
     clock.now += patience_s
@@ -47,7 +47,7 @@ def test_a_silent_agent_leaves_time_for_the_next(agents, clock, timeout, patienc
     assert (route.position, route.timeout, route.patience_s) == (1, left_s, None)
 
 
-def test_a_slow_agent_gets_the_remaining_time_if_the_others_are_down(agents):
+def test_slow_agent_gets_remaining_time_if_others_are_down(agents):
     route = Route(agents, "GET", KEY, None)
     assert route.advance(timed_out()) and route.advance(refused())
     assert (route.position, route.patience_s) == (HOME_POSITION, None)
@@ -55,7 +55,7 @@ def test_a_slow_agent_gets_the_remaining_time_if_the_others_are_down(agents):
 
 
 @pytest.mark.parametrize(("leader", "position"), [(b'"10.0.0.1:8300"', HOME_POSITION), (b'""\n', 1), (None, 1)])
-def test_a_write_goes_home_only_after_a_probe_has_found_a_leader(agents, clock, leader, position):
+def test_writes_return_to_home_agent_after_leader_probe(agents, clock, leader, position):
     agents.note_failure(HOME_POSITION, "down")
     assert not Route(agents, "PUT", KEY, None).is_probe
     clock.now += PROBE_INTERVAL_S
@@ -67,7 +67,7 @@ def test_a_write_goes_home_only_after_a_probe_has_found_a_leader(agents, clock, 
     assert not route.advance(timed_out("PUT"))
 
 
-def test_a_session_that_another_agent_denies_is_requested_at_home(agents):
+def test_denied_session_is_retried_on_home_agent(agents):
     denied = Reply(403, 0, b"Permission denied")
     agents.note_failure(HOME_POSITION, "down")
     assert Route(agents, "PUT", KEY, None).is_final(denied)
@@ -76,14 +76,14 @@ def test_a_session_that_another_agent_denies_is_requested_at_home(agents):
     assert route.is_final(denied) and not route.advance(refused())
 
 
-def test_a_blocking_query_waits_only_for_its_remaining_time_at_the_next_agent(agents, clock):
+def test_blocking_query_keeps_deadline_across_failover(agents, clock):
     route = Route(agents, "GET", WATCH, 15)
     clock.now += 8
     assert route.advance(refused())
     assert (route.target, route.timeout) == (f"{KEY}?index=7&wait=2000ms", 7)
 
 
-def test_a_blocking_query_waits_only_for_its_remaining_time_with_a_new_token(clock, tmp_path):
+def test_blocking_query_keeps_deadline_across_token_change(clock, tmp_path):
     (tmp_path / "token").write_text("old")
     connection = with_fallbacks({"CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}, "home")
     delivery = Delivery(connection, Lanes(Limits()), "GET", WATCH, 15)
@@ -93,7 +93,7 @@ def test_a_blocking_query_waits_only_for_its_remaining_time_with_a_new_token(clo
     assert delivery.target == f"{KEY}?index=7&wait=1ms"
 
 
-def test_an_outage_of_all_agents_logs_one_switch_and_the_recovery(agents, caplog):
+def test_total_outage_logs_one_switch_and_recovery(agents, caplog):
     caplog.set_level("INFO", "pyconsul_agent")
     for _ in range(20):
         route = Route(agents, "GET", KEY, None)

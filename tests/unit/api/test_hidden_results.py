@@ -14,7 +14,7 @@ def token_with(agent, rules):
 
 
 @pytest.mark.parametrize("version", ["1.10.11", "1.16.4"])
-def test_hidden_keys_are_logged_once_for_each_prefix_and_missing_keys_are_not(version, caplog):
+def test_hidden_keys_are_logged_once_per_prefix_but_missing_keys_are_not(version, caplog):
     with sync.Agent(acl=ACL, present_version=version) as agent:
         for prefix in ("a/", "b/", "c/"):
             agent.kv.put(f"{prefix}key", "1")

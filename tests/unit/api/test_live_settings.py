@@ -42,7 +42,7 @@ def client(consul):
         yield client
 
 
-def test_an_invalid_value_is_logged_without_its_text_and_the_last_good_one_stays(client, caplog):
+def test_invalid_value_is_logged_redacted_and_last_good_one_kept(client, caplog):
     changes = queue.SimpleQueue()
     client.kv.put("shop/database/host", "db")
     with client.live_settings(Shop, "shop", on_change=changes.put) as settings:
@@ -55,7 +55,7 @@ def test_an_invalid_value_is_logged_without_its_text_and_the_last_good_one_stays
         assert (settings.value.capacity, settings.error, changes.empty()) == (2, None, True)
 
 
-def test_keys_win_over_the_environment_which_wins_over_defaults(client, monkeypatch):
+def test_precedence_is_keys_then_environment_then_defaults(client, monkeypatch):
     class Settings(BaseSettings, env_prefix="SHOP_"):
         color: str = "default"
         size: str = "default"
@@ -66,7 +66,7 @@ def test_keys_win_over_the_environment_which_wins_over_defaults(client, monkeypa
     assert client.live_settings(Settings, "shop").value.model_dump() == {"color": "key", "size": "environment"}
 
 
-def test_the_local_copy_stands_in_for_consul_and_for_invalid_keys(consul, client, tmp_path):
+def test_local_copy_covers_outage_and_invalid_keys(consul, client, tmp_path):
     copy = tmp_path / "new" / "settings.json"
     client.kv.put("shop/capacity", "2")
     client.live_settings(Shop, "shop", local_copy=copy).close()
@@ -84,7 +84,7 @@ def test_the_local_copy_stands_in_for_consul_and_for_invalid_keys(consul, client
         wait_for(lambda: settings.value.capacity == 3, "the new value")
 
 
-def test_an_outage_is_the_error_until_consul_responds_with_the_same_keys(consul, client):
+def test_outage_error_clears_when_consul_responds(consul, client):
     client.kv.put("shop/capacity", "2")
     with client.live_settings(Shop, "shop") as settings:
         consul.kill()
@@ -95,7 +95,7 @@ def test_an_outage_is_the_error_until_consul_responds_with_the_same_keys(consul,
 
 
 @pytest.mark.parametrize("text", [None, "", "[]", '{"prefix": "other/", "keys": {}}', '{"prefix": "shop/", "keys": 1}'])
-def test_without_consul_and_a_usable_copy_there_are_no_settings(consul, client, tmp_path, text):
+def test_load_fails_without_consul_or_local_copy(consul, client, tmp_path, text):
     if text is not None:
         (tmp_path / "copy").write_text(text)
     consul.kill()
@@ -125,7 +125,7 @@ def test_keys_that_the_token_may_not_read_are_an_error(version, rules, caplog):
 
 
 @pytest.mark.consul(acl=ACL)
-def test_rights_that_are_taken_away_leave_the_last_value(consul):
+def test_revoked_permission_keeps_last_value(consul):
     consul.kv.put("shop/capacity", "2")
     token = token_with(consul, READ)
     with sync.Consul(consul.url, token=token.secret) as client, client.live_settings(Shop, "shop") as settings:
@@ -135,7 +135,7 @@ def test_rights_that_are_taken_away_leave_the_last_value(consul):
         assert isinstance(settings.error, PermissionDenied) and settings.value.capacity in (2, 3)
 
 
-async def test_a_task_reloads_them_and_awaits_on_change(consul):
+async def test_async_reload_awaits_on_change(consul):
     changes = asyncio.Queue()
     async with Consul(consul.url) as client:
         settings = client.live_settings(Shop, "shop", on_change=changes.put)
@@ -166,12 +166,12 @@ os.wait()
 """
 
 
-def test_a_forked_child_follows_changes(consul):
+def test_forked_child_receives_changes(consul):
     done = subprocess.run([sys.executable, "-c", FORK, consul.url], capture_output=True, text=True, timeout=PATIENCE_S)
     assert done.stdout == "2\n3\n", done.stderr
 
 
-def test_a_callback_that_blocks_or_exits_does_not_stop_the_reloads(client):
+def test_blocking_or_exiting_callback_does_not_stop_reloads(client):
     def on_change(value):
         changes.put(value.capacity)
         may_return.wait(PATIENCE_S)
@@ -188,7 +188,7 @@ def test_a_callback_that_blocks_or_exits_does_not_stop_the_reloads(client):
         assert changes.get(timeout=PATIENCE_S) == 3
 
 
-async def test_a_hung_disk_stops_neither_the_reloads_nor_the_event_loop(consul, tmp_path, monkeypatch, caplog):
+async def test_hung_disk_blocks_neither_reloads_nor_loop(consul, tmp_path, monkeypatch, caplog):
     def save_late(copy, document):
         saved.put((disk_works.wait(PATIENCE_S), document["keys"]))
 
@@ -224,7 +224,7 @@ def test_settings_and_their_copy_survive_the_deletion_of_all_keys(client, tmp_pa
             assert running.value == new.value == Shop(database=Database(host="db"))
 
 
-def test_an_empty_prefix_gives_the_defaults_with_a_warning_and_keeps_another_copy(client, tmp_path, caplog):
+def test_empty_prefix_warns_uses_defaults_and_keeps_other_copy(client, tmp_path, caplog):
     copy = tmp_path / "copy"
     client.kv.put("shop/capacity", "2")
     client.live_settings(Shop, "shop", local_copy=copy).close()
@@ -248,7 +248,7 @@ def test_keys_that_match_no_field_are_not_decoded_or_compared(client):
 
 
 @pytest.mark.consul(acl=ACL, present_version="1.16.4")
-def test_a_hidden_key_is_an_error_only_if_it_could_be_a_setting(consul):
+def test_hidden_key_fails_only_if_it_could_be_setting(consul):
     class Limits(BaseModel):
         limits: dict[str, int] = Field(default_factory=dict)
 
@@ -266,7 +266,7 @@ def test_a_hidden_key_is_an_error_only_if_it_could_be_a_setting(consul):
 
 
 @pytest.mark.consul(acl=ACL)
-def test_a_process_with_a_copy_starts_with_an_unknown_token_and_recovers(consul, tmp_path, monkeypatch):
+def test_local_copy_allows_start_with_unknown_token(consul, tmp_path, monkeypatch):
     consul.kv.put("shop/capacity", "2")
     consul.client.live_settings(Shop, "shop", local_copy=tmp_path / "copy").close()
     (tmp_path / "token").write_text("00000000-1111-2222-3333-444444444444")

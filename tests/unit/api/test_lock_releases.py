@@ -51,7 +51,7 @@ def quick_retries(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
-def test_a_failed_release_is_repeated_and_starts_no_lock_delay(consul, kind):
+def test_failed_release_is_retried_without_lock_delay(consul, kind):
     with BlockingWithOutage(consul.url) as client:
         with HOLDERS[kind](client, ttl=3600):
             client.is_away = True
@@ -62,7 +62,7 @@ def test_a_failed_release_is_repeated_and_starts_no_lock_delay(consul, kind):
         pass
 
 
-async def test_a_task_repeats_a_failed_release_and_ends_with_its_client(consul):
+async def test_async_release_retries_until_client_closes(consul):
     async def is_released():
         return not await consul.client.sessions.all()
 
@@ -77,7 +77,7 @@ async def test_a_task_repeats_a_failed_release_and_ends_with_its_client(consul):
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
-def test_a_holder_does_not_wait_for_the_session_of_its_closed_client(consul, kind):
+def test_holder_does_not_wait_for_session_of_closed_client(consul, kind):
     with BlockingWithOutage(consul.url) as client, suppress(LockLost), HOLDERS[kind](client, ttl=3600):
         client.is_away = True
     with HOLDERS[kind](consul.client, timeout=0) as again:
@@ -86,7 +86,7 @@ def test_a_holder_does_not_wait_for_the_session_of_its_closed_client(consul, kin
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["lock", pytest.param("semaphore", marks=pytest.mark.long)])
-async def test_the_writes_of_waiters_grow_with_their_number_and_not_with_its_square(consul, kind):
+async def test_waiter_writes_scale_linearly(consul, kind):
     async def work():
         async with HOLDERS[kind](consul.client):
             await asyncio.sleep(0.01)
@@ -99,7 +99,7 @@ async def test_the_writes_of_waiters_grow_with_their_number_and_not_with_its_squ
     assert entries < waiters * {"lock": 11, "semaphore": 18}[kind]  # a stampede makes over 30 for each
 
 
-def test_the_delay_of_a_waiter_runs_down_only_while_the_lock_is_free():
+def test_waiter_delay_elapses_only_while_lock_is_free():
     contention = ContentionBackoff()
     assert contention.delay_s(0, is_free=True) == 0
     contention.note_lost_race(10)
@@ -110,7 +110,7 @@ def test_the_delay_of_a_waiter_runs_down_only_while_the_lock_is_free():
 
 
 @pytest.mark.parametrize("arguments", [("lock", "a"), ("semaphore", "a", 2), ("leading", "a", "me")])
-def test_omitting_interrupt_warns_once_at_the_line_of_the_program(arguments):
+def test_omitting_interrupt_warns_once_at_call_site(arguments):
     name, *rest = arguments
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -175,7 +175,7 @@ for work in (for_loop, loop_at_the_start_of_a_try):
 
 
 @pytest.mark.process
-def test_a_lost_lock_skips_no_handler_and_raises_when_its_block_ends(consul, python):
+def test_lost_lock_runs_handlers_and_raises_on_exit(consul, python):
     done = run(python, LOOPS, consul.url)
     assert done.stdout == "for_loop True []\nloop_at_the_start_of_a_try True []\n", done.stderr
     assert "the lock inner was lost, but its block keeps running" in done.stderr
@@ -256,7 +256,7 @@ def test_sigterm_deregisters_a_service_before_it_kills(consul, program, inner):
     assert not consul.client.agent.services()
 
 
-def test_a_programs_own_handler_of_sigterm_is_left_alone(consul):
+def test_custom_sigterm_handler_is_preserved(consul):
     before = signal.signal(signal.SIGTERM, print)
     try:
         with consul.client.lock("job", interrupt=False):

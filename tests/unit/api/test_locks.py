@@ -46,7 +46,7 @@ def holds(caller):
 
 
 @pytest.mark.parametrize("failure", [RequestTimeout, NoAnswer])
-def test_a_holder_without_answers_gives_up_before_its_session_can_end(consul, failure):
+def test_disconnected_holder_gives_up_before_session_expiry(consul, failure):
     caller = CutOff(consul)
     for hold in holds(caller):
         began, caller.failure = caller.time, None
@@ -57,7 +57,7 @@ def test_a_holder_without_answers_gives_up_before_its_session_can_end(consul, fa
         assert began + 14 <= caller.time < began + 15
 
 
-def test_the_time_counts_from_the_sending_and_needs_no_request_to_pass(consul):
+def test_lease_counts_from_send_and_expires_locally(consul):
     """As when the machine was suspended."""
     caller = CutOff(consul)
     caller.delay_s = 1.0
@@ -75,7 +75,7 @@ def test_no_health_check_can_end_the_session_early(consul):
         assert (session.node_checks, session.lock_delay.total_seconds()) == ((), 30)
 
 
-def test_the_keys_are_those_of_the_go_client_and_are_cleaned_up(consul):
+def test_lock_keys_match_go_client_and_are_cleaned_up(consul):
     lock, semaphore = holds(BlockingCaller(consul))
     for hold in (lock, semaphore):
         run_blocking(hold.acquire())
@@ -88,7 +88,7 @@ def test_the_keys_are_those_of_the_go_client_and_are_cleaned_up(consul):
     assert (consul.kv.keys(), consul.client.sessions.all()) == ([], [])
 
 
-def test_another_use_or_limit_is_a_conflict(consul):
+def test_mismatched_key_type_or_limit_raises_conflict(consul):
     client = consul.client
     with client.semaphore("a", 2, interrupt=False), client.lock("b/.lock", interrupt=False):
         with pytest.raises(LockConflict, match="used for something else"):
@@ -99,7 +99,7 @@ def test_another_use_or_limit_is_a_conflict(consul):
             client.semaphore("a", 3, interrupt=False).acquire()
 
 
-def test_the_place_of_a_holder_whose_session_ended_is_free_after_the_lock_delay(consul):
+def test_expired_holder_slot_is_freed_after_lock_delay(consul):
     client, ended = consul.client, holds(BlockingCaller(consul))[1]
     run_blocking(ended.acquire())
     client.sessions.destroy(ended.session)
@@ -113,7 +113,7 @@ def test_the_place_of_a_holder_whose_session_ended_is_free_after_the_lock_delay(
 
 
 @pytest.mark.skipif(not CAN_INTERRUPT, reason="this Python is not interrupted")
-def test_a_blocking_holder_is_interrupted_past_its_own_handlers(consul):
+def test_interrupt_bypasses_holder_exception_handlers(consul):
     def take_away():
         holding.get()
         consul.kv.delete("job")
@@ -139,7 +139,7 @@ def test_a_blocking_holder_is_interrupted_past_its_own_handlers(consul):
     other.join()
 
 
-def test_a_long_ttl_counts_for_no_longer_than_the_lock_delay(consul):
+def test_long_ttl_is_capped_by_lock_delay(consul):
     caller = CutOff(consul)
     hold = LockHold(caller, "job", b"", LockSettings("test", ttl_s=300))
     run_blocking(hold.acquire())
@@ -162,7 +162,7 @@ class Failing(CutOff):
 
 
 @pytest.mark.parametrize("number", range(5))
-def test_the_time_out_holds_when_the_agent_falls_silent_at_any_request(consul, number):
+def test_timeout_applies_when_agent_hangs_at_any_request(consul, number):
     caller = Failing(consul, RequestTimeout, number, 100)
     began = caller.time
     with pytest.raises(LockTimeout, match="within 2 s: cut off") as caught:
@@ -171,7 +171,7 @@ def test_the_time_out_holds_when_the_agent_falls_silent_at_any_request(consul, n
     assert caller.time - began == (4 if number else 2), "and 2 s for giving back what it may have"
 
 
-def test_a_program_waits_for_a_consul_that_is_not_there_yet_and_the_command_does_not(consul):
+def test_library_waits_for_consul_but_cli_fails(consul):
     hold = LockHold(Failing(consul, NoAnswer, 0, 30), "job", b"", LockSettings("test"))
     run_blocking(hold.acquire())
     assert not hold.lost
@@ -182,7 +182,7 @@ def test_a_program_waits_for_a_consul_that_is_not_there_yet_and_the_command_does
 
 
 @pytest.mark.parametrize("places", [1, 2])
-def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(consul, places):
+def test_release_between_read_and_wait_is_not_missed(consul, places):
     class Late(BlockingCaller):
         async def send(self, method, target, body=b"", timeout_s=None):
             if "index=" not in target:
@@ -204,7 +204,7 @@ def test_a_release_between_a_waiters_look_and_its_wait_is_not_slept_through(cons
         holder.release()
 
 
-def test_a_key_stays_unless_it_is_to_go_with_its_holder_even_one_that_crashes(consul):
+def test_key_is_deleted_with_holder_only_on_request(consul):
     with consul.client.lock("stays", interrupt=False), consul.client.lock("goes", delete_key=True, interrupt=False):
         pass
     crashed = LockHold(BlockingCaller(consul), "crashed", b"", LockSettings("test", deletes_key=True))

@@ -61,7 +61,7 @@ def work():
 
 
 @needs_interrupts
-def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(consul):
+def test_outer_block_is_interrupted_after_handled_inner_loss(consul):
     with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
         try:
             with consul.client.lock("inner", interrupt=True) as inner:
@@ -73,7 +73,7 @@ def test_an_outer_block_is_stopped_after_the_loss_of_an_inner_lock_was_handled(c
 
 
 @needs_interrupts
-def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(consul):
+def test_inner_lock_propagates_outer_interrupt_and_releases(consul):
     with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
         try:
             with consul.client.lock("inner", interrupt=True):
@@ -85,7 +85,7 @@ def test_an_inner_lock_lets_the_interrupt_of_an_outer_one_pass_and_is_released(c
 
 
 @needs_interrupts
-def test_a_swallowed_interrupt_comes_again(consul):
+def test_swallowed_interrupt_is_raised_again(consul):
     with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         try:
             lose(lock)
@@ -96,7 +96,7 @@ def test_a_swallowed_interrupt_comes_again(consul):
 
 
 @needs_interrupts
-def test_a_finalizer_runs_to_its_end_and_then_the_block_is_stopped(consul, looks):
+def test_interrupt_waits_for_finalizer(consul, looks):
     class Resource:
         def __del__(self):
             lose(lock)
@@ -111,7 +111,7 @@ def test_a_finalizer_runs_to_its_end_and_then_the_block_is_stopped(consul, looks
 
 
 @needs_interrupts
-def test_the_clean_up_after_an_interrupt_is_not_interrupted(consul, looks):
+def test_cleanup_is_not_interrupted(consul, looks):
     with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         try:
             lose(lock)
@@ -130,7 +130,7 @@ def holding(client):
 
 @pytest.mark.parametrize("end", [next, lambda steps: steps.close()], ids=["resumed", "closed"])
 @needs_interrupts
-def test_a_generator_is_stopped_only_while_it_runs(consul, looks, end):
+def test_generator_is_interrupted_only_while_running(consul, looks, end):
     steps = holding(consul.client)
     lose(next(steps))
     looks()
@@ -139,7 +139,7 @@ def test_a_generator_is_stopped_only_while_it_runs(consul, looks, end):
 
 
 @pytest.mark.parametrize("form", ["plain", "wrapped", "stack"])
-def test_a_thread_of_a_pool_that_has_entered_goes_on_with_other_work(consul, looks, form):
+def test_pool_thread_is_not_interrupted_in_other_work(consul, looks, form):
     @contextlib.contextmanager
     def wrapped():
         with lock:
@@ -182,7 +182,7 @@ def by_stack(lock):
 
 @pytest.mark.parametrize("wrap", [Wrapper, by_generator, by_stack])
 @needs_interrupts
-def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
+def test_wrapping_context_manager_block_is_interrupted(consul, wrap):
     lock = consul.client.lock("job", interrupt=True)
     with pytest.raises(LockLost), wrap(lock):
         lose(lock)
@@ -190,7 +190,7 @@ def test_the_block_of_a_context_manager_around_a_lock_is_stopped(consul, wrap):
 
 
 @needs_interrupts
-def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(consul):
+def test_exit_stack_block_is_interrupted(consul):
     def take(stack):
         return [stack.enter_context(consul.client.lock(key, interrupt=True)) for key in "ab"]
 
@@ -201,7 +201,7 @@ def test_the_block_of_an_exit_stack_is_stopped_whichever_function_has_filled_it(
 
 
 @needs_interrupts
-def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(consul, monkeypatch):
+def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
     """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
     reading, writing = os.pipe()
     send, lock, ends = interrupts._sender(), consul.client.lock("job", interrupt=True), [writing]
@@ -220,7 +220,7 @@ def test_an_interrupt_that_arrives_as_the_block_ends_still_releases_the_lock(con
 
 
 @needs_interrupts
-def test_a_thread_is_spared_inside_a_queue(consul, looks, monkeypatch):
+def test_thread_is_not_interrupted_inside_queue(consul, looks, monkeypatch):
     monkeypatch.setattr(interrupts, "DEFERRED_POLLS_MAX", 10**6)
     lock, items = consul.client.lock("job", interrupt=True), queue.Queue()
     with pytest.raises(LockLost), lock:
@@ -235,7 +235,7 @@ def test_a_thread_is_spared_inside_a_queue(consul, looks, monkeypatch):
     assert not items.mutex.locked()
 
 
-def test_without_an_interrupt_the_loss_is_waited_for_called_back_and_logged(consul, caplog):
+def test_loss_is_signaled_and_logged_without_interrupt(consul, caplog):
     told = queue.SimpleQueue()
     with pytest.raises(LockLost), consul.client.lock("job", interrupt=False, on_lost=lambda: told.put(1)) as lock:
         assert not lock.wait_lost(0)
@@ -247,7 +247,7 @@ def test_without_an_interrupt_the_loss_is_waited_for_called_back_and_logged(cons
 
 
 @needs_interrupts
-def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, caplog):
+def test_release_is_not_loss_and_callback_errors_are_logged(consul, caplog):
     lock = consul.client.lock("job", on_lost=lambda: 1 / 0, interrupt=True)
     with lock:
         pass
@@ -258,7 +258,7 @@ def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, capl
     assert "the on_lost callback for the lock job failed" in caplog.messages
 
 
-def test_a_callback_that_would_never_be_awaited_is_refused(consul):
+def test_sync_lock_rejects_async_callback(consul):
     with pytest.raises(TypeError, match="on_lost must be a plain function"):
         consul.client.lock("job", on_lost=asyncio.sleep, interrupt=True)
 
@@ -271,7 +271,7 @@ async def wait():
     pytest.fail("it goes on without the lock")
 
 
-async def test_an_outer_block_is_cancelled_though_an_inner_lock_is_lost_too(consul):
+async def test_outer_block_is_cancelled_when_both_locks_are_lost(consul):
     with pytest.raises(LockLost, match="outer"):
         async with consul.client.lock("outer") as outer:
             with contextlib.suppress(Exception):
@@ -282,7 +282,7 @@ async def test_an_outer_block_is_cancelled_though_an_inner_lock_is_lost_too(cons
     assert (await consul.client.sessions.all(), asyncio.current_task().cancelling()) == ([], 0)
 
 
-async def test_a_swallowed_cancellation_comes_again(consul, monkeypatch):
+async def test_swallowed_cancellation_is_repeated(consul, monkeypatch):
     monkeypatch.setattr(interrupts, "CANCEL_AGAIN_S", 0.01)
     with pytest.raises(LockLost):
         async with consul.client.lock("job") as lock:
@@ -293,7 +293,7 @@ async def test_a_swallowed_cancellation_comes_again(consul, monkeypatch):
     assert asyncio.current_task().cancelling() == 0
 
 
-async def test_a_cancellation_from_outside_is_not_taken_for_that_of_the_loss(consul):
+async def test_external_cancellation_is_not_treated_as_loss(consul):
     async def hold():
         async with consul.client.lock("job", on_lost=lambda: task.cancel()) as lock:
             lose(lock)
@@ -305,7 +305,7 @@ async def test_a_cancellation_from_outside_is_not_taken_for_that_of_the_loss(con
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_an_asynchronous_generator_is_cancelled_only_while_it_runs(consul, is_wrapped):
+async def test_async_generator_is_cancelled_only_while_running(consul, is_wrapped):
     @contextlib.asynccontextmanager
     async def wrapped(lock):
         async with lock:
@@ -328,7 +328,7 @@ async def test_an_asynchronous_generator_is_cancelled_only_while_it_runs(consul,
         await asyncio.create_task(consume())
 
 
-async def test_without_a_cancellation_the_loss_is_waited_for_called_back_and_logged(consul, caplog):
+async def test_loss_is_signaled_and_logged_without_cancellation(consul, caplog):
     told = asyncio.Event()
     with pytest.raises(LockLost):
         async with consul.client.semaphore("pool", 2, interrupt=False, on_lost=told.set) as lock:

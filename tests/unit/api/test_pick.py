@@ -5,7 +5,7 @@ import pytest
 from pyconsul_agent import Address, Consul, NoInstance, sync
 
 
-def test_it_follows_a_tag_and_outlives_consul(consul):
+def test_pick_filters_by_tag_and_survives_outage(consul):
     with sync.Consul(consul.url) as client:
         with pytest.raises(NoInstance, match=r"primary\.db: no instance is passing"):
             client.pick("db", tag="primary")
@@ -17,7 +17,7 @@ def test_it_follows_a_tag_and_outlives_consul(consul):
         assert str(client.pick("db", tag="primary")) == "10.0.0.2:2"
 
 
-async def test_a_preferred_instance_is_kept_until_it_is_avoided_and_the_last_one_is_never_left_out(consul):
+async def test_pick_keeps_preferred_instance_and_never_excludes_last(consul):
     for port in (1, 2):
         await consul.service("db", id=str(port), port=port)
     async with Consul(consul.url) as client:

@@ -41,7 +41,7 @@ async def proxied(handler=echo, *, upstream="db", timeout_s=PATIENCE_S):
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_connections_keep_their_own_bytes_beside_ones_that_fail(uvloop, monkeypatch):
+def test_connections_are_isolated_from_failing_ones(uvloop, monkeypatch):
     async def good(seed):
         data = random.Random(seed).randbytes(seed**5)
         async with connected(UPSTREAM) as (reader, writer):
@@ -69,7 +69,7 @@ def test_connections_keep_their_own_bytes_beside_ones_that_fail(uvloop, monkeypa
     run_async(main(), uvloop=uvloop)
 
 
-async def test_the_application_may_speak_and_end_first_and_still_receives():
+async def test_application_can_send_first_and_half_close():
     received = []
 
     async def greet(reader, writer):
@@ -84,7 +84,7 @@ async def test_the_application_may_speak_and_end_first_and_still_receives():
         await eventually(lambda: received, [100_000])
 
 
-async def test_an_application_that_does_not_read_stops_the_sender_and_loses_nothing():
+async def test_slow_application_applies_backpressure():
     go = asyncio.Event()
 
     async def count(reader, writer):
@@ -106,7 +106,7 @@ async def test_an_application_that_does_not_read_stops_the_sender_and_loses_noth
         assert int(await reader.read()) == sent
 
 
-async def test_a_caller_that_vanishes_ends_an_endless_answer():
+async def test_caller_disconnect_ends_endless_response():
     async def endless(reader, writer):
         while True:
             writer.write(bytes(1 << 16))
@@ -120,7 +120,7 @@ async def test_a_caller_that_vanishes_ends_an_endless_answer():
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_a_reset_right_behind_an_answer_ends_the_connection_after_all_of_it(uvloop, monkeypatch):
+def test_response_is_delivered_before_reset(uvloop, monkeypatch):
     async def answer_and_reset(reader, writer):
         await reader.readexactly(1)
         with writer.get_extra_info("socket").dup() as raw:
@@ -138,7 +138,7 @@ def test_a_reset_right_behind_an_answer_ends_the_connection_after_all_of_it(uvlo
     run_async(main(), uvloop=uvloop)
 
 
-async def test_a_denied_caller_never_reaches_the_application(caplog):
+async def test_denied_caller_never_reaches_application(caplog):
     reached = []
 
     async def note(reader, writer):
@@ -150,13 +150,13 @@ async def test_a_denied_caller_never_reaches_the_application(caplog):
     assert not reached and 'denied: service=db source=db reason="by default"' in caplog.text
 
 
-async def test_an_instance_with_another_identity_is_not_used(caplog):
+async def test_instance_with_wrong_identity_is_skipped(caplog):
     async with proxied(upstream="api"):
         assert not await echoes(UPSTREAM)
     assert "peer certificate mismatch" in caplog.text
 
 
-async def test_instances_that_are_down_are_passed_over(caplog):
+async def test_down_instances_are_skipped(caplog):
     async with proxied() as (agent, _):
         agent.instances = []
         assert not await echoes(UPSTREAM) and "no healthy instances found" in caplog.text
@@ -164,7 +164,7 @@ async def test_instances_that_are_down_are_passed_over(caplog):
         assert all([await echoes(UPSTREAM) for _ in range(8)])
 
 
-async def test_the_last_instances_serve_while_servers_are_away_but_not_after_a_refusal(monkeypatch, caplog):
+async def test_cached_instances_are_used_in_outage_but_not_after_denial(monkeypatch, caplog):
     monkeypatch.setattr(routes, "INSTANCES_KEPT_S", 0)
     away, refused = Reply(500, 0, b"No known Consul servers"), Reply(403, 0, b"ACL not found")
     async with proxied() as (agent, _):

@@ -4,7 +4,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 
 
-async def test_a_semaphore_gives_a_higher_token_to_a_later_holder_that_began_to_wait_earlier(consul):
+async def test_fencing_tokens_follow_acquisition_order(consul):
     class Overtaken(Caller):
         async def send(self, method, target, body=b"", timeout_s=None):
             if "cas=" in target and not tokens:

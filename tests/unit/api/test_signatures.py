@@ -29,12 +29,12 @@ def operations_of(form):
     }
 
 
-def test_the_stubs_are_current():
+def test_stubs_are_current():
     assert {path: (ROOT / path).read_text() for path in signatures.files()} == signatures.files()
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_the_stub_and_inspect_agree_on_every_operation(form):
+def test_stubs_match_runtime_signatures(form):
     classes = [each for each in ast.parse(signatures.stub(form)).body if isinstance(each, ast.ClassDef)]
     declared = {(kind.name, each.name): each for kind in classes for each in kind.body if hasattr(each, "returns")}
     operations = operations_of(form)
@@ -47,7 +47,7 @@ def test_the_stub_and_inspect_agree_on_every_operation(form):
 
 
 @pytest.mark.parametrize(("kind", "series"), [(Consul, AsyncGenerator), (sync.Consul, Generator)])
-def test_a_read_returns_its_value_and_a_watch_a_generator(kind, series):
+def test_read_returns_value_and_watch_returns_generator(kind, series):
     kv = kind("http://127.0.0.1:1").kv
     assert str(inspect.signature(kv.entry)) == "(key: 'str', **options: 'Unpack[ReadOptions]') -> 'Entry | None'"
     assert typing.get_origin(inspect.signature(kv.watch).return_annotation) is series

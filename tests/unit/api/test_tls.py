@@ -78,14 +78,14 @@ def rule(source, action, destination="db", **more):
         ([rule("web", "allow", SourcePeer="other")], False, False),
     ],
 )
-async def test_the_first_intention_of_a_caller_decides_else_the_default(agent, db, rules, default, allowed):
+async def test_first_matching_intention_or_default_applies(agent, db, rules, default, allowed):
     server = db.server_context()
     await agent.change(intentions=rules, default={"Authorized": default, "Reason": "default"})
     with contextlib.nullcontext() if allowed else pytest.raises(PeerRefused, match="denied: service=db source=web"):
         shake(holder(agent.roots[0], uri_of("web")), server)
 
 
-async def test_a_deleted_wildcard_in_the_agents_cache_is_not_taken_for_the_default(agent, db):
+async def test_cached_deleted_wildcard_is_not_used_as_default(agent, db):
     await agent.change(default={"Authorized": True, "Reason": "Matched intention: ALLOW default/* => default/db"})
     with pytest.raises(PeerRefused, match="default policy is unknown"):
         shake(holder(agent.roots[0], uri_of("web")), db.server_context())
@@ -101,12 +101,12 @@ async def test_a_deleted_wildcard_in_the_agents_cache_is_not_taken_for_the_defau
         (("https://web",), "'spiffe' scheme"),
     ],
 )
-async def test_a_caller_must_be_one_service_of_the_trust_domain(agent, db, uris, why):
+async def test_caller_needs_one_service_identity_in_trust_domain(agent, db, uris, why):
     with pytest.raises(ssl.SSLError, match=why):
         shake(holder(agent.roots[0], *uris), db.server_context())
 
 
-async def test_a_client_accepts_only_the_service_and_datacenter_that_it_expects(agent, db):
+async def test_client_verifies_service_and_datacenter(agent, db):
     server = holder(agent.roots[0], uri_of("api", "dc2"), server=True)
     shake(db.client_context("api", datacenter="dc2"), server)
     shake(db.client_context(), server, server_hostname="v1.api.service.dc2.consul")
@@ -129,7 +129,7 @@ async def test_settings_of_a_library_do_not_weaken_a_context(agent, db):
 
 
 @pytest.mark.parametrize("step", [lambda end: end.read(), lambda end: end.write(b"x")])
-async def test_an_implicit_handshake_is_checked_and_a_refusal_stays(agent, db, step):
+async def test_implicit_handshake_is_authorized_and_denial_persists(agent, db, step):
     ends = wrapped(db.client_context("api"), db.server_context())
     for _ in range(2):
         with pytest.raises(PeerRefused, match="mismatch"):
@@ -137,7 +137,7 @@ async def test_an_implicit_handshake_is_checked_and_a_refusal_stays(agent, db, s
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_a_removed_root_is_refused_also_with_a_session_or_a_begun_handshake(agent, db, version):
+async def test_removed_root_is_rejected_on_resumption_and_mid_handshake(agent, db, version):
     old, new = agent.roots[0], Root("second")
     await agent.change(roots=[new, old])
     pairs = [
@@ -153,7 +153,7 @@ async def test_a_removed_root_is_refused_also_with_a_session_or_a_begun_handshak
             talk(begun)
 
 
-async def test_a_resumed_session_is_authorized_again_and_ends_with_its_certificate(agent, db, monkeypatch):
+async def test_resumed_session_is_reauthorized_and_expires_with_certificate(agent, db, monkeypatch):
     leaf = agent.roots[0].leaf(uri_of("db"))
     monkeypatch.setattr(
         agent.roots[0], "leaf", lambda uri, made=agent.roots[0].leaf: leaf if "db" in uri else made(uri)
@@ -182,7 +182,7 @@ async def test_a_resumed_session_is_authorized_again_and_ends_with_its_certifica
         {"roots": Reply(404, 0, b"")},
     ],
 )
-async def test_callers_are_refused_until_the_agent_answers_well_again(agent, db, failures):
+async def test_callers_are_denied_until_agent_recovers(agent, db, failures):
     pair = holder(agent.roots[0], uri_of("web")), db.server_context()
     for each in (failures, {"/": Reply(500, 0, b"No cluster leader")}):
         await agent.change(failures=each)
@@ -192,7 +192,7 @@ async def test_callers_are_refused_until_the_agent_answers_well_again(agent, db,
     shake(*pair)
 
 
-async def test_the_last_intentions_hold_while_servers_are_away(agent, db):
+async def test_cached_intentions_apply_during_outage(agent, db):
     await agent.change(intentions=[rule("web", "allow"), rule("*", "deny")])
     await agent.change(failures={"/": Reply(500, 0, b"No cluster leader")})
     shake(holder(agent.roots[0], uri_of("web")), db.server_context())
@@ -200,7 +200,7 @@ async def test_the_last_intentions_hold_while_servers_are_away(agent, db):
         shake(holder(agent.roots[0], uri_of("api")), db.server_context())
 
 
-async def test_an_outage_is_logged_once_though_the_cache_answers_between_failures(agent, caplog):
+async def test_outage_is_logged_once_despite_cache_hits(agent, caplog):
     send, failed = agent.send, []
 
     async def without_servers(method, target, body):
@@ -215,7 +215,7 @@ async def test_an_outage_is_logged_once_though_the_cache_answers_between_failure
     assert caplog.text.count("No known Consul servers") == 1
 
 
-async def test_a_silent_agent_ends_handshakes(db, monkeypatch):
+async def test_handshakes_fail_when_agent_hangs(db, monkeypatch):
     monkeypatch.setattr(credentials, "SILENCE_S_MAX", 0)
     with pytest.raises(PeerRefused, match="no response from the agent"):
         shake(db.client_context("db"), db.server_context())
@@ -231,13 +231,13 @@ async def test_contexts_work_only_within_the_block(agent):
         shake(*pair)
 
 
-async def test_a_refused_token_is_told_what_it_needs(agent):
+async def test_denial_names_required_permission(agent):
     agent.failures = {"leaf": Reply(403, 0, b"Permission denied")}
     with pytest.raises(APIError, match=r'"db": Permission denied .*service:write'):
         await ServiceTLS(Caller(agent), "db").__aenter__()
 
 
-async def test_a_wrapped_listening_socket_follows_roots_and_intentions(agent, db):
+async def test_wrapped_listener_tracks_roots_and_intentions(agent, db):
     def accept():
         with listener.accept()[0] as accepted:
             accepted.sendall(accepted.recv(5))
@@ -253,7 +253,7 @@ async def test_a_wrapped_listening_socket_follows_roots_and_intentions(agent, db
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_both_event_loops_make_the_checks(agent, uvloop):
+def test_checks_apply_on_both_event_loops(agent, uvloop):
     async def main():
         async with ServiceTLS(Caller(agent), "db") as db, serving("127.0.0.1", ssl=db.server_context()) as address:
             assert await echoes(address, ssl=db.client_context("db"))

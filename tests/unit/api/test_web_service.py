@@ -17,7 +17,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 
 
-async def test_it_is_registered_for_each_lifespan(consul, consul_env):
+async def test_service_registers_for_each_lifespan(consul, consul_env):
     service = WebService("web", port=80)
     for _ in range(2):
         async with service.lifespan():
@@ -27,7 +27,7 @@ async def test_it_is_registered_for_each_lifespan(consul, consul_env):
             await service.consul.kv.get("a")
 
 
-async def test_a_start_that_fails_is_reported_to_the_server(consul):
+async def test_startup_failure_is_reported_to_server(consul):
     service, received, sent = WebService("web", port=70000, url=consul.url), asyncio.Queue(), asyncio.Queue()
     received.put_nowait({"type": "lifespan.startup"})
     with pytest.raises(ValueError, match="port"):
@@ -35,7 +35,7 @@ async def test_a_start_that_fails_is_reported_to_the_server(consul):
     assert sent.get_nowait()["type"] == "lifespan.startup.failed"
 
 
-async def test_without_consul_it_stops_with_a_warning(consul, caplog):
+async def test_shutdown_without_consul_warns(consul, caplog):
     async with WebService("web", url=consul.url).lifespan():
         await consul.kill()
     assert "web could not be deregistered" in caplog.text
@@ -53,14 +53,14 @@ async def test_only_the_last_worker_removes_the_entry(consul, tmp_path, monkeypa
     assert not list(tmp_path.glob("*.lock"))
 
 
-async def test_without_a_temporary_folder_it_runs_with_a_warning(consul, tmp_path, monkeypatch, caplog):
+async def test_missing_temp_directory_only_warns(consul, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     async with WebService("web", url=consul.url).lifespan():
         assert "web cannot detect other workers" in caplog.text
     assert (await consul.send("GET", "/v1/agent/services")).json() == {}
 
 
-async def test_the_entry_is_gone_before_the_server_hears_the_signal_and_stays_gone(consul):
+async def test_service_deregisters_before_server_handles_signal(consul):
     service, seen = WebService("web", url=consul.url), []
 
     def server(*_):
@@ -90,7 +90,7 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 
-def test_under_wsgi_the_client_blocks_and_an_unhandled_signal_still_ends_the_program(consul):
+def test_wsgi_uses_sync_client_and_keeps_default_signal_action(consul):
     done = subprocess.run([sys.executable, "-c", WSGI, consul.url], capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("warning\n", "", -signal.SIGTERM)
     assert consul.send("GET", "/v1/agent/services").json() == {}
@@ -101,7 +101,7 @@ async def status_of(consul, id="web"):
     return check.status, check.output
 
 
-async def test_a_status_that_one_worker_sets_outlives_the_renewals_of_others(consul, tmp_path, monkeypatch):
+async def test_status_survives_renewals_by_other_workers(consul, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     first, second, third = (WebService("web", url=consul.url) for _ in range(3))
     async with first.lifespan(), second.lifespan():
@@ -142,14 +142,14 @@ assert os.wait()[1] == 0
 """
 
 
-def test_a_forked_worker_sets_the_status_of_its_parent_and_brings_no_removed_entry_back(consul):
+def test_forked_worker_sets_status_without_reregistering(consul):
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKED, consul.url]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("critical\ncritical\n", "", 0)
     assert consul.client.agent.services() == {}
 
 
-async def test_a_status_is_not_written_into_a_file_that_has_taken_the_descriptor(consul, tmp_path, caplog):
+async def test_status_is_not_written_to_reused_descriptor(consul, tmp_path, caplog):
     """As in a child that has closed all that it inherited."""
     service, other = WebService("web", url=consul.url), tmp_path / "other"
     async with service.lifespan():
@@ -172,7 +172,7 @@ class Overtaken(Caller):
         return await super().send(method, target, body)
 
 
-async def test_an_update_that_was_on_its_way_does_not_undo_a_later_status(consul):
+async def test_in_flight_update_does_not_overwrite_newer_status(consul):
     caller = Overtaken(consul)
     async with Client(caller).registered("web") as registration:
         caller.word, caller.other = "/update/", lambda: registration.set_status("critical")
@@ -181,7 +181,7 @@ async def test_an_update_that_was_on_its_way_does_not_undo_a_later_status(consul
 
 
 @pytest.mark.parametrize("word", ["/update/", "/register"])
-async def test_an_update_that_was_on_its_way_does_not_bring_a_removed_entry_back(consul, word):
+async def test_in_flight_update_does_not_undo_deregistration(consul, word):
     caller = Overtaken(consul)
     registration = await Client(caller).registered("web").__aenter__()
     await consul.client.agent.deregister("web")
@@ -190,7 +190,7 @@ async def test_an_update_that_was_on_its_way_does_not_bring_a_removed_entry_back
     assert (caller.word, await consul.client.agent.services()) == (None, {})
 
 
-async def test_further_checks_are_registered_and_come_back_with_the_entry(consul):
+async def test_extra_checks_are_registered_and_restored(consul):
     checks = [Check.ttl("1h", id="database")]
     service = WebService("web", url=consul.url, checks=checks, connect=True)
     async with service.lifespan():
@@ -202,7 +202,7 @@ async def test_further_checks_are_registered_and_come_back_with_the_entry(consul
         consul.client.registered("web", checks=checks[0])
 
 
-def test_its_tls_context_is_that_of_its_client():
+def test_service_uses_client_tls_context():
     context = ssl.create_default_context()
     with closing(WebService("web", url="https://localhost:8501", tls=context)) as service:
         assert service.consul._connection.context() is context
@@ -219,7 +219,7 @@ def flask_client(service):
     return application.test_client()
 
 
-def test_a_test_client_reaches_the_consul_of_each_test_without_a_start(consul, monkeypatch, caplog):
+def test_app_client_uses_per_test_agent_without_startup(consul, monkeypatch, caplog):
     with closing(WebService("web")) as service, sync.Agent() as other:
         for agent, color in ((consul, "blue"), (other, "red")):
             monkeypatch.setenv("CONSUL_HTTP_ADDR", agent.url)
@@ -229,7 +229,7 @@ def test_a_test_client_reaches_the_consul_of_each_test_without_a_start(consul, m
     assert "web has not been started, so it is not registered" in caplog.text
 
 
-def test_a_test_can_start_and_stop_it_without_asyncio(consul, consul_env):
+def test_service_starts_and_stops_without_asyncio(consul, consul_env):
     service = WebService("web")
     consul.kv.put("color", "blue")
     with service.running():
