@@ -35,13 +35,13 @@ def options(interval="1h", **s3):
         ({"interval": "0s"}, "interval is 0"),
     ],
 )
-def test_a_bad_setting_is_refused_by_name_and_without_its_value(settings, named):
+def test_invalid_setting_error_names_key_but_not_value(settings, named):
     with pytest.raises(ConfigError, match=named) as raised:
         check_options(options(**settings), {})
     assert "HUSH" not in str(raised.value)
 
 
-def test_the_extra_is_needed_except_on_a_client_and_in_a_trial(monkeypatch):
+def test_s3_extra_is_required_except_on_client_or_trial(monkeypatch):
     valid = options(prefix="/a/b/", endpoint="https://[::1]:9000")
     check_options(valid, {})
     monkeypatch.setitem(sys.modules, "botocore", None)
@@ -51,7 +51,7 @@ def test_the_extra_is_needed_except_on_a_client_and_in_a_trial(monkeypatch):
     assert restrict_to_loopback(valid).backup.s3.bucket == ""
 
 
-def test_a_ca_file_that_is_missing_or_not_pem_is_named(tmp_path):
+def test_missing_or_non_pem_ca_file_is_reported(tmp_path):
     path = tmp_path / "ca.pem"
     assert "no such file" in ca_file_problem(options(ca_file=str(path)), RealFiles())
     path.write_text("-----BEGIN CERTIFICATE-----\n", encoding="utf-16")

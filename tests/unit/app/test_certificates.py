@@ -38,7 +38,7 @@ def own(certificate, *, after=DAY * 0, server_name=""):
         (DAY * -3, "error", "is not valid yet"),
     ],
 )
-def test_the_end_of_a_certificate_is_said_weeks_ahead(after, level, words):
+def test_expiry_warning_starts_weeks_ahead(after, level, words):
     certificates, log = own(CA.sign("client", valid=SPAN), after=after)
     certificates.log_findings()
     assert [line[0] for line in log.lines] == ([level] if level else [])
@@ -49,7 +49,7 @@ def test_the_end_of_a_certificate_is_said_weeks_ahead(after, level, words):
         assert log.lines[0][2]["days"] == 19
 
 
-def test_it_is_said_each_day():
+def test_expiry_warning_repeats_daily():
     certificates, log = own(CA.sign("client", valid=SPAN), after=DAY * 80)
 
     async def main():
@@ -62,7 +62,7 @@ def test_it_is_said_each_day():
     assert len(log.lines) == 3
 
 
-def test_the_metric_is_the_time_that_is_left():
+def test_expiry_metric_reports_remaining_time():
     certificates, _ = own(CA.sign("client", valid=SPAN), after=DAY * 99)
     [(name, value, labels)] = certificates.gauges()
     assert (name, labels) == ("agent.tls.cert.expiry", {})
@@ -79,7 +79,7 @@ def test_the_metric_is_the_time_that_is_left():
         ([SERVER], ("server",), "must be valid for both server and client"),
     ],
 )
-def test_a_server_says_what_others_will_not_accept(names, usages, words):
+def test_server_warns_about_unacceptable_certificate(names, usages, words):
     certificates, log = own(CA.sign(*names, usages=usages, valid=SPAN), server_name=SERVER)
     certificates.log_findings()
     assert [words in line[1] for line in log.lines] == ([True] if words else [])
@@ -88,7 +88,7 @@ def test_a_server_says_what_others_will_not_accept(names, usages, words):
 # --- taking new ones ------------------------------------------------------------------------------------------------
 
 
-def test_a_reload_is_asked_for_when_a_change_is_complete():
+def test_reload_is_triggered_after_files_settle():
     seen, asked = ["a"], []
 
     async def look():
@@ -147,7 +147,7 @@ def with_tls(**changes):
 
 
 @with_tls()
-async def test_a_reload_takes_new_files_and_refuses_a_pair_that_does_not_fit(it):
+async def test_reload_applies_new_files_and_rejects_mismatched_pair(it):
     """Consul 1.10 has lost all services by the time it finds out."""
     install(it, *NEW)
     assert shown(it) == PAIR[0]
@@ -163,7 +163,7 @@ async def test_a_reload_takes_new_files_and_refuses_a_pair_that_does_not_fit(it)
 
 
 @with_tls(auto_reload_config=True)
-async def test_files_that_changed_are_taken_without_being_asked(it):
+async def test_changed_files_are_reloaded_automatically(it):
     install(it, *NEW)
     await asyncio.sleep(3 * INTERVAL_S)
     assert shown(it) == NEW[0]
@@ -178,7 +178,7 @@ async def test_files_that_changed_are_taken_without_being_asked(it):
 
 
 @with_tls()
-async def test_without_the_option_files_are_left_alone(it):
+async def test_files_are_not_reloaded_without_auto_reload(it):
     install(it, *NEW)
     await asyncio.sleep(60)
     assert shown(it) == PAIR[0]

@@ -26,7 +26,7 @@ def document(files, data_dir="/"):
     return json.loads(encode(shown))
 
 
-def test_memory_processors_and_uptime_are_those_of_the_kernel():
+def test_memory_cpu_and_uptime_match_kernel():
     shown = document(Files(meminfo=MEMINFO, cpuinfo=CPUINFO, uptime="60.5 1.0\n"))
     memory = shown["Memory"]
     assert (memory["total"], memory["used"], memory["usedPercent"]) == (1000 * 1024, 400 * 1024, 40)
@@ -39,14 +39,14 @@ def test_memory_processors_and_uptime_are_those_of_the_kernel():
 @pytest.mark.parametrize(
     "text", ["", "nonsense", "MemTotal: many\n", "processor\n", "\xff: \xff", "MemTotal:" + "9" * 99]
 )
-def test_files_that_are_missing_or_spoiled_are_no_error(text):
+def test_missing_or_corrupt_files_are_tolerated(text):
     shown = document(Files(meminfo=text, cpuinfo=text, uptime=text), data_dir="/no/such/folder")
     assert shown["Memory"]["total"] == 0
     assert shown["Disk"] == {"path": "/no/such/folder"}
     assert document(Files())["CPU"] == []
 
 
-def test_runtime_names_the_machine_as_scripts_know_it():
+def test_runtime_reports_conventional_platform_names():
     shown = runtime_stats(7)
     assert shown["goroutines"] == "7"
     assert set(shown) == {"arch", "cpu_count", "goroutines", "max_procs", "os", "version"}

@@ -7,7 +7,7 @@ from pyconsul_agent.config.options import Options
 from tests.support.raft_cluster import Recorder
 
 
-def test_a_clock_in_the_past_is_named():
+def test_clock_in_past_is_reported():
     log = Recorder()
     _log_warnings(Options(), log, OLDEST_NS)
     assert log.lines == []
@@ -17,14 +17,14 @@ def test_a_clock_in_the_past_is_named():
     assert text.startswith("this host's clock is set in the past")
 
 
-def test_memory_stands_in_where_no_temporary_folder_is_writable(monkeypatch, tmp_path):
+def test_unwritable_temp_directory_falls_back_to_memory(monkeypatch, tmp_path):
     assert _scratch_parent() is None
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", lambda: [str(tmp_path / "missing")])
     assert _scratch_parent() == "/dev/shm"
 
 
-async def test_a_signal_that_comes_in_the_turn_in_which_the_start_ends_is_not_lost():
+async def test_signal_at_end_of_startup_is_not_lost():
     async def signalled():
         return "interrupt"
 

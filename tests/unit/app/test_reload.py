@@ -17,7 +17,7 @@ from pyconsul_agent.wire import ipc
 from tests.unit.app.reload_support import BASE, IP, configured, http, run
 
 
-def test_services_and_checks_are_exchanged_and_what_stays_keeps_its_status():
+def test_reload_replaces_definitions_and_keeps_unchanged_status():
     async def scenario(it):
         state, registry = it.agent.state, it.agent._registry
         registry.update_ttl("alive", "warning", "so so")
@@ -36,7 +36,7 @@ def test_services_and_checks_are_exchanged_and_what_stays_keeps_its_status():
     run(scenario)
 
 
-def test_changes_that_need_a_restart_are_named_without_their_values():
+def test_restart_only_changes_are_logged_without_values():
     async def scenario(it):
         it.write(configured(services=[], log_level="debug", acl={"tokens": {"agent": "a"}}, tls_min_version="tls13"))
         await it.agent.reload()
@@ -49,7 +49,7 @@ def test_changes_that_need_a_restart_are_named_without_their_values():
     run(scenario)
 
 
-def test_the_route_to_join_takes_no_provider():
+def test_join_route_rejects_provider():
     async def scenario(it):
         status, _, body = await http(it.env, "PUT", "/v1/agent/join/provider=aws%20secret_access_key=HUSH")
         assert (status, body) == (400, b"join does not accept provider=: cloud auto-join works only in retry_join")
@@ -58,7 +58,7 @@ def test_the_route_to_join_takes_no_provider():
     run(scenario)
 
 
-def test_watches_are_exchanged():
+def test_reload_replaces_watches():
     async def scenario(it):
         event = {"type": "event", "args": ["handler"]}
         calls = []
@@ -79,7 +79,7 @@ def test_watches_are_exchanged():
     run(scenario)
 
 
-def test_ttl_timers_start_again_and_remember_what_was_said():
+def test_reload_restarts_ttl_timers_and_keeps_status():
     async def scenario(it):
         it.agent._registry.update_ttl("alive", "passing", "fine")
         await asyncio.sleep(590)
@@ -93,7 +93,7 @@ def test_ttl_timers_start_again_and_remember_what_was_said():
     run(scenario)
 
 
-def test_level_meta_headers_and_limits_are_taken_over_and_the_rest_is_not():
+def test_reload_applies_only_reloadable_options():
     async def scenario(it):
         agent = it.agent
         agent.state.node_in_sync = True
@@ -127,7 +127,7 @@ def test_level_meta_headers_and_limits_are_taken_over_and_the_rest_is_not():
     run(scenario)
 
 
-def test_the_web_interface_comes_and_goes():
+def test_reload_toggles_ui():
     async def scenario(it):
         assert (await http(it.env, "GET", "/ui/"))[0] == 404
         it.write(configured(ui_config={"enabled": True}))
@@ -144,7 +144,7 @@ SERVER = {**BASE, "server": True, "bootstrap": True, "performance": {"raft_multi
 
 
 @pytest.mark.heavy
-def test_a_server_takes_snapshots_and_connections_by_the_new_numbers():
+def test_reload_applies_snapshot_and_connection_limits():
     async def scenario(it):
         raft = it.agent.delegate._raft._raft
         while (await http(it.env, "GET", "/v1/status/leader"))[2] == b'""':
@@ -186,7 +186,7 @@ def test_a_server_takes_snapshots_and_connections_by_the_new_numbers():
         ),
     ],
 )
-def test_an_error_is_logged_and_changes_nothing(config, reason):
+def test_failed_reload_is_logged_and_changes_nothing(config, reason):
     async def scenario(it):
         agent = it.agent
         before = (dict(agent.state.live_services()), dict(agent.state.live_checks()), agent.options)
@@ -205,7 +205,7 @@ def test_an_error_is_logged_and_changes_nothing(config, reason):
     run(scenario)
 
 
-def test_http_reloads_before_it_answers():
+def test_http_reload_completes_before_response():
     async def scenario(it):
         it.write(configured(services=[{"name": "new"}]))
         status, _, body = await http(it.env, "PUT", "/v1/agent/reload")
@@ -216,7 +216,7 @@ def test_http_reloads_before_it_answers():
     run(scenario)
 
 
-def test_the_legacy_rpc_reloads_after_it_has_answered():
+def test_legacy_rpc_reload_runs_after_response():
     async def scenario(it):
         it.write(configured(services=[{"name": "new"}]))
         reader, writer = await open_stream(it.env.net, IP, 8400)
@@ -238,7 +238,7 @@ def test_the_legacy_rpc_reloads_after_it_has_answered():
     run(scenario)
 
 
-def test_an_agent_can_be_left_by_the_legacy_rpc():
+def test_legacy_rpc_leave_stops_agent():
     async def scenario(it):
         reader, writer = await open_stream(it.env.net, IP, 8400)
         requests = (ipc.RequestHeader(command="handshake", seq=1), ipc.Handshake(version=1))
@@ -253,7 +253,7 @@ def test_an_agent_can_be_left_by_the_legacy_rpc():
     run(scenario)
 
 
-def test_a_hangup_reloads_and_the_agent_goes_on():
+def test_sighup_reloads_without_stopping():
     async def scenario(it):
         signals = asyncio.Queue()
         waiting = asyncio.ensure_future(_run_until_stopped(it.agent, signals, it.logs, SystemdNotifier({})))
@@ -271,7 +271,7 @@ def test_a_hangup_reloads_and_the_agent_goes_on():
     run(scenario)
 
 
-def test_a_confirmed_removal_does_not_take_what_was_registered_again():
+def test_confirmed_removal_keeps_reregistered_entry():
     node = NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {})
     state = LocalState(node, changed=lambda: None)
     state.node_in_sync = True
@@ -284,7 +284,7 @@ def test_a_confirmed_removal_does_not_take_what_was_registered_again():
     assert state.plan()[0].services == ("web",)
 
 
-def test_what_is_as_it_was_is_not_sent_again():
+def test_unchanged_entries_are_not_resynced():
     async def scenario(it):
         state = it.agent.state
         for entry in (*state.services.values(), *state.checks.values()):

@@ -27,7 +27,7 @@ async def reload(it, *services):
     await it.agent.reload()
 
 
-def test_sidecars_keep_their_ports_when_others_come_and_go():
+def test_sidecar_ports_are_stable_across_reloads():
     async def scenario(it):
         await reload(it, service("api"), service("db"), service("web"))
         assert ports(it) == {"db": 21000, "web": 21001, "api": 21002}
@@ -37,7 +37,7 @@ def test_sidecars_keep_their_ports_when_others_come_and_go():
     run(scenario, configured(services=[service("db"), service("web")]))
 
 
-def test_a_port_that_the_configuration_names_is_not_assigned():
+def test_configured_port_is_not_auto_assigned():
     async def scenario(it):
         assert ports(it) == {"db": 21002, "web": 21000}
         await reload(it, service("db"), service("web", port=21002))
@@ -46,7 +46,7 @@ def test_a_port_that_the_configuration_names_is_not_assigned():
     run(scenario, configured(services=[service("db"), service("web", port=21000), {"name": "x", "port": 21001}]))
 
 
-def test_a_reload_does_not_assign_the_port_of_a_sidecar_that_came_over_http():
+def test_reload_skips_port_of_api_registered_sidecar():
     async def scenario(it):
         it.agent._registry.add_service(NodeService(id="sent", service="sent", connect=ASKING), [])
         await reload(it, service("db"))
@@ -55,7 +55,7 @@ def test_a_reload_does_not_assign_the_port_of_a_sidecar_that_came_over_http():
     run(scenario)
 
 
-def test_a_start_does_not_assign_the_port_of_a_sidecar_that_is_kept_on_disk():
+def test_startup_skips_port_of_persisted_sidecar():
     async def scenario(it):
         registry = it.agent._registry
         await registry.run_durably(
@@ -75,7 +75,7 @@ def test_a_start_does_not_assign_the_port_of_a_sidecar_that_is_kept_on_disk():
         ([service("api"), service("web")], r"none left in the configured range \[21000, 21001\]"),
     ],
 )
-def test_a_sidecar_that_cannot_be_registered_leaves_everything_as_it_was(added, reason):
+def test_failed_sidecar_registration_changes_nothing(added, reason):
     async def scenario(it):
         before = it.agent.state.entries()
         with pytest.raises(ConfigError, match=reason):
@@ -85,7 +85,7 @@ def test_a_sidecar_that_cannot_be_registered_leaves_everything_as_it_was(added, 
     run(scenario, configured(services=[service("db")], ports={"sidecar_max_port": 21001}))
 
 
-def test_a_service_is_not_registered_when_a_check_of_its_sidecar_is_refused():
+def test_invalid_sidecar_check_rejects_service():
     async def scenario(it):
         script = CheckType(script_args=("true",), interval=duration(10))
         connect = ServiceConnect(sidecar_service=ServiceDefinition(check=script))
@@ -96,7 +96,7 @@ def test_a_service_is_not_registered_when_a_check_of_its_sidecar_is_refused():
     run(scenario)
 
 
-def test_a_sidecar_that_no_longer_names_its_port_gets_one_of_the_range():
+def test_sidecar_dropping_explicit_port_gets_one_from_range():
     async def scenario(it):
         await reload(it, service("db"))
         for connect in (ServiceConnect(sidecar_service=ServiceDefinition(port=20001)), ASKING):
@@ -106,7 +106,7 @@ def test_a_sidecar_that_no_longer_names_its_port_gets_one_of_the_range():
     run(scenario, configured(services=[service("db", port=20000)]))
 
 
-def test_a_sidecar_takes_the_tags_of_its_service_but_not_their_override():
+def test_sidecar_inherits_tags_but_not_tag_override():
     async def scenario(it):
         sidecars = [it.agent.state.service(name + SUFFIX) for name in ("db", "web")]
         assert [(each.tags, each.enable_tag_override) for each in sidecars] == [(("v1",), False), (None, True)]

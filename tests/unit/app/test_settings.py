@@ -43,12 +43,12 @@ def test_without_allowed_networks_any_address_may_join():
 
 @pytest.mark.parametrize("key", ["serf_lan_allowed_cidrs", "serf_wan_allowed_cidrs", "dns_allow_recursion"])
 @pytest.mark.parametrize("text", ["10.0.0.0", "10.0.0.0/33", "lan", ""])
-def test_network_that_is_none_is_refused(key, text):
+def test_invalid_cidr_is_rejected(key, text):
     with pytest.raises(ConfigError, match=f"{key}: invalid CIDR address: {text}"):
         options(**{key: [text]})
 
 
-def test_recursion_is_for_neighbors_unless_told_otherwise():
+def test_recursion_defaults_to_local_networks():
     assert ip_network("10.0.0.0/8") in dns_config(options(), OwnTokens()).recursion_for
     assert dns_config(options(dns_allow_recursion=["192.0.2.0/24"]), OwnTokens()).recursion_for == (
         ip_network("192.0.2.0/24"),
@@ -59,14 +59,14 @@ def test_recursion_is_for_neighbors_unless_told_otherwise():
 # --- times and rates -----------------------------------------------------------------------------------------------
 
 
-def test_waits_of_blocking_queries_and_the_shortest_session_reach_the_server():
+def test_query_time_and_session_ttl_settings_reach_server():
     server = server_config(options(default_query_time="20s", max_query_time="40s", session_ttl_min="1s"), "id")
     assert (server.query_default_s, server.query_max_s, server.session_ttl_min_s) == (20.0, 40.0, 1.0)
     server = server_config(options(), "id")
     assert (server.query_default_s, server.query_max_s, server.session_ttl_min_s) == (300.0, 600.0, 10.0)
 
 
-def test_what_concerns_the_cache_is_read_and_its_limits_change_on_reload():
+def test_cache_settings_are_applied_and_reloadable():
     given = options(cache={"entry_fetch_rate": 0.5, "entry_fetch_max_burst": 7}, use_streaming_backend=False)
     fresh = merge_reloadable(options(), given)
     assert (fresh.cache.entry_fetch_rate, fresh.cache.entry_fetch_max_burst) == (0.5, 7)
@@ -77,7 +77,7 @@ def test_what_concerns_the_cache_is_read_and_its_limits_change_on_reload():
     assert options().cache.entry_fetch_rate == float("inf")
 
 
-def test_limits_on_calls_reach_the_client_at_start_and_on_reload():
+def test_rpc_limits_apply_at_start_and_on_reload():
     given = options(limits={"rpc_rate": 3.5, "rpc_max_burst": 7})
     client = client_config(given, "id")
     assert (client.rpc_rate, client.rpc_burst) == (3.5, 7)
@@ -90,7 +90,7 @@ def test_limits_on_calls_reach_the_client_at_start_and_on_reload():
 @pytest.mark.parametrize(
     ("stale_s", "contact_s", "calls"), [(5, 6, [True, False]), (5, 5, [True]), (5, 0, [True]), (0, 6, [True])]
 )
-def test_answer_staler_than_allowed_is_asked_for_again_at_the_leader(stale_s, contact_s, calls):
+def test_too_stale_read_is_retried_on_leader(stale_s, contact_s, calls):
     made = []
 
     class Servers:
@@ -122,7 +122,7 @@ config_entries {
 """
 
 
-def test_config_entries_of_the_configuration_reach_the_server_with_their_defaults():
+def test_bootstrap_entries_reach_server_with_defaults():
     proxy, splitter = server_config(options(hcl=[BOOTSTRAP]), "id").bootstrap_entries
     assert (proxy.name, dict(proxy.config)) == ("global", {"protocol": "http", "local_connect_timeout_ms": 1000})
     assert proxy.mesh_gateway.mode == "local"
@@ -142,13 +142,13 @@ def test_config_entries_of_the_configuration_reach_the_server_with_their_default
         ('kind = "service-defaults" name = "x" odd = 1', 'invalid config key "odd"'),
     ],
 )
-def test_a_config_entry_that_cannot_be_used_stops_the_start(entry, error):
+def test_invalid_bootstrap_entry_fails_startup(entry, error):
     given = options(hcl=[f"config_entries {{ bootstrap = [{{ {entry} }}] }}"])
     with pytest.raises(ConfigError) as caught:
         server_config(given, "id")
     assert error in str(caught.value)
 
 
-def test_a_key_of_config_entries_that_is_none_is_refused():
+def test_unknown_config_entries_key_is_rejected():
     with pytest.raises(ConfigError, match=r"invalid config key config_entries\.boot"):
         server_config(options(hcl=["config_entries { boot = [] }"]), "id")

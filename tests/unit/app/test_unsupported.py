@@ -28,12 +28,12 @@ from tests.unit.app.unsupported_support import IP, options
         ({"connect": {"enabled": True, "ca_provider": "aws-pca"}}, 'connect.ca_provider is "aws-pca", but'),
     ],
 )
-def test_option_without_effect_is_said_once(flags, line):
+def test_ignored_option_is_logged_once(flags, line):
     (said,) = ignored_option_warnings(options(**flags))
     assert line in said
 
 
-def test_plain_and_dev_agents_have_nothing_to_say():
+def test_default_and_dev_agents_have_no_warnings():
     assert ignored_option_warnings(options()) == []
     assert ignored_option_warnings(options(dev=True)) == []
 
@@ -75,7 +75,7 @@ def run(scenario, **flags):
         world.run(main())
 
 
-def test_every_type_of_check_is_taken_and_a_failed_one_registers_nothing():
+def test_all_check_types_register_and_failure_registers_nothing():
     async def scenario(agent, put):
         for number, check in enumerate(CHECKS):
             assert await put("/v1/agent/check/register", {"Name": f"c{number}", **check}) == (200, "")
@@ -86,7 +86,7 @@ def test_every_type_of_check_is_taken_and_a_failed_one_registers_nothing():
     run(scenario, enable_script_checks=True)
 
 
-def test_a_sidecar_is_registered_beside_its_service_and_goes_with_it():
+def test_sidecar_is_registered_and_removed_with_service():
     async def scenario(agent, put):
         body = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}}
         assert await put("/v1/agent/service/register", body) == (200, "")
@@ -105,7 +105,7 @@ def test_a_sidecar_is_registered_beside_its_service_and_goes_with_it():
     run(scenario)
 
 
-def test_a_sidecar_with_metadata_that_the_catalog_refuses_is_not_registered():
+def test_sidecar_with_invalid_metadata_is_rejected():
     async def scenario(agent, put):
         body = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Meta": {"consul-x": "1"}}}}
         reason = "Couldn't load metadata pair ('consul-x', '1'): Key prefix 'consul-' is reserved for internal use"
@@ -115,7 +115,7 @@ def test_a_sidecar_with_metadata_that_the_catalog_refuses_is_not_registered():
     run(scenario)
 
 
-def test_without_a_free_port_for_its_sidecar_a_service_is_not_registered():
+def test_registration_fails_without_free_sidecar_port():
     async def scenario(agent, put):
         body = {"Name": "web", "Port": 21000, "Connect": {"SidecarService": {}}}
         assert await put("/v1/agent/service/register", {"Name": "other", "Port": 21000}) == (200, "")
@@ -130,7 +130,7 @@ def test_without_a_free_port_for_its_sidecar_a_service_is_not_registered():
 # --- files of the process ------------------------------------------------------------------------------------------
 
 
-def test_pid_file_is_there_while_the_agent_runs(tmp_path):
+def test_pid_file_exists_while_agent_runs(tmp_path):
     path = tmp_path / "consul.pid"
     path.write_text("left over from a process with a long number")
     with pid_file(str(path), Recorder()):
@@ -138,7 +138,7 @@ def test_pid_file_is_there_while_the_agent_runs(tmp_path):
     assert not path.exists()
 
 
-def test_pid_file_that_cannot_be_written_stops_the_agent_and_one_that_is_gone_does_not(tmp_path):
+def test_unwritable_pid_file_is_fatal_but_deleted_one_is_not(tmp_path):
     path = str(tmp_path / "absent" / "consul.pid")
     with pytest.raises(ConfigError) as refused, pid_file(path, Recorder()):
         pass
@@ -190,7 +190,7 @@ def test_syslog_gets_facility_severity_and_message_without_time(tmp_path):
     sink.close()
 
 
-def test_a_syslog_that_is_a_stream_gets_records_that_end_with_a_zero_octet(tmp_path):
+def test_stream_syslog_records_are_nul_terminated(tmp_path):
     path = str(tmp_path / "log")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
         server.bind(path)
@@ -210,7 +210,7 @@ def test_a_syslog_that_is_a_stream_gets_records_that_end_with_a_zero_octet(tmp_p
         sink.close()
 
 
-def test_syslog_that_is_not_there_or_unknown_is_refused(tmp_path):
+def test_unavailable_syslog_or_unknown_facility_is_rejected(tmp_path):
     with pytest.raises(OSError, match="No such file"):
         SyslogSink("LOCAL0", path=str(tmp_path / "absent"))
     given = options(enable_syslog=True, syslog_facility="HOME")
