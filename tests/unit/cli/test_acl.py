@@ -76,14 +76,14 @@ def test_every_recorded_command_has_its_flags():
         ("templated-policy preview", "exactly one templated policy"),
     ],
 )
-def test_a_mistake_is_named_before_any_request(line, text):
+def test_usage_error_precedes_any_request(line, text):
     code, out, err, seen = ask(["acl", *line.split()])
     assert (code, out, seen) == (1, "", [])
     assert text in err
 
 
 @pytest.mark.parametrize("content", [b"AccessorID: a\nSecretID: hidden\n", b"hidden\xff", b"hidden" * 20_000], ids=len)
-def test_a_token_file_with_more_than_a_secret_is_refused_and_not_shown(content):
+def test_malformed_token_file_is_rejected_and_not_shown(content):
     Path("token").write_bytes(content)
     code, _, err, seen = ask(["members"], CONSUL_HTTP_TOKEN_FILE="token")
     assert (code, seen) == (1, [])
@@ -91,19 +91,19 @@ def test_a_token_file_with_more_than_a_secret_is_refused_and_not_shown(content):
     assert "hidden" not in err
 
 
-def test_an_ambiguous_prefix_deletes_nothing():
+def test_ambiguous_prefix_deletes_nothing():
     code, _, err, seen = ask(["acl", "role", "delete", "-id=a"], lambda *_: (200, [{"ID": "ab"}, {"ID": "ac"}]))
     assert (code, err, len(seen)) == (1, "Error determining role ID: Partial role ID is not unique\n", 1)
 
 
-def test_servers_that_ignore_a_chosen_secret_do_not_lose_the_token():
+def test_token_is_not_lost_when_server_ignores_chosen_secret():
     code, out, err, _ = ask(["acl", "bootstrap", "-"], lambda *_: (200, {"SecretID": "theirs"}), b"mine")
     assert code == 1
     assert "theirs" in out
     assert "do not accept a custom secret" in err
 
 
-def test_bootstrap_after_a_reset_takes_a_chosen_secret(agent):
+def test_bootstrap_after_reset_accepts_chosen_secret(agent):
     index = run("acl bootstrap")[2].partition("reset index: ")[2].strip(")\n")
     agent.log_path.with_name("acl-bootstrap-reset").write_text(f"\ufeff{index}\r\n7\r\n")  # the first number counts
     secret = "c405e000-aaaa-4bbb-8ccc-000000000001"
@@ -111,7 +111,7 @@ def test_bootstrap_after_a_reset_takes_a_chosen_secret(agent):
     assert run("acl token list", secret)[0] == 0
 
 
-def test_the_newer_flags_of_an_update_keep_what_they_do_not_name(agent):
+def test_newer_update_flags_keep_other_fields(agent):
     accessor = acl("token create -service-identity a -node-identity n:dc1")["AccessorID"]
     for flags, services in (
         (f"-accessor-id {accessor} -description d", ["a"]),
@@ -123,7 +123,7 @@ def test_the_newer_flags_of_an_update_keep_what_they_do_not_name(agent):
         assert token["NodeIdentities"] == [{"NodeName": "n", "Datacenter": "dc1"}]
 
 
-def test_a_legacy_token_becomes_one_with_a_policy(agent):
+def test_legacy_token_is_upgraded_to_policy(agent):
     body = json.dumps({"ID": "old", "Rules": 'key "old/" { policy = "write" }'}).encode()
     assert agent.call("PUT", f"/v1/acl/create?token={MANAGEMENT}", body).status == 200
     accessor = wait_for(lambda: acl("token read -self -token old")["AccessorID"])
@@ -157,7 +157,7 @@ def test_templated_policies_are_given_appended_and_replaced(agent, kind, flags, 
     assert out.endswith("Templated Policies:\n   builtin/node\n      Name: n\n      Datacenters: all\n\n")
 
 
-def test_a_login_writes_a_private_file_that_a_failed_one_leaves_alone(agent):
+def test_login_writes_private_file_only_on_success(agent):
     issuer, sink = Issuer(), Path("run/token")
     acl("auth-method create -name m -type jwt -config -", json.dumps(issuer.config))
     acl(
@@ -183,7 +183,7 @@ def test_healthcheck_needs_no_token_and_is_not_refused(agent):
     assert (code, out.split()[1]) == (0, "200")
 
 
-def test_troubleshoot_names_missing_rights_and_does_not_blame_the_cluster(agent):
+def test_troubleshoot_reports_missing_permissions_as_such(agent):
     blind = secret_with("blind", 'agent "one" { policy = "read" }')
     assert run("troubleshoot", blind) == (
         1,
@@ -195,7 +195,7 @@ def test_troubleshoot_names_missing_rights_and_does_not_blame_the_cluster(agent)
     assert "acl.tokens.dns" in err
 
 
-def test_the_snapshot_agent_does_not_bring_a_deleted_token_back(agent):
+def test_snapshot_agent_does_not_revive_deleted_token(agent):
     backup = secret_with("backup", 'acl = "write"')
     assert run("snapshot agent -interval 0", backup)[0] == 0
     assert run(f"acl token delete -id {acl(f'token read -self -token {backup}')['AccessorID']}")[0] == 0
@@ -203,11 +203,11 @@ def test_the_snapshot_agent_does_not_bring_a_deleted_token_back(agent):
     assert "ACL not found" in run("snapshot agent -interval 0", backup)[2]
 
 
-def test_a_watch_needs_only_the_right_to_read_what_it_watches(agent):
+def test_watch_needs_only_read_permission(agent):
     assert run("watch -type key -key w", secret_with("watcher", 'key "w" { policy = "read" }')) == (0, "null\n", "")
 
 
-def test_an_expanded_token_shows_the_rules_behind_its_role(agent):
+def test_expanded_token_shows_role_rules(agent):
     acl("policy create -name behind -rules -", 'operator = "read"')
     acl("role create -name front -policy-name behind")
     line = f"token read -expanded -id {acl('token create -role-name front')['AccessorID']}"
@@ -216,7 +216,7 @@ def test_an_expanded_token_shows_the_rules_behind_its_role(agent):
     assert "both -expanded and -self" in run("acl token read -self -expanded")[2]
 
 
-def test_a_misspelt_rule_is_named_when_its_policy_is_written_or_read(agent):
+def test_misspelled_rule_warns_on_write_and_read(agent):
     for verb in ("create -rules -", "update -description other", "read"):
         code, _, err = run(f"acl policy {verb} -name misspelt", stdin='key_prefx "a" { policy = "deny" }')
         assert (code, err) == (
@@ -226,7 +226,7 @@ def test_a_misspelt_rule_is_named_when_its_policy_is_written_or_read(agent):
 
 
 @pytest.mark.parametrize("content", [b"", b"\r\n", b"\xef\xbb\xbf", "\n".encode("utf-16")])
-def test_an_empty_file_or_pipe_is_neither_a_policy_nor_a_token(agent, content):
+def test_empty_policy_or_token_input_is_rejected(agent, content):
     Path("empty").write_bytes(content)
     for line in (
         "policy create -name none -rules",
@@ -240,7 +240,7 @@ def test_an_empty_file_or_pipe_is_neither_a_policy_nor_a_token(agent, content):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
-def test_files_of_windows_are_read_as_policies_and_tokens(agent, encoding):
+def test_windows_encoded_policy_and_token_files_are_read(agent, encoding):
     Path("rules").write_bytes('# keys\r\nkey "größe" {\r\n  policy = "write"\r\n}\r\n'.encode(encoding))
     acl(f"policy create -name {encoding} -rules @rules")
     secret = acl(f"token create -policy-name {encoding}")["SecretID"]

@@ -81,7 +81,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_agent_is_refused_with_consuls_words(name):
+def test_agent_errors_match_consul(name):
     recorded = RUNS[name]
     code, out, err = run(recorded["argv"][1:])
     assert (code, out) == (1, "")
@@ -97,7 +97,7 @@ VALIDATE = [
 
 
 @pytest.mark.parametrize("recorded", VALIDATE, ids=[r["name"] for r in VALIDATE])
-def test_validate_says_what_consul_says(recorded):
+def test_validate_output_matches_consul(recorded):
     assert run(recorded["argv"][1:]) == (recorded["exit"], recorded["stdout"], recorded["stderr"])
 
 
@@ -112,7 +112,7 @@ def test_validate_says_what_consul_says(recorded):
         ({"ca_config": {"root_cert_file": "root.pem", "private_key_file": "key.pem", "LeafCertTTL": "2h"}}, ""),
     ],
 )
-def test_validate_warns_of_mistakes_in_the_settings_of_the_ca(tmp_path, connect, warning):
+def test_validate_warns_about_invalid_ca_settings(tmp_path, connect, warning):
     path = tmp_path / "ca.json"
     path.write_text(json.dumps({"data_dir": "d", "bind_addr": "127.0.0.1", "connect": {"enabled": True, **connect}}))
     err = io.StringIO()
@@ -120,7 +120,7 @@ def test_validate_warns_of_mistakes_in_the_settings_of_the_ca(tmp_path, connect,
     assert [warning in line for line in err.getvalue().splitlines()] == ([True] if warning else [])
 
 
-def test_validate_accepts_the_05_key_that_110_refuses():
+def test_validate_accepts_consul_0_5_key():
     code, out, err = run(["validate", "old.json"])
     assert (code, out) == (0, "Configuration is valid!\n")
     assert err == '"recursor" is deprecated, use "recursors"\n'
@@ -141,7 +141,7 @@ def test_validate_accepts_the_05_key_that_110_refuses():
         ({"service": {"name": "web", "prot": 80}}, "invalid config key service.prot"),
     ],
 )
-def test_validate_refuses_what_no_agent_starts_with(block, reason, tmp_path):
+def test_validate_rejects_unstartable_config(block, reason, tmp_path):
     file = tmp_path / "agent.json"
     file.write_text(json.dumps({"data_dir": "/d", "bind_addr": "127.0.0.1", **block}))
     out, err = io.StringIO(), io.StringIO()
@@ -150,7 +150,7 @@ def test_validate_refuses_what_no_agent_starts_with(block, reason, tmp_path):
     assert f"{file}" in err.getvalue()
 
 
-def test_validate_takes_the_data_directory_that_the_files_leave_to_a_flag(tmp_path):
+def test_validate_allows_missing_data_dir(tmp_path):
     file = tmp_path / "agent.hcl"
     file.write_text('bind_addr = "127.0.0.1"')
 
@@ -185,7 +185,7 @@ def test_flags_become_options():
     assert result.log_format == "classic"
 
 
-def test_flags_of_the_05_line_are_accepted():
+def test_consul_0_5_flags_are_accepted():
     result = options("-data-dir=/d", "-dc", "EAST", "-atlas=a/b", "-atlas-join", "-atlas-token", "x")
     assert result.datacenter == "east"
     assert [w for w in result.warnings if "atlas" in w] == [
@@ -194,7 +194,7 @@ def test_flags_of_the_05_line_are_accepted():
     ]
 
 
-def test_files_and_folders_keep_the_order_of_the_command_line():
+def test_config_sources_keep_command_line_order():
     given, _ = parse(FLAGS, ["-config-dir", "a", "-config-file", "b", "-config-dir", "c"])
     assert given["paths"] == ["a", "b", "c"]
 
@@ -213,7 +213,7 @@ ui-dir
 """
 
 
-def test_every_flag_of_the_reference_is_known():
+def test_every_consul_flag_is_known():
     listed = {flag.name for flag in FLAGS}
     assert listed >= set(REFERENCE_FLAGS.split())
 
@@ -236,7 +236,7 @@ PARSED = [
 
 
 @pytest.mark.parametrize(("arguments", "given", "rest"), PARSED)
-def test_go_flag_rules(arguments, given, rest):
+def test_flag_parsing_matches_go(arguments, given, rest):
     assert parse(FEW, arguments) == (given, rest)
 
 
@@ -252,13 +252,13 @@ BAD = [
 
 
 @pytest.mark.parametrize(("arguments", "error"), BAD)
-def test_go_flag_errors(arguments, error):
+def test_flag_errors_match_go(arguments, error):
     with pytest.raises(UsageError) as caught:
         parse(FEW, arguments)
     assert str(caught.value) == error
 
 
-def test_help_is_asked_by_any_spelling():
+def test_all_help_flag_spellings_work():
     for word in ("-h", "--help", "-help"):
         with pytest.raises(HelpRequested):
             parse(FEW, [word])
@@ -270,7 +270,7 @@ def test_help_is_asked_by_any_spelling():
 @pytest.mark.parametrize(
     "name", ["agent-expect-1", "agent-bad-node-name", "agent-dev", "agent-client-sigterm", "agent-server-sigterm"]
 )
-def test_modern_screen_is_consuls(name):
+def test_modern_banner_matches_consul(name):
     recorded = RUNS[name]
     screen, mark, _ = recorded["stdout"].partition("==> Log data will now stream in as it occurs:\n\n")
     node_id = screen.split("Node ID: '")[1].split("'")[0]
@@ -292,7 +292,7 @@ CLASSIC = """\
 """
 
 
-def test_classic_screen_is_that_of_consul_0_5():
+def test_classic_banner_matches_consul_0_5():
     result = options(
         "-data-dir=/d", "-server", "-bootstrap", "-node=node1", "-client=0.0.0.0", "-dns-port=53",
         "-hcl=ports { rpc = 8400 }", "-log-format=classic", ip="172.17.0.2",
@@ -301,7 +301,7 @@ def test_classic_screen_is_that_of_consul_0_5():
     assert banner(result, node_id="x", encrypted=False) == CLASSIC
 
 
-def test_screens_say_that_gossip_is_encrypted_though_the_key_is_only_in_a_file():
+def test_banner_shows_encryption_with_keyring_file_only():
     modern = banner(options("-data-dir=/d"), node_id="x", encrypted=True)
     assert "           Encrypt: Gossip: true, TLS-Outgoing: false," in modern
     classic = banner(options("-data-dir=/d", "-log-format=classic"), node_id="x", encrypted=True)
@@ -320,11 +320,11 @@ def test_screens_say_that_gossip_is_encrypted_though_the_key_is_only_in_a_file()
         (["-data-dir=/d", "-ui", '-hcl=addresses { http = "unix:///run/http" }'], ""),
     ],
 )
-def test_where_the_web_interface_is(arguments, address):
+def test_banner_shows_ui_address(arguments, address):
     assert ui_address(options(*arguments, ip="172.17.0.2")) == address
 
 
-def test_json_has_no_screen():
+def test_json_logging_has_no_banner():
     assert banner(options("-data-dir=/d", "-log-json"), node_id="x", encrypted=False) == ""
 
 
@@ -344,11 +344,11 @@ def test_light_commands_import_nothing_heavy(arguments):
     assert done.returncode == 0, done.stderr
 
 
-def test_the_commands_for_keys_import_no_reader_of_files():
+def test_kv_commands_import_no_file_parser():
     assert imported_by("pyconsul_agent.cli.commands.kv", {"pyconsul_agent.wire.go.gojson_reader"}) == []
 
 
-def test_an_agent_imports_rarely_used_modules_only_when_they_are_needed():
+def test_rare_modules_are_imported_lazily():
     """Together they would add a megabyte to each idle agent."""
     rare = {
         "html",
@@ -362,7 +362,7 @@ def test_an_agent_imports_rarely_used_modules_only_when_they_are_needed():
     assert imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
 
 
-def test_a_plain_start_stays_within_its_budget_of_modules_and_standard_dataclasses():
+def test_startup_stays_within_module_and_dataclass_budget():
     """A module costs a quarter of a millisecond, a dataclass a whole one. Import a new feature at its first use."""
     script = (
         "import sys, dataclasses, pyconsul_agent.app.process, pyconsul_agent.server.node; "
@@ -376,12 +376,12 @@ def test_a_plain_start_stays_within_its_budget_of_modules_and_standard_dataclass
     assert classes <= 5
 
 
-def test_a_client_agent_imports_no_server():
+def test_client_agent_imports_no_server_modules():
     of_servers = {"sqlite3", "pyconsul_agent.raft", "pyconsul_agent.state", "pyconsul_agent.server.node"}
     assert imported_by("pyconsul_agent.app.process", of_servers) == []
 
 
-def test_a_plain_start_imports_nothing_of_enrollment():
+def test_plain_start_imports_no_enrollment_modules():
     names = ("config.enrolled", "structs.enrollment", "runtime.enrollment", "server.enrollment", "wire.join_token")
     modules = "pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process, pyconsul_agent.server.node"
     assert imported_by(modules, {f"pyconsul_agent.{name}" for name in names}) == []

@@ -36,7 +36,7 @@ def site(tmp_path):
         yield made
 
 
-def test_settings_are_applied_in_dependency_order_and_an_export_changes_nothing(site, tmp_path):
+def test_apply_uses_dependency_order_and_export_round_trips(site, tmp_path):
     site.write(SETTINGS | {"kv/app/color~": "old", "kv/.git/HEAD": "x", "config/.web.hcl.swp": b"\0", "README": "x"})
     code, out, _ = site.apply("-dry-run")
     assert (code, site.keys()) == (2, {}) and "+++ key app/color\n@@ -0,0 +1 @@\n+blue\n" in out
@@ -55,7 +55,7 @@ def test_settings_are_applied_in_dependency_order_and_an_export_changes_nothing(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
-def test_documents_mean_the_same_as_windows_saves_them(site, encoding):
+def test_windows_encoded_documents_are_equivalent(site, encoding):
     site.write(SETTINGS)
     assert site.apply()[0] == 0
     site.write(
@@ -64,7 +64,7 @@ def test_documents_mean_the_same_as_windows_saves_them(site, encoding):
     assert site.apply("-dry-run")[0] == 0
 
 
-def test_an_error_names_file_and_line_and_nothing_is_written(site):
+def test_error_names_file_and_line_and_writes_nothing(site):
     cases = {
         "config/syntax.hcl": ('Kind = "service-defaults"\nName = = "a"\n', 2),
         "config/syntax.json": ('{\n"Kind": "mesh",\n]', 3),
@@ -100,7 +100,7 @@ def test_prune_stays_within_the_prefixes_and_kinds_of_the_directory(site):
     ]
 
 
-def test_a_concurrent_change_is_a_conflict_and_a_second_run_finishes(site, monkeypatch):
+def test_concurrent_change_conflicts_and_rerun_succeeds(site, monkeypatch):
     site.write({f"kv/app/{number:03}": "mine" for number in range(200)} | {"kv/app/large": b"x" * 500_000})
     commit = keys._commit
 
@@ -152,7 +152,7 @@ def test_symbolic_links_are_refused(site, tmp_path):
     assert files_in(tmp_path / "outside") == {}
 
 
-def test_a_second_export_removes_outdated_settings_and_keeps_other_files(site):
+def test_reexport_removes_stale_settings_and_keeps_other_files(site):
     site.write(SETTINGS | {"notes.txt": "x", "config/README.md": "x"})
     assert site.apply()[0] == 0
     before = files_in(site.root)
@@ -165,7 +165,7 @@ def test_a_second_export_removes_outdated_settings_and_keeps_other_files(site):
     assert site.run("export", site.root)[0] == 1
 
 
-def test_a_token_that_cannot_read_everything_neither_prunes_nor_exports_silently(site):
+def test_partial_read_token_cannot_silently_prune_or_export(site):
     site.put("app/a", "app/old", "app/secret/b")
     token = site.token('key_prefix "" { policy = "write" } key_prefix "app/secret/" { policy = "deny" }')
     assert "may be incomplete" in site.run("kv", "export", "app/", token=token)[2]
@@ -180,7 +180,7 @@ def test_a_token_that_cannot_read_everything_neither_prunes_nor_exports_silently
     assert set(site.keys().values()) == {b"v"} and len(site.keys()) == 3
 
 
-def test_a_token_that_may_only_read_gets_the_diff_and_writes_nothing(site):
+def test_read_only_token_shows_diff_and_writes_nothing(site):
     site.write(SETTINGS)
     token = site.token(
         'acl = "read" mesh = "read" key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
@@ -192,13 +192,13 @@ def test_a_token_that_may_only_read_gets_the_diff_and_writes_nothing(site):
 
 @pytest.mark.parametrize("key", ["top", "app/a"])
 @pytest.mark.parametrize("command", ["apply", "export"])
-def test_a_missing_token_is_named(site, command, key):
+def test_missing_token_is_reported(site, command, key):
     site.write({f"kv/{key}": "v"})
     code, _, err = site.run(command, site.root, token="")
     assert code == 1 and "No token was given" in err
 
 
-def test_export_does_not_empty_a_directory_that_has_nothing_of_this_cluster(site):
+def test_export_does_not_empty_unrelated_directory(site):
     foreign = {"kv/store.go": b"package kv", "policies/vault.hcl": b'path "secret/*" {}'}
     site.write(foreign)
     site.put("app/a")
@@ -208,7 +208,7 @@ def test_export_does_not_empty_a_directory_that_has_nothing_of_this_cluster(site
     assert files_in(site.root) == {"kv/app/a": b"v"}
 
 
-def test_export_keeps_the_file_of_a_key_that_expires_for_now_and_names_replaced_files(site):
+def test_export_keeps_expiring_key_file_and_lists_replaced_files(site):
     site.write({"kv/app/debug": "off", "kv/app/a": "edited"})
     site.put("app/a")
     site.agent.client.kv.put("app/debug", "on", expire_after="1h", token=ROOT)
@@ -217,21 +217,21 @@ def test_export_keeps_the_file_of_a_key_that_expires_for_now_and_names_replaced_
     assert f"Replaced {site.root}/kv/app/a\n" in out
 
 
-def test_a_directory_with_only_leftovers_prunes_nothing(site):
+def test_directory_without_settings_prunes_nothing(site):
     site.put("moved/a", "emptied/a")
     site.write({"kv/moved/.DS_Store": "", "kv/moved/sub/a~": "", "kv/emptied/.gitkeep": ""})
     code, _, err = site.apply("-prune")
     assert (code, set(site.keys())) == (0, {"moved/a"}) and "kv/moved: it contains only ignored files" in err
 
 
-def test_pruning_a_policy_that_tokens_have_is_announced(site):
+def test_pruning_policy_in_use_warns(site):
     site.token(RULES)
     site.write({"policies/other.hcl": RULES})
     code, _, err = site.apply("-prune", "-dry-run")
     assert code == 2 and "takes permissions from 1 token(s)" in err
 
 
-def test_a_token_that_may_not_read_a_private_key_sees_no_drift_and_exports_no_placeholder(site):
+def test_redacted_private_key_causes_no_drift_or_export(site):
     site.write({"config/shop.json": json.dumps(certificate("shop"))})
     assert site.apply()[0] == 0
     kinds = ("key", "service")

@@ -17,7 +17,7 @@ def site(tmp_path):
         yield made
 
 
-def test_each_invalid_access_file_is_named(site):
+def test_each_invalid_acl_file_is_reported(site):
     mistakes = {
         "policies/orphan.meta.json": ("{}", "no valid file with the rules"),
         "policies/twice.json": ('{"operator": "read"}', "is also defined in"),
@@ -37,7 +37,7 @@ def test_each_invalid_access_file_is_named(site):
         assert any(name in line and problem in line for line in err.splitlines()), (name, err)
 
 
-def test_file_whose_name_is_no_valid_key_stops_the_run(site):
+def test_invalid_key_file_name_aborts_apply(site):
     site.write({"kv/app/a": "1", "kv/app/line\nbreak": "1"})
     code, _, err = site.apply()
     assert (code, site.keys()) == (1, {}) and "not a valid key" in err

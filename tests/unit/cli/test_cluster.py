@@ -52,12 +52,12 @@ def progress(generation, stage, current, exposed=None):
     return {"Generation": generation, "Stage": stage, "Machines": machines, "ExposedTokens": exposed}
 
 
-def test_a_new_token_is_alone_on_standard_output(run):
+def test_stdout_contains_only_new_token(run):
     asked = [("secret", "POST", {"Subject": "server", "TTL": 3600, "Uses": 2})]
     assert run("token", ["-server", "-ttl=1h", "-uses=2"], {"Token": "PYC1-x"}) == (0, "PYC1-x\n", "", asked)
 
 
-def test_a_new_token_waits_for_a_first_server_that_is_starting(run):
+def test_token_creation_waits_for_starting_server(run):
     denied = Reply(403, 0, b"Permission denied")
     starting = APIError("connection refused"), Reply(500, 0, b"No cluster leader"), denied, denied
     assert run("token", [], *starting, {"Token": "PYC1-x"})[:3] == (0, "PYC1-x\n", "")
@@ -65,13 +65,13 @@ def test_a_new_token_waits_for_a_first_server_that_is_starting(run):
     assert (code, len(asked)) == (1, 1) and "Permission denied" in errors
 
 
-def test_a_removal_that_replaces_the_commands_own_token_succeeds(run):
+def test_removal_succeeds_when_own_token_is_rotated(run):
     refusals = [Reply(403, 0, b"ACL not found")] * (cluster.REFUSED_POLLS_MAX + 1)
     code, out, errors, _ = run("remove", ["-token=old", "b"], progress(2, "shut", "a"), *refusals)
     assert (code, errors) == (0, "") and "copy the new admin.token" in out and out.endswith("Removed b\n")
 
 
-def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkeypatch):
+def test_takeover_waits_for_clients_and_lists_lost_servers(run, monkeypatch):
     monkeypatch.setattr(cluster_takeover, "SPREAD_S", 0)
 
     def machines(*current):
@@ -84,7 +84,7 @@ def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkey
     assert "No client is known to be missing. Run `troubleshoot` to confirm." in out
 
 
-def test_a_takeover_names_a_running_client_that_has_not_followed_and_says_what_to_do(run, monkeypatch):
+def test_takeover_reports_remaining_client_with_advice(run, monkeypatch):
     monkeypatch.setattr(cluster_takeover, "SPREAD_S", 0)
     listed = {"Machines": [{"Name": "c1", "Role": "client", "Alive": True, "Current": False}]}
     out = run("takeover", ["-wait=0s"], listed, listed)[1]
@@ -121,7 +121,7 @@ class Terminal(io.BytesIO):
         return True
 
 
-def test_a_removal_shows_its_plan_in_a_dry_run_and_before_it_asks_on_a_terminal(run):
+def test_removal_shows_plan_in_dry_run_and_before_prompt(run):
     plan = {"Name": "b", "Role": "client", "Alive": False, "RevokedTokens": ["abc"], "EndedCredentials": None}
     code, out, _, asked = run("remove", ["b", "-dry-run"], plan)
     assert (code, len(asked)) == (0, 1) and "join tokens: abc" in out and "`cluster retire b`" in out
@@ -131,13 +131,13 @@ def test_a_removal_shows_its_plan_in_a_dry_run_and_before_it_asks_on_a_terminal(
     assert run("remove", ["-yes", "b"], progress(2, "", "a"), stdin=Terminal())[0] == 0
 
 
-def test_an_older_agent_that_refuses_an_ephemeral_token_is_named_as_the_cause(run):
+def test_ephemeral_token_error_identifies_older_agent(run):
     code, _, errors, _ = run("token", ["-ephemeral"], APIError('json: unknown field "RetireAfter"', 400))
     assert code == 1
     assert "release 0.3.0" in errors
 
 
-def test_an_ordinary_token_that_an_older_agent_makes_instead_of_an_ephemeral_one_is_revoked(run):
+def test_non_ephemeral_token_from_older_agent_is_revoked(run):
     code, out, errors, asked = run("token", ["-ephemeral"], {"ID": "abc", "Token": "PYC1-x"}, {})
     assert (code, out) == (1, "") and "release 0.3.0" in errors
     assert asked[0][2]["RetireAfter"] == 3600 and asked[1][1:] == ("DELETE", {"Subject": "abc"})
@@ -158,12 +158,12 @@ def test_rotate_admin_waits_until_the_running_servers_have_the_new_token(run):
     assert (code, len(asked)) == (0, 3) and out.startswith("Replaced admin.token")
 
 
-def test_a_whole_token_is_revoked_by_its_id(run):
+def test_revoking_full_token_uses_its_id(run):
     *_, asked = run("token", [f"-revoke={TOKEN.text()}"], {"ID": "x", "Uses": 0})
     assert asked == [("secret", "DELETE", {"Subject": secret_digest(TOKEN.secret)[:12]})]
 
 
-def test_the_list_shows_ends_and_uses(run):
+def test_token_list_shows_expiry_and_uses(run):
     row = {"ID": "abc", "Role": "client", "Ends": 0, "Uses": 1, "UsesMax": 2}
     assert run("token", ["-list"], {"Tokens": [row]})[1].endswith("abc  client  1970-01-01T00:00:00Z  1 of 2\n")
     listed = json.loads(run("token", ["-list", "-format=json"], {"Tokens": [row | {"RetireAfter": 600}]})[1])
@@ -172,16 +172,16 @@ def test_the_list_shows_ends_and_uses(run):
 
 
 @pytest.mark.parametrize("command", ["token", "credentials"])
-def test_json_without_a_list_is_refused_before_anything_is_made(run, command):
+def test_json_flag_without_list_is_rejected_early(run, command):
     assert run(command, ["-format=json"]) == (1, "", "-format=json needs -list\n", [])
 
 
-def test_an_agent_that_is_not_enrolled_is_named(run):
+def test_unenrolled_agent_is_reported(run):
     code, _, err, _ = run("token", [], Reply(404, 0, b""))
     assert code == 1 and "not created with `agent -init`" in err
 
 
-def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_token(run):
+def test_removal_lists_exposed_tokens_and_survives_admin_rotation(run):
     denied = Reply(403, 0, b"ACL not found")
     answers = progress(2, "shut", "", {"id": "mine"}), denied, denied, progress(3, "spread", "a"), progress(6, "", "")
     code, out, _, _ = run("remove", ["c"], *answers)
@@ -197,7 +197,7 @@ def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_tok
     ]
 
 
-def test_a_removal_whose_answer_is_lost_with_the_removed_server_is_asked_again(run):
+def test_removal_is_retried_after_lost_response(run):
     assert run("remove", ["c"], Reply(500, 0, b"EOF"), progress(2, "shut", ""), progress(6, "", ""))[0] == 0
     code, _, err, _ = run("remove", ["c"], *[Reply(500, 0, b"no quorum")] * (cluster.REMOVAL_REPEATS_MAX + 1))
     assert (code, err) == (1, "Error: no quorum\n")
@@ -218,7 +218,7 @@ def contents(folder):
 
 
 @pytest.mark.parametrize(("flags", "file"), [([], "consul.json"), (["-https"], "https.env")])
-def test_credentials_are_for_their_owner_alone_and_say_when_they_end(run, tmp_path, flags, file):
+def test_credentials_are_private_and_show_expiry(run, tmp_path, flags, file):
     code, out, _, asked = run("credentials", ["x", "-out", f"{tmp_path}/x", "-installed=/etc/x", *flags], ISSUED)
     modes = {each.name: each.stat().st_mode & 0o777 for each in (tmp_path / "x").iterdir()}
     assert (code, modes) == (0, dict.fromkeys(("ca.pem", "cert.pem", "key.pem", file), 0o600))
@@ -227,7 +227,7 @@ def test_credentials_are_for_their_owner_alone_and_say_when_they_end(run, tmp_pa
     assert "PRIVATE" not in str(asked)
 
 
-def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_renewal(run, tmp_path):
+def test_credentials_never_overwrite_and_keep_their_key(run, tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     assert run("credentials", ["x", f"-out={first}"], Reply(500, 0, b"EOF"))[0] == 1
     key = contents(first)["key.pem"]
@@ -241,7 +241,7 @@ def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_r
     assert written["key.pem"] == contents(second)["key.pem"] == key
 
 
-def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
+def test_rotate_and_list_show_expired_credentials(run):
     begun, done = ({"Generation": 2, "Stage": stage, "Machines": HOLDERS} for stage in ("spread", ""))
     assert run("rotate gossip", [], begun, done)[1].splitlines() == [
         "Rotation does not update these credential holders, so they need new files from `cluster credentials`: real",
@@ -256,33 +256,33 @@ def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
     assert listed[0]["Expires"] == "1970-01-02T00:00:00Z"
 
 
-def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
+def test_stale_state_is_not_treated_as_completed_removal(run):
     code, out, _, asked = run("remove", ["c"], progress(5, "shut", ""), progress(4, "", ""), progress(9, "", ""))
     assert (code, len(asked)) == (0, 3) and "Removed c" in out
 
 
-def test_the_removal_of_a_server_names_the_peerings_to_renew(run):
+def test_server_removal_lists_peerings_to_renew(run):
     begun = progress(2, "shut", "") | {"ExposedPeerings": ["lab", "shop"]}
     assert "establish a new token for each: lab, shop\n" in run("remove", ["c"], begun, progress(6, "", ""))[1]
 
 
-def test_a_removal_says_that_a_join_token_is_revoked(run):
+def test_removal_reports_revoked_join_token(run):
     out = run("remove", ["c"], progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, progress(6, "", ""))[1]
     assert out.startswith("Join tokens known to the removed machine were revoked: abc. ")
 
 
-def test_without_a_leader_a_removal_ends_at_once_and_names_the_cure(run):
+def test_removal_without_leader_fails_fast_with_advice(run):
     code, _, err, asked = run("remove", ["c"], Reply(500, 0, b"No cluster leader"))
     assert (code, len(asked)) == (1, 1) and err.startswith("Error: No cluster leader; run `troubleshoot` to see why")
 
 
-def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
+def test_slow_stage_prints_wait_reason_once(run):
     slow, leaderless = [progress(2, "spread", "")] * 2 * cluster.QUIET_POLLS, [Reply(500, 0, b"No cluster leader")] * 2
     out = run("rotate ca", [], *slow, *leaderless, progress(5, "", ""))[1]
     assert out.splitlines()[1:4] == ["    (waiting for a)", "    (waiting for a leader)", "a: up"]
 
 
-def test_an_interrupted_rotation_says_that_it_goes_on(run):
+def test_interrupted_rotation_reports_that_it_continues(run):
     code, _, err, _ = run("rotate ca", [], progress(2, "spread", ""), KeyboardInterrupt())
     assert (code, err) == (130, "Interrupted. The operation continues on the servers.\n")
 
@@ -298,13 +298,13 @@ def test_an_interrupted_rotation_says_that_it_goes_on(run):
     ],
     ids=["after an empty variable", "as a value", "as a command", "as a file", "an ACL token as a file"],
 )
-def test_a_token_in_the_wrong_place_is_not_repeated(line):
+def test_misplaced_token_is_not_echoed(line):
     out = io.StringIO()
     assert main(line, out=out, err=out, environ={}) != 0
     assert out.getvalue() and line[-1][-12:] not in out.getvalue()
 
 
-def test_a_change_that_hangs_or_loses_its_leader_says_that_it_may_take_effect(run, monkeypatch):
+def test_timeout_or_leader_loss_reports_unknown_outcome(run, monkeypatch):
     monkeypatch.setattr(cluster, "SLOW_S", 0)
 
     def late_failure():

@@ -10,7 +10,7 @@ def contents(folder):
     return {path.name: path.read_text() for path in folder.iterdir()}
 
 
-def test_the_files_are_private_and_a_second_run_only_adds_what_is_missing(tmp_path, capsys):
+def test_files_are_private_and_rerun_adds_only_missing_ones(tmp_path, capsys):
     folder = tmp_path / "new"
     assert main(["cluster", "prepare", "-out", str(folder)]) == 0
     first = contents(folder)
@@ -36,7 +36,7 @@ def test_the_files_are_private_and_a_second_run_only_adds_what_is_missing(tmp_pa
         ("other", ["-out="], "-out is missing"),
     ],
 )
-def test_what_does_not_fit_is_refused_and_left_alone(tmp_path, capsys, name, flags, cause):
+def test_mismatched_files_are_rejected_and_untouched(tmp_path, capsys, name, flags, cause):
     assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0
     (tmp_path / name).write_text("something else")
     before = contents(tmp_path)
@@ -46,7 +46,7 @@ def test_what_does_not_fit_is_refused_and_left_alone(tmp_path, capsys, name, fla
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_the_files_may_be_saved_as_on_windows(tmp_path, encoding):
+def test_windows_encoded_files_are_accepted(tmp_path, encoding):
     assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0
     for name, text in contents(tmp_path).items():
         (tmp_path / name).write_text(text, encoding, newline="\r\n")

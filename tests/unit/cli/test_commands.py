@@ -41,11 +41,11 @@ NEED_NO_AGENT = {
         if p.id in NEED_NO_AGENT
     ],
 )
-def test_mistake_of_the_user(run):
+def test_usage_errors_are_reported(run):
     assert_same(run, replay(run, CLOSED, make_env=real_env), CLOSED)
 
 
-def test_nodes_are_printed_in_the_order_of_the_answer():
+def test_nodes_are_printed_in_response_order():
     nodes = [{"Node": name, "Address": "10.0.0.1"} for name in ("zz", "aa", "zz", "bb")]
     _, out, _, _ = ask(["catalog", "nodes", "-near=_agent"], lambda *_: (200, nodes))
     assert [line.split()[0] for line in out.splitlines()] == ["Node", "zz", "aa", "bb"]
@@ -54,7 +54,7 @@ def test_nodes_are_printed_in_the_order_of_the_answer():
 # --- maint, rtt, services ------------------------------------------------------------------------------------------
 
 
-def test_maintenance_is_switched_and_shown():
+def test_maint_toggles_and_lists_maintenance():
     code, out, _, seen = ask(["maint", "-enable", "-service=web", "-reason=a b"])
     assert (code, out) == (0, 'Service maintenance is now enabled for "web"\n')
     assert seen[0][:2] == ("PUT", "/v1/agent/service/maintenance/web?enable=true&reason=a+b")
@@ -73,7 +73,7 @@ def coordinate(node, x, segment=""):
     return {"Node": node, "Segment": segment, "Coord": {"Vec": [x] + [0.0] * 7, "Error": 1.0, "Height": 0.0005}}
 
 
-def test_rtt_is_the_distance_of_the_coordinates():
+def test_rtt_prints_coordinate_distance():
     rows = [coordinate("server1", 0.0), coordinate("client1", 0.002)]
     answers = {"/v1/coordinate/nodes": rows, "/v1/agent/self": {"Config": {"NodeName": "server1", "Datacenter": "dc1"}}}
     code, out, _, _ = ask(["rtt", "CLIENT1"], lambda method, target, *_: (200, answers[target]))
@@ -93,7 +93,7 @@ def test_rtt_over_the_wan_needs_datacenters_and_one_area():
     assert (code, err) == (1, "Node names must be specified as <node name>.<datacenter> with -wan\n")
 
 
-def test_services_of_flags_and_files(tmp_path):
+def test_services_register_from_flags_and_files(tmp_path):
     _, out, _, seen = ask(
         ["services", "register", "-name=api", "-id=api-1", "-port=9", "-tag=a", "-tag=b", "-meta=k=v",
          "-tagged-address=lan=10.0.0.1:80", "-tagged-address=six=[::1]:81"]
@@ -114,7 +114,7 @@ def test_services_of_flags_and_files(tmp_path):
     assert (out, seen[-1][1]) == ("Deregistered service: web\n", "/v1/agent/service/deregister/web")
 
 
-def test_names_of_definitions_become_those_of_the_api():
+def test_definition_keys_map_to_api_names():
     definition = ServiceDefinition(
         check=CheckType(tls_skip_verify=True, deregister_critical_service_after=duration(60)),
         enable_tag_override=True,
@@ -128,13 +128,13 @@ def test_names_of_definitions_become_those_of_the_api():
 
 
 @pytest.mark.parametrize("verb", ["register", "deregister"])
-def test_a_file_without_services_is_named(verb, tmp_path):
+def test_file_without_services_is_reported(verb, tmp_path):
     file = tmp_path / "web.json"
     file.touch()
     assert ask(["services", verb, str(file)]) == (0, "", f"No service is defined in {file}\n", [])
 
 
-def test_a_skipped_file_is_not_said_to_define_no_service(tmp_path):
+def test_skipped_file_is_not_reported_as_empty(tmp_path):
     file = tmp_path / "web.conf"
     file.write_text('{"service": {"name": "web"}}')
     (line,) = ask(["services", "register", str(file)])[2].splitlines()
@@ -146,7 +146,7 @@ def test_two_slashes_in_an_id_reach_the_agent():
     assert seen[-1][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
 
 
-def test_a_failed_deregistration_names_the_id(tmp_path):
+def test_failed_deregistration_names_id(tmp_path):
     file = tmp_path / "web.hcl"
     file.write_text('service { name = "web" id = "nope" }')
     for argument in ("-id=nope", str(file)):
@@ -154,7 +154,7 @@ def test_a_failed_deregistration_names_the_id(tmp_path):
         assert (code, err) == (1, 'Error deregistering service "nope": Unexpected response code: 404 (Unknown)\n')
 
 
-def test_the_first_error_ends_registration():
+def test_registration_stops_at_first_error():
     code, out, err, seen = ask(["services", "register", "-name=zz"], lambda *_: (403, b"Permission denied"))
     assert (code, out, len(seen)) == (1, "", 1)
     assert err == 'Error registering service "zz": Unexpected response code: 403 (Permission denied)\n'
@@ -181,13 +181,13 @@ def test_config_entries_are_written_read_listed_deleted():
 
 
 @pytest.mark.parametrize("name", ["config-write-bad", "config-write-nokind"])
-def test_what_is_no_entry(name):
+def test_invalid_config_entry_is_rejected(name):
     text = {"config-write-bad": b'Kind = "nope"\nName = "web"', "config-write-nokind": b'Name = "web"'}[name]
     run = {**case("config", name), "argv": ["consul", "config", "write", "-"], "stdin": text.decode()}
     assert_same(run, replay(run, CLOSED), CLOSED)
 
 
-def test_blocks_of_hcl_are_objects_where_entries_have_objects():
+def test_hcl_blocks_map_to_entry_objects():
     assert parse_entry('kind = "service-splitter"\nname = "a"\nsplits = [{ weight = 100 }]', []) == {
         "Kind": "service-splitter", "Name": "a", "splits": [{"weight": 100}],
     }  # fmt: skip
@@ -196,12 +196,12 @@ def test_blocks_of_hcl_are_objects_where_entries_have_objects():
     }
 
 
-def test_a_name_of_null_is_none():
+def test_null_name_counts_as_missing():
     assert parse_entry('{"Kind": "mesh", "Name": null}', []) == {"Kind": "mesh", "Name": "mesh"}
     assert parse_entry('{"Kind": "service-defaults", "Name": null}', [])["Name"] == ""
 
 
-def test_an_entry_may_be_saved_as_windows_does():
+def test_windows_encoded_entry_is_accepted():
     text = '\ufeff{\r\n"Kind": "service-defaults", // why\r\n"NAME": "web",\r\n"Protocol": "http",\r\n}\r\n'
     code, out, _, seen = ask(["config", "write", "-"], lambda *_: (200, True), text.encode("utf-16-le"))
     assert (code, out) == (0, "Config entry written: service-defaults/web\n")
@@ -231,7 +231,7 @@ def test_an_entry_may_be_saved_as_windows_does():
         ("memberz", 127, "Usage: pyconsul [--version] [--help]", 'There is no command "pyconsul memberz". Did you m'),
     ],
 )
-def test_a_mistake_is_named_first_and_last_with_little_between(words, code, first, last, monkeypatch):
+def test_error_is_printed_before_and_after_short_usage(words, code, first, last, monkeypatch):
     monkeypatch.setattr("sys.argv", ["/usr/bin/pyconsul"])
     ended, out, err = replay({"argv": ["pyconsul", *words.split()]}, CLOSED)
     lines = err.rstrip("\n").split("\n")
@@ -244,7 +244,7 @@ FULL = "/dev/full"
 """A device that takes nothing: its disk is full."""
 
 
-def test_output_that_finds_no_room_is_an_error():
+def test_output_to_full_disk_fails():
     with open(FULL, "w") as full:
         done = subprocess.run(
             [sys.executable, "-m", "pyconsul_agent", "version"], cwd=Path(__file__).parents[3], stdout=full,
@@ -253,13 +253,13 @@ def test_output_that_finds_no_room_is_an_error():
     assert (done.returncode, done.stderr) == (1, "Error: standard output: no space left on device\n")
 
 
-def test_an_error_of_a_full_disk_names_the_path():
+def test_full_disk_error_names_path():
     with pytest.raises(OSError) as caught, add_path_to_errors("/data/x"), open(FULL, "wb") as file:
         file.write(b"x")
     assert format_os_error(caught.value) == "/data/x: no space left on device"
 
 
-def test_help_says_the_name_that_was_called(monkeypatch):
+def test_help_uses_invoked_program_name(monkeypatch):
     for called, shown in (("/usr/bin/pyconsul", "pyconsul"), ("consul", "consul"), ("/x/__main__.py", "consul")):
         monkeypatch.setattr("sys.argv", [called])
         for words, usage in ((["kv", "get", "-h"], "kv get [options]"), (["kv", "-h"], "kv <subc"), (["-h"], "[--ver")):
@@ -275,7 +275,7 @@ def imported(text, *flags, encoding="utf-8"):
     return code, out, err, [(target.removeprefix("/v1/kv/"), body) for _, target, body in seen]
 
 
-def test_an_answer_of_the_api_can_be_imported():
+def test_kv_import_accepts_api_response():
     text = '[{"LockIndex": 1, "Key": "a", "Flags": 7, "Value": "eA==", "Session": "s", "CreateIndex": 1}, {"Key": "b"}]'
     for encoding in ("utf-8-sig", "utf-16"):  # as PowerShell's > saves it
         assert imported(text, encoding=encoding) == (
@@ -284,14 +284,14 @@ def test_an_answer_of_the_api_can_be_imported():
 
 
 @pytest.mark.parametrize("key", ["a//b", "https://example.com/", "a/./b", "a/..", "."])
-def test_a_key_that_no_path_can_name_is_imported_by_a_transaction(key):
+def test_kv_import_uses_transaction_for_unaddressable_key(key):
     code, out, err, written = imported(json.dumps([{"key": key, "flags": 7, "value": "eA=="}, {"key": "a.b/..c/"}]))
     assert (code, out, err) == (0, f"Imported: {key}\nImported: a.b/..c/\n", "")
     assert [target for target, _ in written] == ["/v1/txn", "a.b/..c/"]
     assert json.loads(written[0][1]) == [{"KV": {"Verb": "set", "Key": key, "Flags": 7, "Value": "eA=="}}]
 
 
-def test_an_import_writes_nothing_if_a_value_is_not_base64():
+def test_kv_import_writes_nothing_on_invalid_base64():
     text = '[{"key": "a", "value": "eA=="}, {"key": "b", "value": "db.example:5"}, {"key": "c", "value": "eA=="}]'
     error = "Error base 64 decoding value for key b: illegal base64 data at input byte 2\n"
     assert imported(text) == (1, "", error, [])
@@ -320,14 +320,14 @@ def test_an_import_writes_nothing_if_a_value_is_not_base64():
         ),
     ],
 )
-def test_what_cannot_be_imported_is_refused_by_its_cause(text, error):
+def test_kv_import_reports_cause_of_rejection(text, error):
     code, out, err, written = imported(text)
     assert (code, out, written) == (1, "", [])
     assert err.startswith(error)
 
 
 @pytest.mark.parametrize(("status", "doubt"), [(403, "was not"), (413, "was not"), (500, "may have been")])
-def test_an_import_that_stops_halfway_says_what_it_has_left(status, doubt):
+def test_partial_kv_import_reports_progress(status, doubt):
     def answer(method, target, *_):
         return (status, b"no") if target == "/v1/kv/b" else (200, True)
 
@@ -339,7 +339,7 @@ def test_an_import_that_stops_halfway_says_what_it_has_left(status, doubt):
     ]
 
 
-def test_an_import_names_the_entry_of_a_wrong_type():
+def test_kv_import_names_entry_with_wrong_type():
     code, _, err, written = imported('[{"key": "a"}, {"key": "b", "flags": "7"}]')
     assert (code, written) == (1, [])
     assert err.endswith(" (entry 2)\n")
@@ -350,7 +350,7 @@ AUTOPILOT = {
 }  # fmt: skip
 
 
-def test_autopilot_settings_change_only_what_is_named_and_only_unchanged_ones():
+def test_autopilot_set_config_updates_given_fields_with_cas():
     answers = {"GET": (200, AUTOPILOT), "PUT": (200, True)}
     code, out, _, seen = ask(
         ["operator", "autopilot", "set-config", "-cleanup-dead-servers=false", "-last-contact-threshold=1s"],
@@ -371,7 +371,7 @@ def test_autopilot_state_is_shown_as_recorded():
         assert ask(run["argv"][1:], lambda *_: (200, state))[1] == run["stdout"]
 
 
-def test_the_form_of_07_still_lists_and_removes_peers():
+def test_consul_0_7_raft_syntax_lists_and_removes_peers():
     servers = {"Servers": [{"Node": "a", "ID": "1", "Address": "x:1", "Leader": True, "Voter": True}]}
     assert "leader" in ask(["operator", "raft", "-list-peers"], lambda *_: (200, servers))[1]
     _, out, _, seen = ask(["operator", "raft", "-remove-peer", "-address=x:1"])
@@ -383,7 +383,7 @@ def test_the_form_of_07_still_lists_and_removes_peers():
 SELF = {"Config": {"Version": "1.10.11", "NodeName": "n", "Datacenter": "dc1"}, "DebugConfig": {"EnableDebug": False}}
 
 
-def test_debug_packs_what_does_not_change(tmp_path):
+def test_debug_archives_static_data(tmp_path):
     output = tmp_path / "dbg"
     code, out, _, _ = ask(
         ["debug", "-duration=10s", "-interval=5s", "-capture=agent", "-capture=cluster", f"-output={output}"],
@@ -399,7 +399,7 @@ def test_debug_packs_what_does_not_change(tmp_path):
     assert not output.exists()
 
 
-def test_a_debug_archive_is_private_and_holds_no_password(tmp_path):
+def test_debug_archive_is_private_and_redacted(tmp_path):
     told = SELF | {"DebugConfig": {"Checks": [{"HTTP": "https://user:tiger@web/"}]}}  # as Consul tells it
     ask(["debug", "-duration=10s", "-interval=5s", "-capture=agent", f"-output={tmp_path}/dbg"], lambda *_: (200, told))
     assert (tmp_path / "dbg.tar.gz").stat().st_mode & 0o777 == 0o600
@@ -408,7 +408,7 @@ def test_a_debug_archive_is_private_and_holds_no_password(tmp_path):
         assert b'"https://user:***@web/"' in archive.extractfile("dbg/agent.json").read()
 
 
-def test_debug_needs_a_new_folder_and_known_targets(tmp_path):
+def test_debug_requires_new_directory_and_known_targets(tmp_path):
     base = ["debug", "-duration=10s", "-interval=5s"]
     for more, text in (
         (["-capture=zz"], "target not found: zz"),
@@ -426,7 +426,7 @@ def tls(*arguments):
     return code, out.getvalue(), err.getvalue()
 
 
-def test_certificates_are_made_by_an_authority_and_never_overwritten(tmp_path, monkeypatch):
+def test_tls_commands_create_certificates_without_overwriting(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert tls("cert", "create", "-server") == (1, "", case("tls", "tls-cert-noca")["stderr"])
     code, out, _ = tls("ca", "create", "-name-constraint", "-additional-name-constraint=example.org")
@@ -452,7 +452,7 @@ def test_certificates_are_made_by_an_authority_and_never_overwritten(tmp_path, m
     assert ours == theirs
 
 
-def test_certificates_that_cannot_be_made(tmp_path, monkeypatch):
+def test_invalid_certificate_requests_are_rejected(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     tls("ca", "create")
     for name in ("tls-cert-node-client", "tls-cert-badip"):
@@ -467,7 +467,7 @@ def test_certificates_that_cannot_be_made(tmp_path, monkeypatch):
 # --- children, watch, start-up -------------------------------------------------------------------------------------
 
 
-def test_an_end_is_told_in_gos_words():
+def test_exit_status_message_matches_go():
     assert [children.describe_exit(code) for code in (0, 7, -15, -9, -60)] == [
         "", "exit status 7", "signal: terminated", "signal: killed", "signal: signal 60",
     ]  # fmt: skip
@@ -482,14 +482,14 @@ def program(*arguments, stdin=None, **environ):
     return done.returncode, done.stdout, done.stderr
 
 
-def test_a_watch_needs_an_agent_at_its_start():
+def test_watch_requires_agent_at_startup():
     run = {"argv": ["consul", "watch", "-type=key", "-key=k", "true"]}
     code, out, err = replay(run, CLOSED)
     assert (code, out) == (1, "")
     assert err.startswith(f'Error querying Consul agent: Get "http://{CLOSED}/v1/agent/self": dial tcp ')
 
 
-def test_a_watch_ends_when_its_program_fails():
+def test_watch_exits_when_handler_fails():
     pair = {"Key": "k", "Value": base64.b64encode(b"v").decode(), "Flags": 0, "ModifyIndex": 3}
     with server(lambda *_: (200, [pair])) as address:
         code, out, err = program(
@@ -504,7 +504,7 @@ HEAVY = {"asyncio", "aiohttp", "cryptography", "pyconsul_agent.app", "pyconsul_a
 
 
 @pytest.mark.parametrize("command", ["members", "kv get a", "version", "lock a true"])
-def test_a_command_imports_only_what_it_needs(command):
+def test_commands_import_only_needed_modules(command):
     code = (
         "import sys; from pyconsul_agent.cli.main import main; main(sys.argv[1:]); "
         "print(*sorted(sys.modules), file=sys.stderr)"
@@ -517,7 +517,7 @@ def test_a_command_imports_only_what_it_needs(command):
 
 
 @pytest.mark.parametrize("command", ["get", "put", "delete", "export"])
-def test_a_redirected_key_fails_with_the_reason(command):
+def test_redirected_key_fails_with_reason(command):
     code, out, err, seen = ask(["kv", command, "a//b"], lambda *_: (301, b""))
     assert (code, out, len(seen)) == (1, "", 1)
     assert 'code: 301 (redirect not followed; an agent redirects any name that contains "//"' in err

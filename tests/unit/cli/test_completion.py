@@ -32,21 +32,21 @@ def complete(line, **environ):
         ("consul 'open quote", []),
     ],
 )
-def test_words_that_may_follow(line, words):
+def test_completion_offers_matching_words(line, words):
     assert complete(line) == words
 
 
-def test_only_what_stands_before_the_cursor_counts():
+def test_text_after_cursor_is_ignored():
     assert complete("consul kv get", COMP_POINT="9") == ["kv"]
 
 
-def test_an_empty_line_offers_every_command():
+def test_empty_line_offers_all_commands():
     found = complete("consul ")
     assert {"members", "kv", "operator"} <= set(found)
     assert not [word for word in found if " " in word]
 
 
-def test_install_writes_once_and_uninstall_takes_back(tmp_path):
+def test_install_is_idempotent_and_uninstall_reverts(tmp_path):
     for name in (".bashrc", ".zshrc"):
         (tmp_path / name).write_text("alias x=y")
     (tmp_path / ".config" / "fish").mkdir(parents=True)

@@ -49,7 +49,7 @@ def redirect(line):
     return ask(["connect", "redirect-traffic", *line.split()], respond)[:3]
 
 
-def test_it_has_every_recorded_flag():
+def test_all_recorded_flags_are_supported():
     recorded = json.loads(FLAGS.read_text())["connect redirect-traffic"]["flags"]
     assert {each["name"] for each in recorded} <= {each.name for each in REDIRECT_TRAFFIC.all_flags()}
 
@@ -81,7 +81,7 @@ def test_ports_come_from_the_registration(applied, more, excluded):
         ("-proxy-uid=5 -proxy-id=web", "sidecar is web-sidecar-proxy"),
     ],
 )
-def test_bad_input_is_named_and_changes_nothing(applied, line, text):
+def test_invalid_input_is_reported_and_changes_nothing(applied, line, text):
     code, _, errors = redirect(line)
     assert (code, applied) == (1, [])
     assert text in errors

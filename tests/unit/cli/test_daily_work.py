@@ -39,7 +39,7 @@ def failing(agent, *words):
     return code, [(row["Status"], row["ID"], row["Node"], row["Reason"]) for row in json.loads(out)["Failing"]]
 
 
-def test_status_lists_a_failing_instance_until_it_is_drained_and_deregistered(agent):
+def test_status_lists_failing_instance_until_drained_and_deregistered(agent):
     put(agent, "agent/service/register", {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
     assert failing(agent) == (0, [])
     put(agent, "agent/check/fail/service:web?note=disk+full%1B%5B2J")
@@ -86,25 +86,25 @@ def test_status_shows_the_services_to_a_token_that_may_not_read_the_findings(age
         ("notify test", "operator:write"),
     ],
 )
-def test_a_denial_names_the_missing_token_or_permission(agent, line, needed):
+def test_denial_names_missing_token_or_permission(agent, line, needed):
     assert "No token was given" in run(agent, *line.split(), token="")[2]
     code, _, err = run(agent, *line.split(), token=put(agent, "acl/token", {})["SecretID"])
     assert code == 1 and f"This command requires a valid token with {needed}" in err
 
 
 @pytest.mark.parametrize("line", ["maint -enable -node=", "maint -enable -node=n1 -service=", "maint -enable -node=n9"])
-def test_an_empty_or_unknown_name_drains_nothing(agent, line):
+def test_empty_or_unknown_name_drains_nothing(agent, line):
     code, out, err = run(agent, *line.split())
     assert (code, out) == (1, "") and ("is empty" in err or 'no node "n9"' in err)
     assert failing(agent) == (0, [])
 
 
-def test_an_unknown_node_is_not_shown_as_free_of_maintenance(agent):
+def test_unknown_node_is_not_shown_as_out_of_maintenance(agent):
     code, out, err = run(agent, "maint", "-node=n9", "-format=json")
     assert (code, out) == (1, "") and 'no node "n9"' in err
 
 
-def test_a_reason_for_maintenance_cannot_control_the_terminal(agent):
+def test_maintenance_reason_cannot_inject_terminal_escapes(agent):
     run(agent, "maint", "-enable", "-node=n1", "-reason=a\x1b[2Jb")
     shown = run(agent, "maint", "-node=n1")[1]
     run(agent, "maint", "-disable", "-node=n1")
@@ -117,7 +117,7 @@ def test_deregistering_an_unknown_service_does_not_claim_success(agent):
 
 
 @pytest.mark.parametrize("line", ["members", "catalog nodes", "catalog services", "intention list", "status"])
-def test_a_list_that_is_empty_for_lack_of_a_token_says_so(agent, line):
+def test_empty_list_hints_at_missing_token(agent, line):
     _, out, err = run(agent, *line.split(), token="")
     assert out == "" and "token" in err
 
@@ -149,7 +149,7 @@ def test_json_output_is_one_document(agent, line):
     )
 
 
-def test_a_lock_is_shown_and_broken(agent):
+def test_lock_can_be_inspected_and_broken(agent):
     session = put(agent, "session/create", {"Name": "report"})["ID"]
     assert put(agent, f"kv/jobs/report/.lock?acquire={session}")
     holder = {"Key": "jobs/report/.lock", "Node": "n1", "Session": session, "Name": "report"}
@@ -159,18 +159,18 @@ def test_a_lock_is_shown_and_broken(agent):
     assert run(agent, "lock", "-show", "jobs/report") == (0, 'No session holds a lock at "jobs/report"\n', "")
 
 
-def test_a_test_without_receivers_fails(agent):
+def test_notify_test_fails_without_receivers(agent):
     code, _, err = run(agent, "notify", "test")
     assert code == 1 and "n1 has no receivers" in err
 
 
-def test_a_test_fails_if_one_receiver_does():
+def test_notify_test_fails_if_any_receiver_fails():
     results = [{"Receiver": "first", "Error": ""}, {"Receiver": "second", "Error": "status 404"}]
     code, out, _, _ = ask(["notify", "test", "-token=t"], lambda *_: (200, {"Sender": "s1", "Results": results}))
     assert (code, out) == (1, "first: delivered\nsecond: failed: status 404\n")
 
 
-def test_the_advice_without_a_token_names_the_admin_token_of_hosts_and_containers(agent):
+def test_missing_token_hint_covers_hosts_and_containers(agent):
     err = run(agent, "members", token="")[2]
     assert "/var/lib/pyconsul/admin.token" in err and "/data/admin.token" in err
 
@@ -187,7 +187,7 @@ def test_status_and_maint_name_the_instances_of_a_service(agent):
         put(agent, f"agent/service/deregister/shop-{port}")
 
 
-def test_first_output_of_a_failing_check_is_shown_until_the_missing_service_is_dismissed(agent):
+def test_status_shows_first_failure_output_until_dismissed(agent):
     put(agent, "agent/service/register", {"Name": "db", "Check": {"TTL": "1h"}})
     put(agent, "agent/check/fail/service:db?note=wrong+port")
     agent.advance("5s")

@@ -10,7 +10,7 @@ from tests.unit.cli.commands_support import ask
 from tests.unit.cli.golden_support import CLOSED
 
 
-def test_the_top_level_help_lists_each_command_once_under_a_task():
+def test_top_level_help_groups_each_command_once():
     code, out, _, _ = ask(["-help"])
     assert code == 0
     assert sorted(re.findall(r"^    (\S+)", out, re.MULTILINE)) == sorted(name for name in COMMANDS if " " not in name)
@@ -22,20 +22,20 @@ def test_the_top_level_help_lists_each_command_once_under_a_task():
     ["status", "members", "kv put a b", "ui", "history", "catalog services", "acl token list", "peering list"],
 )
 @pytest.mark.parametrize("address", [CLOSED, "unix:///nonexistent/agent.sock"])
-def test_a_command_without_an_agent_says_how_to_start_or_reach_one(command, address):
+def test_unreachable_agent_error_includes_hint(command, address):
     code, _, err, _ = ask(command.split(), CONSUL_HTTP_ADDR=address)
     assert code == 1
     assert err.endswith(f"\n{NO_AGENT_ADVICE}\n")
 
 
-def test_a_connection_error_in_an_agents_response_gets_no_advice():
+def test_remote_connection_error_has_no_local_hint():
     code, _, err, _ = ask(["join", "node2"], lambda *_: (500, "dial tcp: connect: connection refused"))
     assert code == 1
     assert NO_AGENT_ADVICE not in err
 
 
 @pytest.mark.parametrize("addresses", [f"{CLOSED},{CLOSED}", f"http://me:hush@{CLOSED}, http://{CLOSED}"])
-def test_a_list_of_agents_is_refused_by_name(addresses):
+def test_address_list_is_rejected(addresses):
     code, _, err, _ = ask(["members"], CONSUL_HTTP_ADDR=addresses)
     assert code == 1
     assert "CONSUL_HTTP_ADDR lists 2 agents" in err

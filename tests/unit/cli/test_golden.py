@@ -28,7 +28,7 @@ ALONE = [
 
 
 @pytest.mark.parametrize("run", ALONE)
-def test_run_without_agent(run):
+def test_offline_commands_match_recording(run):
     assert_same(run, replay(run, CLOSED), CLOSED)
 
 
@@ -49,7 +49,7 @@ USAGE_ERRORS = {
         if p.id in USAGE_ERRORS
     ],
 )
-def test_mistake_of_the_user(run):
+def test_usage_errors_match_recording(run):
     assert_same(run, replay(run, CLOSED), CLOSED)
 
 
@@ -234,7 +234,7 @@ ANSWERS = {
         if p.id in ANSWERS
     ],
 )
-def test_run_with_agent(run):
+def test_agent_commands_match_recording(run):
     expected = list(ANSWERS[run["name"]])
 
     def answer(method, target, body, headers):
@@ -281,7 +281,7 @@ TREE = [
                                        Session="72853685-8423-7146-cca7-e337ab383373")]),
     ],
 )  # fmt: skip
-def test_kv_reading(name, reply):
+def test_kv_get_matches_recording(name, reply):
     run = case("kv", name)
     with server(lambda *_: (200, reply)) as address:
         assert_same(run, replay(run, address), address)
@@ -300,14 +300,14 @@ def test_binary_value_is_printed_as_it_is():
     assert (done.returncode, done.stdout, done.stderr) == (0, b"\x00\xff\xfe\n", b"")
 
 
-def test_kv_export_is_consuls_json():
+def test_kv_export_matches_consul_json():
     run = case("kv", "kv-export-all")
     tree = [kv(e["key"], base64.b64decode(e["value"]).decode(), Flags=e["flags"]) for e in json.loads(run["stdout"])]
     with server(lambda *_: (200, tree)) as address:
         assert_same(run, replay(run, address), address)
 
 
-def test_kv_import_writes_what_export_printed():
+def test_kv_export_and_import_round_trip():
     written = []
 
     def answer(method, target, body, headers):
@@ -342,12 +342,12 @@ def test_monitor_prints_lines_and_notes_the_end():
     assert err.startswith("Remote side ended the monitor!")
 
 
-def test_kv_put_writes_nothing_for_data_that_is_no_base64():
+def test_kv_put_rejects_invalid_base64():
     answer = replay({"argv": ["consul", "kv", "put", "-base64", "key", "!!"]}, CLOSED)
     assert answer == (1, "", "Error! Cannot base 64 decode data: illegal base64 data at input byte 0\n")
 
 
-def test_the_flag_token_wins_over_the_token_file_of_the_environment(tmp_path):
+def test_token_flag_overrides_token_file_variable(tmp_path):
     (tmp_path / "token").write_text("admin\n")
     seen = []
 
@@ -378,14 +378,14 @@ def test_token_file_wins_over_token(tmp_path):
     assert (code, "Error loading token file: open /nope/x: no such file or directory" in err) == (1, True)
 
 
-def test_https_to_a_plain_server_is_named():
+def test_https_to_plain_server_is_reported():
     with server(lambda *_: (200, [])) as address:
         code, _, err = replay({"argv": ["consul", "members"], "env": {"CONSUL_HTTP_SSL": "true"}}, address)
     assert code == 1
     assert err.endswith(": http: server gave HTTP response to HTTPS client\n")
 
 
-def test_every_command_can_say_its_usage():
+def test_every_command_prints_usage():
     for name, entry in COMMANDS.items():
         out, err = io.StringIO(), io.StringIO()
         assert main([*name.split(), "-h"], out=out, err=err, stdin=io.BytesIO(), environ={}) == 0
@@ -437,7 +437,7 @@ KEYRING_ANSWERS = {
 
 
 @pytest.mark.parametrize("run", list(runs("keyring")))
-def test_keyring(run):
+def test_keyring_output_matches_recording(run):
     expected = KEYRING_ANSWERS[run["name"]]
     asked = []
 

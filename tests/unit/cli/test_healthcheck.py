@@ -37,7 +37,7 @@ def run(*arguments: str, environ: dict[str, str] | None = None) -> tuple[int, st
 
 
 @pytest.mark.parametrize("status", [b"200 OK", b"403 Forbidden", b"500 Internal Server Error"])
-def test_any_status_is_health(status):
+def test_any_http_status_is_healthy(status):
     address, thread = serve_once(b"HTTP/1.1 " + status + b"\r\n\r\n")
     assert run(f"-http-addr={address}") == (0, f"HTTP/1.1 {status.decode()}\n", "")
     thread.join()
@@ -50,20 +50,20 @@ def test_address_comes_from_the_environment_too():
 
 
 @pytest.mark.parametrize("answer", [b"", b"SSH-2.0-x\r\n"])
-def test_other_answers_are_not_health(answer):
+def test_non_http_response_is_unhealthy(answer):
     address, thread = serve_once(answer)
     assert run(f"-http-addr={address}") == (1, "", f"{address}: the response is not HTTP\n")
     thread.join()
 
 
 @pytest.mark.parametrize(("status", "code"), [(b"307 Temporary Redirect", 1), (b"301 Moved Permanently", 0)])
-def test_nomads_redirect_fails_and_an_agents_passes(status, code):
+def test_healthcheck_distinguishes_nomad_and_agent_redirects(status, code):
     address, thread = serve_once(b"HTTP/1.0 %b\r\nContent-Type: text/html\r\nLocation: /ui/\r\n\r\n" % status)
     assert run(f"-http-addr={address}")[0] == code
     thread.join()
 
 
-def test_nobody_listening_is_not_health():
+def test_closed_port_is_unhealthy():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         code, _, err = run(f"-http-addr=127.0.0.1:{unused.getsockname()[1]}")
@@ -72,18 +72,18 @@ def test_nobody_listening_is_not_health():
 
 
 @pytest.mark.parametrize("address", ["nonsense", "127.0.0.1:x", "unix:///no/such/socket"])
-def test_bad_addresses_are_one_line_of_complaint(address):
+def test_invalid_address_gives_one_line_error(address):
     code, _, err = run(f"-http-addr={address}")
     assert code == 1
     assert err.count("\n") == 1
 
 
-def test_a_list_of_addresses_is_refused_as_by_other_commands():
+def test_address_list_is_rejected():
     code, _, err = run(environ={"CONSUL_HTTP_ADDR": "127.0.0.1:1,127.0.0.1:2"})
     assert code == 1 and "CONSUL_HTTP_ADDR lists 2 agents" in err
 
 
-def test_it_imports_nothing_heavy():
+def test_healthcheck_imports_no_heavy_modules():
     program = (
         "import sys; from pyconsul_agent.cli.main import main; main(['healthcheck', '-http-addr=x']); "
         "print(sorted({'asyncio', 'aiohttp', 'ssl', 'http.client', 'json'} & set(sys.modules)))"
@@ -92,7 +92,7 @@ def test_it_imports_nothing_heavy():
     assert done.stdout == "[]\n"
 
 
-def test_an_agent_that_told_its_address_is_asked_there(tmp_path):
+def test_published_agent_address_is_used(tmp_path):
     address, thread = serve_once(b"HTTP/1.1 200 OK\r\n\r\n")
     environ = {address_file.ENV_VAR: str(tmp_path / "url")}
     address_file.write(environ, f"http://{address}")
@@ -100,7 +100,7 @@ def test_an_agent_that_told_its_address_is_asked_there(tmp_path):
     thread.join()
 
 
-def test_an_agent_without_http_is_healthy(tmp_path):
+def test_agent_without_http_is_healthy(tmp_path):
     environ = {address_file.ENV_VAR: str(tmp_path / "url")}
     address_file.write(environ, "")
     assert run(environ=environ) == (0, "this agent has no HTTP API\n", "")
@@ -119,6 +119,6 @@ def test_an_agent_without_http_is_healthy(tmp_path):
         ({"ports": {"http": -1}}, ""),
     ],
 )
-def test_address_that_commands_of_the_host_use(keys, url):
+def test_local_address_is_derived_for_commands(keys, url):
     sources = Sources(flags={"bind_addr": "127.0.0.1", "data_dir": "/x", **keys})
     assert http_url(configure(sources, files=RealFiles(), interfaces=(), hostname="n")) == url

@@ -26,7 +26,7 @@ def test_help_starts_with_an_example_whose_flags_exist(name):
 
 
 @pytest.mark.parametrize("name", [name for name in RUNNABLE if name.split()[-1] in READING_WORDS])
-def test_a_command_that_reads_has_json_output(name):
+def test_read_commands_have_json_output(name):
     assert "format" in [flag.name for flag in load(COMMANDS[name]).flags]
 
 
@@ -49,7 +49,7 @@ def test_own_flags_come_before_shared_ones():
     assert (out + err).index("-cas") < (out + err).index("-http-addr")
 
 
-def test_a_flag_after_an_argument_gets_a_hint():
+def test_flag_after_argument_gets_hint():
     code, _, err, requests = ask(["kv", "get", "key", "-recurse"])
     assert (code, requests) == (1, [])
     assert err.endswith("Flags must come before arguments: move -recurse before the first argument.\n")

@@ -24,7 +24,7 @@ def run(agent, *words):
     return consul(str(agent.http), *words)
 
 
-def test_a_key_is_rolled_back_to_a_value_with_its_flags_and_to_its_deletion(agent):
+def test_rollback_restores_value_flags_or_deletion(agent):
     kv = agent.kv
     kv.put("app/a", "one\ntwo\n", flags=7)
     kv.delete("app/a")
@@ -46,7 +46,7 @@ def test_a_key_is_rolled_back_to_a_value_with_its_flags_and_to_its_deletion(agen
 
 
 @pytest.mark.parametrize("key", ["app/http://x", "app/./x"])
-def test_a_key_that_no_path_reaches_has_versions_and_is_rolled_back(agent, key):
+def test_unaddressable_key_supports_history_and_rollback(agent, key):
     assert "No key exists" in run(agent, "kv", "history", key)[2]
     for step in (Txn.put(key, "one", flags=7), Txn.delete(key), Txn.put(key, "two")):
         agent.client.txn([step])
@@ -62,7 +62,7 @@ def test_a_key_that_no_path_reaches_has_versions_and_is_rolled_back(agent, key):
     assert [(each.value, each.flags) for each in agent.kv.history(key, limit=2)] == [(None, 0), (b"one", 7)]
 
 
-def test_a_rollback_whose_outcome_is_not_known_says_so(agent, monkeypatch):
+def test_rollback_reports_unknown_outcome(agent, monkeypatch):
     async def lost(*arguments, prefix):
         raise RPCError(f"{prefix}{LeadershipLost()}")
 
@@ -74,7 +74,7 @@ def test_a_rollback_whose_outcome_is_not_known_says_so(agent, monkeypatch):
     assert "may have been" not in run(agent, "kv", "rollback", "-recurse", "app/doubt", 10**9)[2]
 
 
-def test_what_is_not_kept_is_said_so_and_not_written(agent):
+def test_unretained_value_is_reported_and_not_written(agent):
     agent.kv.put("secret", "old")
     agent.kv.put("secret", "new")
     old, new = agent.kv.history("secret")
@@ -88,13 +88,13 @@ def test_what_is_not_kept_is_said_so_and_not_written(agent):
     assert agent.kv.get("secret") == "new"
 
 
-def test_versions_larger_than_an_answer_are_all_listed(agent):
+def test_versions_are_listed_across_pages(agent):
     for number in range(6):
         agent.kv.put("app/large", bytes([number]) * 500_000)
     assert [version.value[0] for version in agent.kv.history("app/large")] == list(range(6))
 
 
-def test_history_shows_what_became_of_a_service(agent):
+def test_history_lists_service_changes(agent):
     service = agent.service("web")
     service.set_status("critical")
     service.until("critical")
@@ -105,7 +105,7 @@ def test_history_shows_what_became_of_a_service(agent):
     assert "unknown kind" in run(agent, "history", "-kind=keys")[2]
 
 
-def test_a_dry_run_shows_the_difference_and_writes_nothing(agent):
+def test_dry_run_shows_diff_and_writes_nothing(agent):
     for key in ("same", "text", "flags"):
         agent.kv.put(f"dry/{key}", "a\nb\n")
     values = {"same": b"a\nb\n", "text": b"a\nc", "flags": b"a\nb\n", "new//key": b"\xff"}
@@ -123,7 +123,7 @@ def test_a_dry_run_shows_the_difference_and_writes_nothing(agent):
     assert agent.kv.keys("dry/", limit=1, after="dry/flags") == ["dry/same"]
 
 
-async def test_a_version_from_before_a_restore_is_rolled_back_and_a_follower_is_told_of_a_restore():
+async def test_rollback_crosses_restore_and_follow_reports_it():
     async with AsyncAgent() as agent:
         client = agent.client
         await client.kv.put("k", "old")
@@ -143,7 +143,7 @@ async def test_a_version_from_before_a_restore_is_rolled_back_and_a_follower_is_
             await anext(client.watch_changes(key="k", timeout=0.05))
 
 
-def test_a_tree_is_rolled_back_by_its_plan_and_a_held_lock_is_spared(agent):
+def test_tree_rollback_follows_plan_and_skips_held_lock(agent):
     kv = agent.kv
     for key in ("a", "lock"):
         kv.put(f"app/tree/{key}", "good")
@@ -175,7 +175,7 @@ def test_a_tree_is_rolled_back_by_its_plan_and_a_held_lock_is_spared(agent):
         kv.rollback_tree("app/", 10**9)
 
 
-def test_the_versions_of_a_key_say_that_a_restore_has_replaced_them(tmp_path):
+def test_key_history_shows_restore(tmp_path):
     with Agent(history={"kv_prefixes": [""]}) as agent:
         agent.kv.put("color", "blue")
         assert run(agent, "snapshot", "save", tmp_path / "snap")[0] == 0
@@ -187,14 +187,14 @@ def test_the_versions_of_a_key_say_that_a_restore_has_replaced_them(tmp_path):
         assert code == 0 and "restored" not in out
 
 
-def test_a_forgotten_key_has_only_its_present_value(agent):
+def test_forgotten_key_has_only_current_value(agent):
     for value in ("leaked", "new"):
         agent.kv.put("app/password", value)
     assert run(agent, "kv", "forget", "app/password")[0] == 0
     assert [version.value for version in agent.kv.history("app/password")] == [None, b"new"]
 
 
-def test_an_intention_of_the_old_api_is_rolled_back(agent):
+def test_legacy_intention_can_be_rolled_back(agent):
     body = {"SourceName": "checkout", "DestinationName": "tax", "Action": "allow"}
     made = json.loads(agent.send("POST", "/v1/connect/intentions", json.dumps(body).encode()).body)["ID"]
     agent.send("DELETE", f"/v1/connect/intentions/{made}")
@@ -209,7 +209,7 @@ def test_an_intention_of_the_old_api_is_rolled_back(agent):
     assert run(agent, "config", "rollback", *entry, 1)[0] == 1
 
 
-def test_history_selects_by_time_and_says_when_a_search_by_actor_is_not_complete(agent):
+def test_history_filters_by_time_and_flags_incomplete_actor_search(agent):
     agent.kv.put("app/recent", "v")
     assert "app/recent" in run(agent, "history", "-since=1h")[1]
     assert run(agent, "history", "-until=1h")[1] == ""

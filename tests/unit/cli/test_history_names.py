@@ -32,7 +32,7 @@ def test_keep_shows_the_prefixes_and_asks_before_it_erases(agent):
     assert "keys under app/, web/" in run(agent, "kv", "keep")[1]
 
 
-def test_a_token_is_shown_and_found_by_its_description_also_after_its_deletion(agent):
+def test_deleted_token_is_searchable_by_description(agent):
     token = agent.client.acl.create_token(description="deploy\x1b", policies=["global-management"], token=ROOT)
     assert run(agent, "kv", "put", "app/a", "1", token=token.secret)[0] == 0
     assert run(agent, "kv", "forget", "-recurse", "app/", token=token.secret)[0] == 0
@@ -46,7 +46,7 @@ def test_a_token_is_shown_and_found_by_its_description_also_after_its_deletion(a
     assert "no token has this description" in run(agent, "history", "-actor=nobody")[2]
 
 
-def test_the_result_of_a_check_is_not_attributed_to_a_token(agent):
+def test_check_result_is_not_attributed_to_token(agent):
     for status in ("passing", "critical"):
         check = {"CheckID": "disk", "Name": "disk", "Status": status}
         request = write_call(

@@ -33,7 +33,7 @@ def imported():
         ("/app/b", 1, "must not begin with"),
     ],
 )
-def test_a_dry_run_ends_as_the_import_does_and_names_the_key(imported, key, size, reason):
+def test_dry_run_predicts_import_result_and_names_key(imported, key, size, reason):
     entries = [{"key": "app/a", "value": ""}, {"key": key, "value": base64.b64encode(b"x" * size).decode()}]
     code, _, err = imported("-dry-run", json.dumps(entries))
     assert code == imported(json.dumps(entries))[0] == bool(reason)

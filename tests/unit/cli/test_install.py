@@ -36,7 +36,7 @@ def refusal(*words, **more):
     return err
 
 
-def test_the_example_is_the_unit_that_install_writes():
+def test_example_unit_matches_generated_unit():
     example = (ROOT / "examples/systemd/pyconsul.service").read_text()
     text = systemd.Unit(("/usr/bin/pyconsul",), (f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}")).text()
     assert example[example.index("[Unit]") :] == text.removeprefix(systemd.GENERATED_MARKER)
@@ -52,13 +52,13 @@ def test_the_example_is_the_unit_that_install_writes():
         (";", '";"'),
     ],
 )
-def test_a_word_stays_text_in_the_unit(word, written):
+def test_unit_arguments_are_escaped(word, written):
     unit = systemd.Unit(("/p",), (word, "é\\"), "/identity", "docker", ("-node=n1",))
     assert f"\nExecStart=/p agent {written} " in unit.text()
     assert systemd.parse_unit(unit.text()) == unit
 
 
-def test_the_first_server_prints_the_commands_for_the_others(system):
+def test_first_server_prints_join_commands(system):
     code, out, _ = run("-init", "-datacenter=east", "-server-port=9300")
     flags = "-retry-join 10.0.0.9 -server-port 9300 -datacenter east -join-token-file /dev/stdin"
     assert code == 0
@@ -73,7 +73,7 @@ def test_the_first_server_prints_the_commands_for_the_others(system):
 
 
 @pytest.mark.parametrize("way", ["flag", "file", "variable"])
-def test_the_join_token_is_handed_over_in_a_file_that_is_deleted(system, tmp_path, way):
+def test_join_token_is_passed_in_temporary_file(system, tmp_path, way):
     (tmp_path / "token").write_text(TOKEN)
     words = {"flag": JOIN, "file": (JOIN[0], f"-join-token-file={tmp_path}/token"), "variable": JOIN[:1]}[way]
     said = run(*words, environ={"PYCONSUL_JOIN_TOKEN": TOKEN} if way == "variable" else {})
@@ -88,7 +88,7 @@ def test_the_join_token_is_handed_over_in_a_file_that_is_deleted(system, tmp_pat
 
 
 @pytest.mark.parametrize("flag", install.FIRST_FILES)
-def test_a_file_of_the_first_start_is_handed_over_as_a_copy(system, tmp_path, flag):
+def test_first_start_file_is_passed_as_copy(system, tmp_path, flag):
     (tmp_path / "mine").write_text("content")
     words = list(install._first_start_flags({flag: str(tmp_path / "mine")}, ""))
     assert words == [f"-{flag}={install.HANDED}/{flag}.mine"]
@@ -96,12 +96,12 @@ def test_a_file_of_the_first_start_is_handed_over_as_a_copy(system, tmp_path, fl
     assert list(install._permanent_flags({flag: "mine"})) == []
 
 
-def test_a_repetition_restarts_the_agent_only_for_other_flags(system):
+def test_reinstall_restarts_only_on_changed_flags(system):
     assert [run(*words)[0] for words in ([], [], ["-log-level=debug"])] == [0, 0, 0]
     assert len(system.starts) == 2
 
 
-def test_a_machine_that_lost_its_enrollment_does_not_become_an_open_agent(system):
+def test_lost_enrollment_does_not_yield_unsecured_agent(system):
     run(*JOIN)
     assert "has lost its enrollment" in refusal()
 
@@ -113,7 +113,7 @@ def test_paths_become_absolute(system, tmp_path, monkeypatch):
     assert f" -config-file={tmp_path}/a.hcl -log-file={tmp_path}/logs/ -node-meta=a:b -rejoin=false\n" in out
 
 
-def test_a_dry_run_needs_no_root_changes_nothing_and_shows_no_token(system, tmp_path, monkeypatch):
+def test_dry_run_is_unprivileged_read_only_and_hides_token(system, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     before = sorted(tmp_path.rglob("*"))
     code, out, _ = run("-dry-run", *JOIN)
@@ -122,14 +122,14 @@ def test_a_dry_run_needs_no_root_changes_nothing_and_shows_no_token(system, tmp_
     assert "needs root" in refusal(*JOIN)
 
 
-def test_a_refused_token_ends_with_the_line_of_the_agent_and_leaves_nothing(system):
+def test_rejected_token_shows_agent_error_and_cleans_up(system):
     system.after_start, system.log = "activating auto-restart", "[WARN] a warning\n==> cannot enroll: it has expired\n"
     assert refusal(*JOIN) == "Error: cannot enroll: it has expired\n"
     assert system.state == "inactive dead"
     assert not any(path.exists() for path in (systemd.UNIT_FILE, install.DROP_IN, install.HANDED))
 
 
-def test_an_agent_that_does_not_get_ready_leaves_the_earlier_unit(system):
+def test_unready_agent_restores_previous_unit(system):
     run()
     before = systemd.UNIT_FILE.read_text()
     system.after_start = "activating start"
@@ -137,7 +137,7 @@ def test_an_agent_that_does_not_get_ready_leaves_the_earlier_unit(system):
     assert (systemd.UNIT_FILE.read_text(), len(system.starts)) == (before, 3)
 
 
-def test_a_cluster_that_is_broken_is_not_called_running(system):
+def test_broken_cluster_is_not_reported_as_running(system):
     system.outcome = Outcome(replace(SEEN, leader=""), ["there is no leader"])
     code, out, err = run("-init", "-wait=0s")
     assert (code, out, system.state) == (1, "", "active running")
@@ -158,17 +158,17 @@ def test_bad_flags_change_nothing(system, words, cause):
     assert not install.CONFIG.exists()
 
 
-def test_a_machine_without_systemd_is_named(system, monkeypatch, tmp_path):
+def test_missing_systemd_is_reported(system, monkeypatch, tmp_path):
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path / "none")
     assert "does not use systemd" in refusal("-init")
 
 
-def test_a_program_that_the_service_cannot_run_is_refused(system, monkeypatch):
+def test_executable_unusable_by_service_is_rejected(system, monkeypatch):
     monkeypatch.setattr(install, "_is_run_by_user", lambda _: False)
     assert f"the user pyconsul cannot run {PROGRAM}" in refusal("-init")
 
 
-def test_a_strict_umask_hides_nothing_from_the_service(system, monkeypatch):
+def test_strict_umask_keeps_files_readable_by_service(system, monkeypatch):
     earlier_umask = os.umask(0o077)
     try:
         (releases.HOME / "bin").mkdir(parents=True)
@@ -183,7 +183,7 @@ def test_a_strict_umask_hides_nothing_from_the_service(system, monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["flag", pytest.param("pipe", marks=needs_proc)])
-def test_a_server_token_restarts_a_running_client_for_its_promotion(system, way):
+def test_server_token_restarts_client_for_promotion(system, way):
     token = JoinToken("server", "ab" * 32, bytes(24)).text()
     enroll("client")
     run(JOIN[0])
@@ -197,7 +197,7 @@ def test_a_server_token_restarts_a_running_client_for_its_promotion(system, way)
     assert "join-token" not in systemd.UNIT_FILE.read_text()
 
 
-def test_a_client_token_reaches_an_enrolled_client_only_after_its_retirement(system):
+def test_enrolled_client_gets_token_only_after_retirement(system):
     enroll("client")
     assert "The join token is ignored" in run(*JOIN)[2]
     (install.DATA / "enrollment.next-key").touch()
@@ -205,7 +205,7 @@ def test_a_client_token_reaches_an_enrolled_client_only_after_its_retirement(sys
     assert [files for _, files in system.starts] == [{}, {"join-token": (TOKEN, 0o640)}]
 
 
-def test_a_second_signal_does_not_interrupt_the_undoing_of_a_start(system, monkeypatch):
+def test_second_signal_does_not_interrupt_rollback(system, monkeypatch):
     def signalled(program, verb, *more):
         if system.starts:
             signal.raise_signal(signal.SIGTERM)
@@ -220,14 +220,14 @@ def test_a_second_signal_does_not_interrupt_the_undoing_of_a_start(system, monke
     assert not systemd.UNIT_FILE.exists() and not install.HANDED.exists()
 
 
-def test_a_repeated_init_makes_no_join_token(system):
+def test_repeated_init_creates_no_join_token(system):
     enroll("server")
     code, out, _ = run("-init")
     assert code == 0
     assert "PYC1" not in out and "cluster token" in out
 
 
-def test_containers_are_registered_with_the_group_of_the_socket_and_a_token(system, tmp_path, monkeypatch):
+def test_container_registration_gets_socket_group_and_token(system, tmp_path, monkeypatch):
     socket, flags = tmp_path / "docker.sock", (*JOIN, "-register-containers=published")
     monkeypatch.setattr(install_containers, "SOCKET", socket)
     assert "config_file_service_registration" in refusal(*flags)
@@ -244,7 +244,7 @@ def test_containers_are_registered_with_the_group_of_the_socket_and_a_token(syst
     assert code == 0 and group and f"the group {group}" in err
 
 
-def test_a_foreign_unit_is_neither_replaced_nor_removed(system, tmp_path):
+def test_foreign_unit_is_not_replaced_or_removed(system, tmp_path):
     system.fragment = tmp_path / "packaged.service"
     for path in (system.fragment, systemd.UNIT_FILE):
         path.write_text("[Unit]\n")
@@ -253,7 +253,7 @@ def test_a_foreign_unit_is_neither_replaced_nor_removed(system, tmp_path):
         assert path.read_text() == "[Unit]\n"
 
 
-def test_a_removal_keeps_the_data_and_can_be_repeated(system):
+def test_uninstall_keeps_data_and_is_idempotent(system):
     run()
     install.DATA.mkdir()
     assert run("-remove", "-dry-run", own=())[0] == 0

@@ -31,7 +31,7 @@ def row(source, destination, action, **more):
 
 
 @pytest.mark.parametrize("run", [p for p in runs("intention") if p.values[0]["setup"].startswith("cluster")])
-def test_without_connect(run):
+def test_output_matches_recording_without_connect(run):
     disabled = b"Connect must be enabled in order to use this endpoint"
     with server(lambda *_: (500, disabled)) as address:
         assert_same(run, replay(run, address), address)
@@ -61,12 +61,12 @@ NAMES = [
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_with_connect(name, in_utc):
+def test_output_matches_recording_with_connect(name, in_utc):
     with server(answer) as address:
         assert_same(case("intention", name), replay(case("intention", name), address), address)
 
 
-def test_a_list_has_columns_and_an_empty_one_is_told():
+def test_list_prints_table_or_empty_notice():
     with server(lambda *_: (200, [row("a", "b", "allow"), row("*", "b", "", Permissions=[{}])])) as address:
         code, out, err = replay({"argv": ["consul", "intention", "list"]}, address)
     assert (code, err) == (0, "")
@@ -79,7 +79,7 @@ def test_a_list_has_columns_and_an_empty_one_is_told():
         assert_same(run, replay(run, address), address)
 
 
-def test_a_file_is_sent_as_it_is_understood(tmp_path):
+def test_create_sends_parsed_file(tmp_path):
     sent = []
 
     def keep(method, target, body, headers):
@@ -113,7 +113,7 @@ def test_a_file_is_sent_as_it_is_understood(tmp_path):
     ],
     ids=["absent", "empty", "list", "number", "bytes", "huge", "deep"],
 )
-def test_a_bad_file_is_an_error(tmp_path, content, text):
+def test_invalid_file_is_rejected(tmp_path, content, text):
     path = tmp_path / "ixn.json"
     if content is not None:
         path.write_bytes(content)
@@ -135,17 +135,17 @@ def test_a_bad_file_is_an_error(tmp_path, content, text):
         (["match", "-source", "-destination", "a"], 1, "Error: only one of -source or -destination may be specified"),
     ],
 )
-def test_mistakes_of_the_user(words, code, text):
+def test_usage_errors_are_reported(words, code, text):
     assert replay({"argv": ["consul", "intention", *words]}, CLOSED) == (code, "", f"{text}\n")
 
 
-def test_a_check_that_fails_has_an_exit_code_of_its_own():
+def test_check_error_has_distinct_exit_code():
     code, out, err = replay({"argv": ["consul", "intention", "check", "a", "b"]}, CLOSED)
     assert (code, out) == (2, "")
     assert err.startswith("Error checking the connection: Get ")
 
 
-def test_one_is_found_by_its_id_with_all_that_is_known():
+def test_get_by_id_prints_all_fields():
     found = row("web", "db", "", Description="d", Meta={"b": "2", "a": "1"}, Permissions=[{"Action": "allow"}])
     with server(lambda method, target, *_: (200, found) if target == f"{PATH}/{ID}" else (404, b"no")) as address:
         code, out, _ = replay({"argv": ["consul", "intention", "get", ID]}, address)
@@ -156,7 +156,7 @@ def test_one_is_found_by_its_id_with_all_that_is_known():
     assert missing == (1, "", 'Intention not found with ID "x"\n')
 
 
-def test_an_answer_that_is_none_is_an_error():
+def test_malformed_response_is_error():
     for words in (["list"], ["match", "a"], ["get", "a", "b"], ["check", "a", "b"]):
         with server(lambda *_: (200, ["x"])) as address:
             code, out, err = replay({"argv": ["consul", "intention", *words]}, address)
@@ -164,7 +164,7 @@ def test_an_answer_that_is_none_is_an_error():
         assert "invalid JSON in response" in err
 
 
-def test_an_intention_that_was_written_by_its_names_is_replaced_by_them():
+def test_named_intention_is_replaced_by_name():
     written = []
 
     def without_id(method, target, body, headers):

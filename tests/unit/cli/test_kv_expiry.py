@@ -14,7 +14,7 @@ def agent_without_expiry(method, target, *_):
     return (200, True) if target.startswith("/v1/kv/") else (404, None)
 
 
-def test_the_command_and_the_client_set_an_expiry():
+def test_cli_and_client_set_expiry():
     with sync.Agent() as agent:
         assert consul(str(agent.http), "kv", "put", "-expire-after=1h", "a/b", "v")[0] == 0
         assert agent.client.kv.expiry("a/b").expire_after == timedelta(hours=1)
@@ -29,12 +29,12 @@ def test_the_command_and_the_client_set_an_expiry():
         assert agent.client.kv.get("d") is None
 
 
-def test_the_command_fails_at_an_agent_that_would_ignore_the_expiry():
+def test_cli_fails_on_agent_without_expiry_support():
     code, _, err, _ = ask(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
     assert code == 1 and "this agent does not support key expiry" in err
 
 
-def test_the_client_fails_at_an_agent_that_would_ignore_the_expiry():
+def test_client_fails_on_agent_without_expiry_support():
     with (
         server(agent_without_expiry) as address,
         sync.Consul(address) as client,

@@ -47,19 +47,19 @@ def later():
 
 
 @pytest.mark.parametrize("command", TREES)
-def test_a_tree_without_a_token_comes_with_a_warning(agent, command):
+def test_recursive_read_without_token_warns(agent, command):
     code, out, err = kv(agent, *command)
     assert (code, out) == (0, "[]\n" if command == ("export",) else "")
     assert err == f"{DOUBT}no token was given, and ACLs do not allow reading all keys\n"
 
 
-def test_the_warning_is_all_that_differs_from_the_recording(agent):
+def test_output_matches_recording_except_warning(agent):
     run = case("kv", "denied-kv-get-recurse")
     assert replay(run, str(agent.http))[:2] == (run["exit"], run["stdout"])
 
 
 @pytest.mark.parametrize("command", TREES)
-def test_a_token_is_warned_only_of_a_tree_beyond_its_rights(agent, command):
+def test_warning_appears_only_for_partly_readable_tree(agent, command):
     token = token_for(agent, 'key_prefix "app/" { policy = "read" } key "secret" { policy = "read" }')
     code, out, err = kv(agent, *command, token=token)
     assert (code, "app/" in out, "secret" in out) == (0, True, False)
@@ -68,27 +68,27 @@ def test_a_token_is_warned_only_of_a_tree_beyond_its_rights(agent, command):
     assert kv(agent, *command, "app/", token=token)[2] == ""
 
 
-def test_a_token_that_reads_everything_is_not_warned(agent):
+def test_full_read_token_gets_no_warning(agent):
     for token in (ROOT, token_for(agent, READS_ALL)):
         code, out, err = kv(agent, "export", token=token)
         assert (code, len(json.loads(out)), err) == (0, 2, "")
 
 
 @pytest.mark.parametrize("command", TREES)
-def test_the_warning_does_not_tell_whether_hidden_keys_exist(agent, command):
+def test_warning_does_not_reveal_hidden_keys(agent, command):
     code, out, err = kv(agent, *command, "secret/")
     assert (code, out, err.replace("secret/", "absent/")) == kv(agent, *command, "absent/")
 
 
 @pytest.mark.parametrize("command", TREES)
 @pytest.mark.parametrize("prefix", ["", "sec"])
-def test_a_later_version_tells_of_a_deny_rule_inside_the_tree(later, command, prefix):
+def test_newer_version_warns_about_nested_deny_rule(later, command, prefix):
     token = token_for(later, 'key_prefix "secret/" { policy = "deny" }')
     code, _, err = kv(later, *command, prefix, token=token)
     assert (code, err) == (0, "Warning: the result is incomplete: ACLs hide some keys from the token\n")
 
 
-def test_a_denied_tree_is_named_where_the_default_allows(later):
+def test_denied_tree_warns_under_default_allow(later):
     token = token_for(later, 'key_prefix "absent/" { policy = "deny" }')
     assert kv(later, "export", "absent/", token=token)[2].startswith(DOUBT)
 
@@ -100,13 +100,13 @@ def test_a_denied_tree_is_named_where_the_default_allows(later):
         (500, f"{DOUBT}the token's permissions could not be determined: Unexpected response code: 500 (why)\n"),
     ],
 )
-def test_an_export_succeeds_although_the_rights_cannot_be_asked(status, warning):
+def test_export_succeeds_when_permission_lookup_fails(status, warning):
     answers = {"GET": (404, b""), "POST": (status, b"why")}
     assert ask(["kv", "export", "-token=t"], lambda method, *_: answers[method])[:3] == (0, "[]\n", warning)
 
 
 @pytest.mark.parametrize("flags", [(), ("-recurse",), ("-keys",)])
-def test_a_refused_read_shows_the_reason(agent, flags):
+def test_denied_read_shows_reason(agent, flags):
     refusal = "Error querying Consul agent: Unexpected response code: 403 (ACL not found)\n"
     assert kv(agent, "get", *flags, "app/a", token="unknown") == (1, "", refusal)
 
@@ -121,11 +121,11 @@ def refused_watch(monkeypatch):
 
 
 @pytest.mark.parametrize("flags", [("-type=key", "-key=a"), ("-type=keyprefix", "-prefix=a")])
-def test_a_refused_watch_shows_the_reason_and_that_it_retries(agent, refused_watch, flags):
+def test_denied_watch_shows_reason_and_retry(agent, refused_watch, flags):
     assert refused_watch(agent, *flags).endswith('error="Unexpected response code: 403 (ACL not found)" retry=5s\n')
 
 
-def test_at_an_agent_of_the_reference_version_only_keys_lack_the_reason(refused_watch):
+def test_reference_version_omits_denial_reason_only_for_kv(refused_watch):
     with Agent(acl=ACL, present_version="1.10.11") as agent:
         assert kv(agent, "get", "a", token="unknown")[2].endswith("code: 403\n")
         assert 'code: 403" retry' in refused_watch(agent, "-type=key", "-key=a")

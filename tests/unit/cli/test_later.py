@@ -20,7 +20,7 @@ def address():
         yield str(agent.http)
 
 
-def test_version_is_the_presented_one_and_as_pyconsul_our_own_too(monkeypatch):
+def test_version_prints_presented_and_pyconsul_versions(monkeypatch):
     assert consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="1.22")[1].startswith("Consul v1.22.0\nProtocol")
     assert "Must be one of" in consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="3")[2]
     monkeypatch.setattr(sys, "argv", ["/usr/bin/pyconsul"])
@@ -34,19 +34,19 @@ def test_members_are_filtered(address):
     assert 'Selector "Bogus" is not valid' in consul(address, "members", "-filter", "Bogus == 1")[2]
 
 
-def test_a_watch_is_filtered(address, monkeypatch):
+def test_watch_applies_filter(address, monkeypatch):
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
     for name, found in (("consul", {"consul": []}), ("web", {})):
         assert json.loads(consul(address, "watch", "-type=services", f"-filter=ServiceName=={name}")[1]) == found
 
 
-def test_a_watch_takes_no_filter_at_an_agent_of_the_reference_version():
+def test_watch_filter_is_rejected_on_reference_version():
     with Agent(present_version="1.10.11") as agent:
         code, _, err = consul(str(agent.http), "watch", "-type=services", "-filter=ServiceName==web")
     assert code == 1 and err.endswith("-filter needs an agent with present_version 1.16.4 or later.\n")
 
 
-def test_a_snapshot_is_named_after_its_source_and_decoded(address, tmp_path):
+def test_snapshot_supports_source_suffix_and_decode(address, tmp_path):
     consul(address, "kv", "put", "k", "v")
     (tmp_path / "web.json").write_text('{"Kind": "service-defaults", "Name": "web"}')
     consul(address, "config", "write", tmp_path / "web.json")
@@ -57,7 +57,7 @@ def test_a_snapshot_is_named_after_its_source_and_decoded(address, tmp_path):
     assert (records["Register"]["Node"], records["ConfigEntry"]["Entry"]["Name"]) == ("n1", "web")
 
 
-def test_a_snapshot_of_consul_is_decoded_record_by_record_and_a_damaged_one_not_at_all(tmp_path):
+def test_snapshot_decode_prints_records_and_rejects_damage(tmp_path):
     header, *records = map(json.loads, consul(CLOSED, "snapshot", "decode", SNAP_B)[1].splitlines())
     counted = json.loads(consul(CLOSED, "snapshot", "inspect", "-format=json", SNAP_B)[1])
     assert (header["Type"], header["Data"]["ID"]) == ("SnapshotHeader", counted["Meta"]["ID"])
@@ -66,7 +66,7 @@ def test_a_snapshot_of_consul_is_decoded_record_by_record_and_a_damaged_one_not_
     assert consul(CLOSED, "snapshot", "decode", tmp_path / "cut")[:2] == (1, "")
 
 
-def test_ports_are_told_open_or_closed(address):
+def test_ports_are_reported_open_or_closed(address):
     host, _, port = address.rpartition(":")
     with socket.socket() as unused:
         unused.bind((host, 0))
@@ -77,14 +77,14 @@ def test_ports_are_told_open_or_closed(address):
         ]
 
 
-def test_transfer_leader_names_the_server_and_tells_why_it_failed(address):
+def test_transfer_leader_sends_target_and_reports_failure(address):
     wanted = ("POST", "/v1/operator/raft/transfer-leader?id=x")
     with server(lambda method, target, *_: (200, {"Success": (method, target) == wanted})) as other:
         assert consul(other, "operator", "raft", "transfer-leader", "-id=x") == (0, "Success\n", "")
     assert "there is no other voter" in consul(address, "operator", "raft", "transfer-leader")[2]
 
 
-def test_usage_names_the_version_that_has_it():
+def test_usage_error_names_required_version():
     with server(lambda *_: (404, {})) as old:
         code, _, err = consul(old, "operator", "usage", "instances")
     assert code == 1 and "present_version 1.16.4" in err
@@ -115,6 +115,6 @@ def test_usage_of_several_datacenters_has_totals(address):
         ("watch -type=key -key=k -filter=x", "Invalid parameters: [filter]"),
     ],
 )
-def test_a_mistake_is_named_before_anything_is_asked(words, text):
+def test_usage_error_precedes_any_request(words, text):
     code, out, err = consul(CLOSED, *words.split())
     assert (code, out) == (1, "") and text in err

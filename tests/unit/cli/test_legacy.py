@@ -83,7 +83,7 @@ def at(argv, address):
 
 
 @pytest.mark.parametrize(("name", "case"), list(runs()))
-def test_a_recorded_run_prints_and_sends_the_same(name, case):
+def test_output_and_requests_match_recording(name, case):
     sent, answers = sides(case)
     received = []
     with agent_that_says(answers, received=received) as address:
@@ -101,7 +101,7 @@ MONITORS = [case for name, case in recordings() if name.endswith("/monitor")]
 
 
 @pytest.mark.parametrize("case", MONITORS, ids=["0.5.2", "0.6.4", "0.7.5"])
-def test_a_monitor_prints_bare_lines_until_the_agent_ends(case):
+def test_monitor_prints_raw_lines_until_agent_stops(case):
     with agent_that_says(sides(case)[1]) as address:
         code, out, err = run(at(case["argv"], address))
     assert (code, err) == (1, "")
@@ -115,7 +115,7 @@ class Impatient(io.StringIO):
         raise KeyboardInterrupt
 
 
-def test_an_interrupted_monitor_is_stopped_and_is_no_error():
+def test_interrupted_monitor_exits_cleanly():
     case, received = MONITORS[-1], []
     sent, answers = sides(case)
     with agent_that_says(answers, received=received) as address:
@@ -124,13 +124,13 @@ def test_an_interrupted_monitor_is_stopped_and_is_no_error():
     assert b"".join(received) == sent
 
 
-def test_a_bad_level_is_the_agents_error():
+def test_invalid_log_level_shows_agent_error():
     case = next(case for name, case in recordings() if name == "consul-0.7.5/monitor-badlevel")
     with agent_that_says(sides(case)[1]) as address:
         assert run(at(case["argv"], address)) == (1, case["stdout"], "")
 
 
-def test_the_variable_wins_over_the_flag():
+def test_environment_overrides_flag():
     case = next(case for name, case in recordings() if name == "consul-0.7.5/members")
     with agent_that_says(sides(case)[1]) as address:
         code, out, _ = run(["members", "-rpc-addr=127.0.0.1:1"], CONSUL_RPC_ADDR=address)
@@ -147,7 +147,7 @@ def test_the_variable_wins_over_the_flag():
     ],
 )
 @pytest.mark.parametrize("command", [["members"], ["join", "x"], ["leave"], ["info"], ["reload"], ["monitor"]])
-def test_an_agent_that_cannot_be_reached_is_told_on_stdout(command, address, reason):
+def test_unreachable_agent_is_reported_on_stdout(command, address, reason):
     code, out, err = run([command[0], f"-rpc-addr={address}", *command[1:]])
     assert (code, out, err) == (1, f"Error connecting to Consul agent: {reason}\n", "")
 
@@ -160,12 +160,12 @@ def test_an_agent_that_cannot_be_reached_is_told_on_stdout(command, address, rea
         (ipc.encode(ipc.ResponseHeader(seq=1, error="no")), "no"),
     ],
 )
-def test_an_agent_that_talks_nonsense_is_told(answers, reason):
+def test_malformed_response_is_reported(answers, reason):
     with agent_that_says(answers) as address:
         assert run(["reload", f"-rpc-addr={address}"]) == (1, f"Error reloading: {reason}\n", "")
 
 
-def test_a_path_is_a_unix_socket(tmp_path):
+def test_path_address_uses_unix_socket(tmp_path):
     case = next(case for name, case in recordings() if name == "consul-0.7.5/reload")
     path = os.fspath(tmp_path / "s")
     with agent_that_says(sides(case)[1], family=socket.AF_UNIX, where=path):
@@ -200,7 +200,7 @@ def our_server():
         thread.join()
 
 
-def test_our_commands_and_our_server_understand_each_other():
+def test_legacy_commands_work_with_pyconsul_server():
     with our_server() as (agent, address):
         flag = f"-rpc-addr={address}"
         code, out, _ = run(["members", flag])

@@ -32,7 +32,7 @@ def holding(consul, *flags):
             command.kill()
 
 
-def test_a_lost_lock_ends_the_whole_group_with_exit_code_3(consul):
+def test_lost_lock_kills_process_group_and_exits_3(consul):
     with holding(consul) as command:
         consul.kv.delete("job/.lock")
         errors = command.communicate(timeout=PATIENCE_S)[1]
@@ -40,20 +40,20 @@ def test_a_lost_lock_ends_the_whole_group_with_exit_code_3(consul):
 
 
 @pytest.mark.parametrize(("holders", "kind"), [(1, "lock"), (2, "semaphore")])
-def test_an_ordinary_key_is_refused_with_consuls_error(consul, holders, kind):
+def test_non_lock_key_error_matches_consul(consul, holders, kind):
     consul.kv.put("job/.lock", "a setting")
     code, _, errors = command_line(str(consul.http), "lock", f"-n={holders}", "job", "true")
     assert code == 1
     assert f"Existing key does not match {kind} use" in errors
 
 
-def test_the_group_ends_when_the_command_is_killed(consul):
+def test_process_group_dies_with_lock_command(consul):
     with holding(consul, "-n=2") as command:
         command.kill()
         assert command.communicate(timeout=PATIENCE_S) == ("", "")
 
 
-def test_the_group_ends_when_the_program_kills_the_command_as_its_first_step(consul):
+def test_process_group_dies_when_child_kills_command_immediately(consul):
     done = subprocess.run(
         [sys.executable, "-m", "pyconsul_agent", "lock", "job", "kill -9 $PPID; sleep 600"], cwd=ROOT, check=False,
         env={**os.environ, **consul.env, "SHELL": "/bin/sh"}, capture_output=True, timeout=PATIENCE_S,
@@ -61,7 +61,7 @@ def test_the_group_ends_when_the_program_kills_the_command_as_its_first_step(con
     assert done.returncode == -signal.SIGKILL
 
 
-def test_the_guard_kills_the_group_at_its_deadline():
+def test_guard_kills_process_group_at_deadline():
     with (
         subprocess.Popen(["sleep", "600"], process_group=0) as program,
         subprocess.Popen([sys.executable, "-I", "-S", GUARD], stdin=subprocess.PIPE, bufsize=0) as guard,
@@ -91,6 +91,6 @@ def own_signals():
     ],
     ids=["interrupted", "ends-well", "terminated", "without-the-flag"],
 )
-def test_a_program_that_an_interrupt_cuts_short_has_failed(consul, flags, program, code):
+def test_interrupted_child_counts_as_failed(consul, flags, program, code):
     assert command_line(str(consul.http), "lock", *flags, "job", program, PATH=os.environ["PATH"])[0] == code
     assert consul.kv.keys() == []

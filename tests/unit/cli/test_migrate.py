@@ -13,25 +13,25 @@ def check(snapshot, *paths):
     return done.returncode, done.stdout + done.stderr
 
 
-def test_what_would_stop_is_listed_by_name_with_the_configuration(tmp_path):
+def test_migration_blockers_are_listed(tmp_path):
     (tmp_path / "agent.hcl").write_text('data_dir = "data"\nno_such_key = true')
     code, text = check("1.16/routes.snap", str(tmp_path))
     assert code == 2
     assert "no_such_key" in text and "1.16.4" in text
 
 
-def test_gateways_routes_peers_and_jwts_are_no_obstacle():
+def test_gateways_routes_peers_and_jwts_do_not_block():
     code, text = check("1.16/routes.snap")
     assert code == 0 and "JWT requirements apply even if the default policy is allow" in text
 
 
-def test_a_plain_cluster_passes_and_a_file_that_is_no_snapshot_fails():
+def test_plain_cluster_passes_and_invalid_snapshot_fails():
     assert check("raft/snapB.snap")[0] == 0
     code, text = check("1.16/README.md")
     assert (code, text.partition(":")[0]) == (1, "Error reading snapshot")
 
 
-def test_a_data_dir_on_the_command_line_is_no_finding_and_a_missing_file_fails(tmp_path):
+def test_data_dir_flag_is_accepted_and_missing_file_fails(tmp_path):
     (tmp_path / "agent.hcl").write_bytes(
         b'\xef\xbb\xbfbind_addr = "127.0.0.1"\r\nxds { update_max_per_second = 5 }\r\n'
     )
@@ -40,7 +40,7 @@ def test_a_data_dir_on_the_command_line_is_no_finding_and_a_missing_file_fails(t
     assert check("raft/snapB.snap", str(tmp_path / "none"))[0] == 1
 
 
-def test_a_service_in_a_file_is_judged_though_the_catalog_lacks_it(tmp_path):
+def test_config_only_service_is_checked(tmp_path):
     sidecar = 'connect { sidecar_service { proxy { config { envoy_bootstrap_json_tpl = "{}" } } } }'
     (tmp_path / "web.hcl").write_text(f'bind_addr = "127.0.0.1"\nservice {{\nname = "web"\nport = 80\n{sidecar}\n}}')
     code, text = check("raft/snapB.snap", str(tmp_path))

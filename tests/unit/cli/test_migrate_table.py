@@ -103,12 +103,12 @@ def sources():
 
 
 @pytest.mark.parametrize("row", Unsupported, ids=lambda row: row.name)
-def test_the_preview_names_every_row_where_it_applies(row):
+def test_preview_reports_each_applicable_limitation(row):
     store = state_with(TOKEN, EXAMPLES[row.name])
     assert row.effect in [*unsupported_features(store), *uncertain_features(store)]
 
 
-def test_what_is_served_is_no_obstacle():
+def test_supported_features_do_not_block():
     served = provider(), ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
     assert unsupported_features(state_with(TOKEN, *served)) == {}
     assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
@@ -116,13 +116,13 @@ def test_what_is_served_is_no_obstacle():
 
 
 @pytest.mark.parametrize(("accepted", "expected"), [("True", {REFUSED_ROUTES: ["http-route/r"]}), ("False", {})])
-def test_a_route_is_named_if_only_consul_accepts_it(accepted, expected):
+def test_route_accepted_only_by_consul_is_reported(accepted, expected):
     status = {"Conditions": [{"Type": "Accepted", "Status": accepted}]}
     route = decode(HTTPRouteConfigEntry, {"Name": "r", "Rules": [{"Services": [{"Name": "tcp"}]}], "Status": status})
     assert unsupported_features(state_with(("config_entries", route))) == expected
 
 
-def test_a_service_from_kubernetes_catalog_sync_is_named():
+def test_kubernetes_synced_service_is_reported():
     synced = NodeService(service="orders", meta={"external-source": "kubernetes"})
     assert unsupported_features(state_with(("services", ServiceRow("k8s-sync", synced)))) == {CATALOG_SYNC: ["orders"]}
 
@@ -136,7 +136,7 @@ def test_a_service_from_kubernetes_catalog_sync_is_named():
         ("deny", {"*": "allow"}, {}),
     ],
 )
-def test_a_call_that_only_consuls_envoy_may_allow_is_named(to_all, sources_of_web, expected, monkeypatch):
+def test_call_allowed_only_under_consul_is_reported(to_all, sources_of_web, expected, monkeypatch):
     rows = [
         Intention(source_name=name, destination_name="web", action=action) for name, action in sources_of_web.items()
     ]
@@ -145,12 +145,12 @@ def test_a_call_that_only_consuls_envoy_may_allow_is_named(to_all, sources_of_we
     assert unsupported_features(Store()) == expected
 
 
-def test_every_row_gives_a_refusal_its_words():
+def test_every_row_supplies_error_message():
     text = "".join(sources().values())
     assert [row.name for row in Unsupported if f"Unsupported.{row.name}.refusal(" not in text] == []
 
 
-def test_no_refusal_is_worded_outside_the_table():
+def test_unsupported_errors_come_only_from_table():
     others = [words for group in OTHER_REFUSALS.values() for words in group]
     found = []
     for name, text in sources().items():

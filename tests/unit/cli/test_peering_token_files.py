@@ -28,7 +28,7 @@ def establish(path):
 
 
 @pytest.mark.parametrize("form", FILES)
-def test_the_token_in_a_file_is_sent_alone(form, tmp_path, monkeypatch):
+def test_only_token_is_sent_from_file(form, tmp_path, monkeypatch):
     sent = []
 
     def reply(self, call):
@@ -41,13 +41,13 @@ def test_the_token_in_a_file_is_sent_alone(form, tmp_path, monkeypatch):
     assert (establish(tmp_path / "token")[0], sent) == (0, [TOKEN])
 
 
-def test_a_token_of_the_same_cluster_is_explained_without_a_status_code(tmp_path, monkeypatch):
+def test_own_cluster_token_error_omits_status_code(tmp_path, monkeypatch):
     monkeypatch.setattr(API, "reply", lambda *_: Reply(500, 0, b'cannot create a peering within the same cluster "x"'))
     (tmp_path / "token").write_text(TOKEN)
     code, output = establish(tmp_path / "token")
     assert code == 1 and "in the other cluster" in output and "500" not in output
 
 
-def test_a_token_in_place_of_its_file_is_not_printed():
+def test_token_passed_as_path_is_not_printed():
     code, output = establish(TOKEN)
     assert code == 1 and "takes a file name" in output and TOKEN[:20] not in output

@@ -53,7 +53,7 @@ def recover(*arguments, answer=b""):
     return code, out.getvalue(), err.getvalue()
 
 
-def test_survivors_are_shown_and_asked_after_a_yes(tmp_path):
+def test_survivors_are_listed_and_recover_after_confirmation(tmp_path):
     behind, best = server(tmp_path, 1, term=3, index=9), server(tmp_path, 2, term=4, index=7)
     code, out, err = recover(behind, best, answer=b"yes\n")
     assert (code, err) == (0, "")
@@ -67,21 +67,21 @@ def test_survivors_are_shown_and_asked_after_a_yes(tmp_path):
 
 
 @pytest.mark.parametrize("answer", [b"", b"y\n", b"no\n"])
-def test_nothing_happens_without_a_yes(tmp_path, answer):
+def test_nothing_changes_without_confirmation(tmp_path, answer):
     path = server(tmp_path, 1, term=3, index=9)
     code, _, err = recover(path, answer=answer)
     assert (code, err) == (1, "Nothing was changed\n")
     assert not (Path(path) / "raft" / "peers.json").exists()
 
 
-def test_servers_of_other_hosts_are_named(tmp_path):
+def test_remote_servers_are_listed(tmp_path):
     path = server(tmp_path, 1, term=3, index=9)
     assert recover("-yes", f"-peer={IDS[4]}=10.9.9.9:8300", path)[0] == 0
     rows = json.loads((Path(path) / "raft" / "peers.json").read_bytes())
     assert [row["address"] for row in rows] == ["10.0.0.1:8300", "10.9.9.9:8300"]
 
 
-def test_no_directory_is_called_the_best_while_others_are_on_other_hosts(tmp_path):
+def test_no_best_directory_is_chosen_with_remote_survivors(tmp_path):
     paths = [server(tmp_path, number, term=3, index=index, among=SEVEN) for number, index in ((1, 8), (2, 9))]
     _, out, _ = recover(f"-peer={IDS[2]}=10.0.0.3:8300", *paths)
     behind, ahead = out.splitlines()[1:3]
@@ -89,12 +89,12 @@ def test_no_directory_is_called_the_best_while_others_are_on_other_hosts(tmp_pat
     assert ahead.endswith("not compared with -peer")
 
 
-def test_a_directory_that_is_shown_alone_is_not_called_the_best(tmp_path):
+def test_single_directory_is_not_marked_best(tmp_path):
     _, out, _ = recover(server(tmp_path, 1, term=3, index=9))
     assert out.splitlines()[1].endswith("not compared")
 
 
-def test_survivors_that_wait_for_one_that_never_comes_are_told_to_go_without_it(tmp_path):
+def test_survivors_can_proceed_without_absent_server(tmp_path):
     paths = [server(tmp_path, number, term=3, index=9, among=SEVEN) for number in (1, 2)]
 
     async def start(directory):
@@ -117,14 +117,14 @@ def test_survivors_that_wait_for_one_that_never_comes_are_told_to_go_without_it(
     assert f"Lost servers: 10.0.0.3:8300 ({IDS[2]})." in out
 
 
-def test_the_next_steps_are_named_only_for_an_enrolled_server(tmp_path):
+def test_next_steps_are_shown_only_when_enrolled(tmp_path):
     path = server(tmp_path, 1, term=3, index=9)
     assert "cluster takeover" not in recover("-yes", path)[1]
     (Path(path) / "enrollment.json").write_text("{}")
     assert "run `cluster takeover`. Then run `cluster retire` for each lost server" in recover("-yes", path)[1]
 
 
-def test_a_quorum_is_told_to_just_start(tmp_path):
+def test_quorum_is_advised_to_start_normally(tmp_path):
     paths = [server(tmp_path, number, term=3, index=9) for number in (1, 2, 3)]
     code, _, err = recover("-yes", *paths)
     assert code == 1
@@ -132,7 +132,7 @@ def test_a_quorum_is_told_to_just_start(tmp_path):
     assert not (Path(paths[0]) / "raft" / "peers.json").exists()
 
 
-def test_a_copied_directory_is_refused(tmp_path):
+def test_copied_directory_is_rejected(tmp_path):
     paths = [server(tmp_path / name, 1, term=3, index=9) for name in ("a", "b")]
     code, _, err = recover("-yes", *paths)
     assert code == 1
@@ -141,7 +141,7 @@ def test_a_copied_directory_is_refused(tmp_path):
     )
 
 
-def test_what_is_no_servers_directory_or_in_use_is_refused(tmp_path):
+def test_non_server_or_locked_directory_is_rejected(tmp_path):
     code, _, err = recover(str(tmp_path))
     assert (code, err) == (
         1, f"Error reading a data directory: {tmp_path} is not a server's data directory. "
@@ -166,7 +166,7 @@ def test_what_is_no_servers_directory_or_in_use_is_refused(tmp_path):
         (f"{IDS[1]}=10.0.0.2", '"10.0.0.2" is not of the form IP:port'),
     ],
 )
-def test_a_mistyped_peer_is_refused(tmp_path, peer, text):
+def test_mistyped_peer_is_rejected(tmp_path, peer, text):
     path = server(tmp_path, 1, term=3, index=9)
     code, _, err = recover("-yes", f"-peer={peer}", path)
     assert code == 1

@@ -114,7 +114,7 @@ def foreign_writer(site):
 
 
 @pytest.mark.parametrize("seed", seeds([1, 2], pytest.mark.heavy, long=10))
-def test_settings_round_trip_and_revert_without_touching_anything_outside_the_scope(seed, tmp_path):
+def test_settings_round_trip_and_revert_within_scope(seed, tmp_path):
     rng = random.Random(seed)
     foreign_kind = rng.choice(["terminating-gateway", "exported-services", "jwt-provider", "service-intentions"])
     kinds = [kind for kind in KINDS if kind != foreign_kind]

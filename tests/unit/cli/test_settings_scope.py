@@ -62,7 +62,7 @@ def test_ordinary_keys_with_similar_names_are_not_program_state():
     assert [key for key in keys if finder.state_of(key)] == []
 
 
-def test_a_token_for_one_prefix_exports_applies_and_prunes_its_last_key(site):
+def test_prefix_token_can_export_apply_and_prune(site):
     site.put("config/web/data", "config/web-2/data", "config/billing/data")
     token = site.token('key_prefix "config/web/" { policy = "write" }')
     assert site.export("-prefix", "config/web", token=token)[0] == 0
@@ -98,19 +98,19 @@ def test_scope_flags_add_to_the_manifest_and_a_bare_export_obeys_it(site):
 
 
 @pytest.mark.parametrize("flag", ["-prefix=", "-prefix=a/*", "-prefix=../a", "-exclude=/", "-kind=nope", "-role=a b"])
-def test_an_invalid_scope_flag_writes_nothing(site, flag):
+def test_invalid_scope_flag_writes_nothing(site, flag):
     assert (site.export(flag)[0], site.root.exists()) == (1, False)
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"Excludes": []}', '{"Prefixes": "a/"}', '{"Roles": [], "Roles": ["a"]}'])
-def test_an_invalid_manifest_is_named(site, text):
+def test_invalid_manifest_is_reported(site, text):
     site.write({MANIFEST: text, "kv/a/1": "v"})
     code, _, err = site.apply()
     assert (code, site.keys()) == (1, {}) and f"{MANIFEST}:1: " in err
 
 
 @pytest.mark.parametrize(("name", "text"), [("kv/b/1", "v"), ("config/web.hcl", DEFAULTS), ("policies/p.hcl", RULES)])
-def test_a_file_outside_the_scope_stops_apply_and_survives_export(site, name, text):
+def test_out_of_scope_file_stops_apply_and_survives_export(site, name, text):
     site.write({MANIFEST: '{"Prefixes": ["a/"]}'.encode("utf-16"), "kv/a/1": "v", name: text})
     code, _, err = site.apply()
     assert (code, site.keys()) == (1, {}) and f"{name}: this setting is outside the scope" in err
@@ -118,7 +118,7 @@ def test_a_file_outside_the_scope_stops_apply_and_survives_export(site, name, te
     assert site.export()[0] == 0 and (site.root / name).exists()
 
 
-def test_the_last_entry_of_a_kind_is_named_without_a_manifest_and_pruned_with_one(site):
+def test_last_entry_of_kind_is_pruned_only_with_manifest(site):
     site.write({"config/db.json": INTENTIONS, "kv/config/web/data": "v", "web.hcl": DEFAULTS})
     site.put("config/billing/data", "other/a")
     assert "Ignored " in site.apply()[2]
@@ -144,7 +144,7 @@ def test_program_state_in_an_old_export_does_not_reach_an_empty_cluster(site):
     assert (code, site.keys()) == (0, {}) and "Skipped apps/safe/: Vault" in err
 
 
-def test_a_manifest_owns_program_state_only_by_naming_it(site):
+def test_manifest_must_name_program_state_to_own_it(site):
     site.set(PROGRAMS)
     assert "Warning: the manifest includes apps/pg/" in site.export("-prefix=apps/", "-prefix=apps/pg/")[2]
     assert set(files_in(site.root)) == {MANIFEST, "kv/apps/pg/initialize", "kv/apps/pg/config"}
@@ -173,7 +173,7 @@ def test_force_does_not_lock_out_the_token_that_runs_the_command(site):
 
 
 @pytest.mark.parametrize("rules", ['path "secret/*" { capabilities = ["read"] }', 'operator = "WRITE"'])
-def test_a_policy_whose_rules_have_no_effect_is_an_error_even_with_force(site, rules):
+def test_ineffective_policy_fails_even_with_force(site, rules):
     site.write({"policies/admin.hcl": rules})
     code, _, err = site.apply("-force")
     assert code == 1 and "none of the policy's rules has any effect" in err
@@ -205,7 +205,7 @@ def test_apply_finds_every_missing_permission_before_it_writes(site, entry, lack
     assert code == 1 and lacking in err and "Nothing was written" in err
 
 
-def test_an_intention_that_was_created_by_id_can_be_exported_and_edited(site):
+def test_intention_created_by_id_can_be_exported_and_edited(site):
     intention = {"SourceName": "web", "DestinationName": "db", "Action": "allow", "Meta": {"owner": "shop"}}
     body = json.dumps(intention).encode()
     wait_for(lambda: site.agent.send("POST", f"/v1/connect/intentions?token={ROOT}", body).status == 200)
@@ -217,7 +217,7 @@ def test_an_intention_that_was_created_by_id_can_be_exported_and_edited(site):
     assert site.apply("-dry-run")[0] == 0
 
 
-def test_the_printed_commands_undo_a_run_and_nothing_else(site):
+def test_printed_undo_commands_revert_only_that_run(site):
     site.write({"kv/app/a": "1", "kv/app/it's/b": "1", "kv/app/it's/c": "1", "config/web.hcl": DEFAULTS})
     site.write({MANIFEST: '{"Prefixes": ["app/"], "Exclude": ["app/state/"], "Kinds": ["*"]}'})
     assert site.apply()[0] == 0
@@ -244,7 +244,7 @@ def test_apply_finishes_when_its_output_is_closed(site):
 
 
 @pytest.mark.parametrize(("name", "module"), [("apply", apply), ("export", export)])
-def test_a_lack_of_memory_is_reported_with_advice(site, monkeypatch, name, module):
+def test_out_of_memory_is_reported_with_advice(site, monkeypatch, name, module):
     def exhaust(root):
         raise MemoryError
 
@@ -254,7 +254,7 @@ def test_a_lack_of_memory_is_reported_with_advice(site, monkeypatch, name, modul
     assert code == 1 and "not enough memory" in err
 
 
-def test_a_rollback_restores_settings_and_spares_temporary_keys(site):
+def test_rollback_restores_settings_and_skips_temporary_keys(site):
     client = site.agent.client
     site.set({"app/color": "blue", "app/overridden": "off"})
     site.set({"app/used-code": "1", "app/heartbeat": "1", "app/made-permanent": "1"}, expire_after="1h")
@@ -270,7 +270,7 @@ def test_a_rollback_restores_settings_and_spares_temporary_keys(site):
     assert site.keys() == {"app/color": b"blue", "app/overridden": b"off", "app/made-permanent": b"2", "app/new": b"1"}
 
 
-def test_a_rollback_changes_program_state_only_if_the_prefix_names_it(site):
+def test_rollback_changes_program_state_only_if_prefix_names_it(site):
     site.set(PROGRAMS | {"apps/color": "blue"})
     index = head(site)
     assert site.run("kv", "delete", "-recurse", "apps/")[0] == 0
@@ -280,7 +280,7 @@ def test_a_rollback_changes_program_state_only_if_the_prefix_names_it(site):
     assert site.keys()["apps/safe/logical/db"] == b"1"
 
 
-def test_a_write_to_spared_program_state_does_not_invalidate_a_rollback_plan(site):
+def test_write_to_skipped_state_keeps_rollback_plan_valid(site):
     site.set(PROGRAMS)
     index = head(site)
     site.put("apps/color")
@@ -296,14 +296,14 @@ def test_kv_import_writes_program_state_with_a_warning(site):
     assert (code, site.keys()) == (0, PROGRAMS) and "overwrites apps/safe/, and Vault keeps its state there" in err
 
 
-def test_a_prefix_inside_program_state_gets_a_warning(site):
+def test_prefix_inside_program_state_warns(site):
     site.set(PROGRAMS)
     warning = "Warning: the manifest includes apps/safe/, and Vault keeps its state there"
     assert warning in site.export("-prefix", "apps/safe/logical")[2]
     assert warning in site.apply("-dry-run")[2]
 
 
-def test_program_state_is_left_alone_if_the_keys_that_identify_it_are_excluded(site):
+def test_program_state_is_skipped_when_marker_keys_are_excluded(site):
     site.set(PROGRAMS | {"apps/color": "blue"})
     assert site.export("-prefix", "apps", "-exclude", "apps/safe/core", "-exclude", "apps/pg/initialize")[0] == 0
     assert set(files_in(site.root)) == {MANIFEST, "kv/apps/color"}

@@ -61,7 +61,7 @@ INSPECTIONS = ("snapshot-inspect", "snapshot-inspect-json", "snapshot-inspect-kv
 
 
 @pytest.mark.parametrize("name", INSPECTIONS)
-def test_inspect_prints_what_was_recorded(name, here):
+def test_inspect_output_matches_recording(name, here):
     stats = json.loads(case("snapshot", "snapshot-inspect-json")["stdout"])["Stats"]
     (here / "s.snap").write_bytes(archive_of(case("snapshot", "snapshot-inspect")["stdout"], stats))
     run = case("snapshot", name)
@@ -75,7 +75,7 @@ def test_every_recorded_run_is_replayed_here():
 
 
 @pytest.mark.parametrize("name", ["snapshot-save-none", "snapshot-restore-missing"])
-def test_mistake_of_the_user(name, here):
+def test_usage_errors_match_recording(name, here):
     run = case("snapshot", name)
     assert_same(run, replay(run, CLOSED), CLOSED)
 
@@ -87,7 +87,7 @@ RESTORES = {"snapshot-restore-bad"}
 
 
 @pytest.mark.parametrize("name", SAVES)
-def test_save(name, here):
+def test_save_writes_archive(name, here):
     run, index = case("snapshot", name), SAVES[name]
 
     def answer(method, path, body, headers):
@@ -108,7 +108,7 @@ def test_save(name, here):
         assert not list(here.iterdir())
 
 
-def test_restore_of_a_bad_archive_shows_the_server_s_words(here):
+def test_restore_of_bad_archive_shows_server_error(here):
     (here / "bad.snap").write_bytes(b"garbage")
     run = case("snapshot", "snapshot-restore-bad")
 
@@ -134,7 +134,7 @@ def test_restore_sends_the_file_and_the_flags(here):
     assert seen == [("PUT", "/v1/snapshot?dc=dc2", SNAP_B.read_bytes())]
 
 
-def test_an_archive_that_is_cut_or_damaged_never_gets_its_name_and_leaves_the_old_one(here):
+def test_damaged_download_does_not_replace_existing_archive(here):
     good = SNAP_B.read_bytes()
     (here / "s.snap").write_bytes(b"the old one")
     run = {"argv": ["consul", "snapshot", "save", "-stale", "s.snap"]}
@@ -153,20 +153,20 @@ def test_an_archive_that_is_cut_or_damaged_never_gets_its_name_and_leaves_the_ol
     assert (here / "s.snap").read_bytes() == b"the old one"
 
 
-def test_an_unwritable_place_is_named(here):
+def test_unwritable_path_is_reported(here):
     with server(lambda *_: (200, {}, b"", False)) as address:
         run = {"argv": ["consul", "snapshot", "save", "nowhere/s.snap"]}
         text = "Error writing unverified snapshot file: open nowhere/s.snap.unverified: no such file or directory\n"
         assert replay(run, address) == (1, "", text)
 
 
-def test_two_files_are_one_too_many(here):
+def test_extra_file_argument_is_rejected(here):
     run = {"argv": ["consul", "snapshot", "inspect", "a", "b"]}
     assert replay(run, CLOSED) == (1, "", "Too many arguments (expected 1, got 2)\n")
 
 
 @pytest.mark.parametrize("name", ["snapA", "snapB", "snap_case_rename"])
-def test_archives_of_consul_are_counted_to_their_last_byte(name, here):
+def test_inspect_accounts_for_all_bytes_of_consul_archives(name, here):
     decoded = json.loads((VECTORS / f"{name}.decoded.json").read_text())
     run = {"argv": ["consul", "snapshot", "inspect", "-format=json", os.fspath(VECTORS / f"{name}.snap")]}
     code, out, err = replay(run, CLOSED)
@@ -176,7 +176,7 @@ def test_archives_of_consul_are_counted_to_their_last_byte(name, here):
     assert sum(row["Count"] for row in shown["Stats"]) == len(decoded["records"])
 
 
-def test_keys_are_grouped_by_their_first_parts_and_filtered(here):
+def test_keys_are_grouped_by_prefix_and_filtered(here):
     run = {"argv": ["consul", "snapshot", "inspect", "-kvdetails", "-kvdepth=1", "-kvfilter=t",
                     os.fspath(VECTORS / "snapA.snap")]}  # fmt: skip
     _, out, _ = replay(run, CLOSED)
@@ -186,7 +186,7 @@ def test_keys_are_grouped_by_their_first_parts_and_filtered(here):
     )
 
 
-def test_a_stream_that_ends_inside_a_record_is_an_error():
+def test_truncated_record_is_error():
     for stream in (b"", b"\x81", pack({"LastIndex": 1}) + b"\x02", pack({"LastIndex": 1}) + b"\x02\x81\xa3Key"):
         with pytest.raises(DecodeError):
             count_records([stream])

@@ -52,7 +52,7 @@ def test_names_sort_by_time():
     assert archive_name(999_999_999) < archive_name(1_000_000_000)
 
 
-def test_the_newest_are_kept_and_other_files_are_left_alone(tmp_path):
+def test_retention_keeps_newest_and_ignores_other_files(tmp_path):
     for second in range(5):
         (tmp_path / archive_name(second)).write_bytes(b"old")
     (tmp_path / "mine.snap").write_bytes(b"mine")
@@ -65,7 +65,7 @@ def test_the_newest_are_kept_and_other_files_are_left_alone(tmp_path):
     assert (tmp_path / "mine.snap").exists()
 
 
-def test_a_failure_removes_nothing(tmp_path):
+def test_failed_save_deletes_nothing(tmp_path):
     for second in range(3):
         (tmp_path / archive_name(second)).write_bytes(b"old")
     code, _, err = run(Cluster(status=500), tmp_path, "-retain=1")
@@ -74,7 +74,7 @@ def test_a_failure_removes_nothing(tmp_path):
     assert len(list_archives(str(tmp_path))) == 3
 
 
-def test_a_new_cluster_gets_the_newest_whole_archive(tmp_path):
+def test_new_cluster_restores_newest_valid_archive(tmp_path):
     (tmp_path / archive_name(1)).write_bytes(b"older")
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     (tmp_path / archive_name(3)).write_bytes(ARCHIVE[:200])
@@ -89,7 +89,7 @@ def test_a_new_cluster_gets_the_newest_whole_archive(tmp_path):
 @pytest.mark.parametrize(
     "cluster", [Cluster(keys=("a",)), Cluster(services=("consul", "web")), Cluster(index=1_000_000)]
 )
-def test_a_cluster_with_a_past_is_never_overwritten(tmp_path, cluster):
+def test_used_cluster_is_never_overwritten(tmp_path, cluster):
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
     assert (code, cluster.restored) == (0, [])
@@ -106,18 +106,18 @@ def test_skipped_restore_warns_if_the_cluster_is_behind_the_archive(tmp_path, in
 @pytest.mark.parametrize(
     ("flags", "text"), [(("-retain=0",), "-retain must be at least 1"), (("x",), "Too many arguments")]
 )
-def test_bad_arguments(tmp_path, flags, text):
+def test_invalid_arguments_are_rejected(tmp_path, flags, text):
     code, _, err = run(Cluster(), tmp_path, *flags)
     assert code == 1
     assert text in err
 
 
-def test_a_folder_that_is_not_there(tmp_path):
+def test_missing_directory_is_reported(tmp_path):
     assert run(Cluster(), tmp_path / "none")[2] == f"-local-path {tmp_path / 'none'} is not a directory\n"
 
 
 @pytest.mark.parametrize(("policy", "restored"), [("another", []), (MANAGEMENT_POLICY.id, [ARCHIVE])])
-def test_only_a_management_token_can_tell_that_a_cluster_is_empty(tmp_path, policy, restored):
+def test_emptiness_check_requires_management_token(tmp_path, policy, restored):
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     cluster = Cluster(token={"Policies": [{"ID": policy}]})
     code, _, err = run(cluster, tmp_path, "-restore")
@@ -125,7 +125,7 @@ def test_only_a_management_token_can_tell_that_a_cluster_is_empty(tmp_path, poli
     assert ("without global-management" in err) == (not restored)
 
 
-def test_a_new_archive_is_the_newest_also_when_the_clock_is_behind(tmp_path):
+def test_new_archive_sorts_last_despite_slow_clock(tmp_path):
     for name in ("consul-29990101T000000Z.snap", "consul-99999999T999999Z.snap"):
         (tmp_path / name).write_bytes(b"old")
     code, _, err = run(Cluster(), tmp_path, "-retain=1")
@@ -137,7 +137,7 @@ def test_a_new_archive_is_the_newest_also_when_the_clock_is_behind(tmp_path):
     }
 
 
-def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeypatch):
+def test_restore_waits_for_agent_to_listen(tmp_path, monkeypatch):
     def refused(*_):
         raise APIError("connection refused")
 
@@ -148,7 +148,7 @@ def test_a_restore_waits_for_an_agent_that_does_not_listen_yet(tmp_path, monkeyp
     assert (run(cluster, tmp_path, "-restore")[0], cluster.restored) == (0, [ARCHIVE])
 
 
-def test_a_negative_interval_is_refused(tmp_path):
+def test_negative_interval_is_rejected(tmp_path):
     """It would save without a pause, and so replace all archives within seconds."""
     assert run(Cluster(), tmp_path / "none", "-interval=-1h") == (1, "", "-interval must not be negative\n")
 

@@ -27,7 +27,7 @@ def files(tmp_path, monkeypatch):
         (tmp_path / name).write_bytes(data)
 
 
-def test_a_backup_is_inspected_and_becomes_a_private_ordinary_archive(tmp_path, capsys):
+def test_backup_is_inspected_and_decrypted_to_private_archive(tmp_path, capsys):
     assert main(["snapshot", "inspect", "-backup-key-file=key", "backup"]) == 0
     assert "1-7-1" in capsys.readouterr().out
     assert main(["snapshot", "decrypt", "-backup-key-file=key", "backup", "out"]) == 0
@@ -52,7 +52,7 @@ def test_keys_are_exported_from_a_backup_without_an_agent(capsys):
         ("-backup-key-file=key", "needs -backup"),
     ],
 )
-def test_an_export_from_bad_input_prints_one_line_and_no_keys(capsys, flags, cause):
+def test_export_of_invalid_input_prints_one_error_and_no_keys(capsys, flags, cause):
     assert main(["kv", "export", *flags.split()]) == 1
     out, err = capsys.readouterr()
     assert (out, err.count("\n"), cause in err) == ("", 1, True)
@@ -69,7 +69,7 @@ def test_an_export_from_bad_input_prints_one_line_and_no_keys(capsys, flags, cau
         ("decrypt -backup-key-file=key backup key", "already exists"),
     ],
 )
-def test_bad_input_is_named_and_leaves_no_file(tmp_path, capsys, line, cause):
+def test_invalid_input_is_reported_and_leaves_no_file(tmp_path, capsys, line, cause):
     assert main(["snapshot", *line.split()]) == 1
     assert cause in capsys.readouterr().err
     assert sorted(os.listdir(tmp_path)) == ["backup", "cut", "key", "other"]

@@ -28,7 +28,7 @@ MEMBERS = [
 ]
 
 
-def test_members_are_colored_by_their_status_and_nothing_else_is():
+def test_only_member_status_is_colored():
     with server(lambda *_: (200, MEMBERS)) as address:
         plain = shown("members", address)
         colored = shown("members", address, out=Terminal())
@@ -52,12 +52,12 @@ def test_errors_are_red_on_a_terminal():
 
 
 @pytest.mark.parametrize(("out", "err"), [(io.StringIO, io.StringIO), (Terminal, Terminal)])
-def test_an_export_shows_no_progress_where_it_would_be_in_the_way(out, err):
+def test_export_hides_progress_when_it_would_mix_with_output(out, err):
     with server(lambda *_: (200, [])) as address:
         assert shown("kv export", address, out=out(), err=err()) == (0, "[]\n", "")
 
 
-def test_a_transfer_of_keys_into_and_out_of_a_file_shows_progress(tmp_path):
+def test_file_import_and_export_show_progress(tmp_path):
     pairs = [{"Key": f"k{n}", "Flags": 0, "Value": "eA=="} for n in range(4)]
     big = [{"Key": "k", "Flags": 0, "Value": "eA==" * STEP_BYTES}]
     with server(lambda *_: (200, big)) as address:
@@ -84,7 +84,7 @@ def test_progress_is_written_when_it_changes_and_cleared_in_the_end():
     assert err.getvalue().endswith("100 % of 0.0 MiB\x1b[K\r\x1b[K")
 
 
-def test_reading_a_file_is_progress():
+def test_file_read_updates_progress():
     err = Terminal()
     with Progress(err, "Sending", 10) as progress:
         file = ProgressReader(io.BytesIO(b"x" * 10), progress)

@@ -45,7 +45,7 @@ def contexts(folder):
     return load_contexts(RealFiles(), *tls_settings(options))
 
 
-def test_agents_verify_each_other_with_the_settings_as_they_are(made):
+def test_generated_settings_give_mutual_tls(made):
     for kind in ("server", "client"):
         found = contexts(made / kind)
         assert found.rpc_settings.verify_incoming
@@ -53,7 +53,7 @@ def test_agents_verify_each_other_with_the_settings_as_they_are(made):
         assert f"{kind}.dc7.consul" in read_certificate(found.rpc_certificate).names
 
 
-def test_keys_are_for_their_owner_alone(made):
+def test_key_files_are_private(made):
     modes = {path.relative_to(made): stat.S_IMODE(path.stat().st_mode) for path in made.rglob("*") if path.is_file()}
     assert {str(path): mode for path, mode in modes.items() if path.name == "key.pem"} == dict.fromkeys(
         ["ca/key.pem", "server/key.pem", "client/key.pem", "cli/key.pem"], 0o600
@@ -62,13 +62,13 @@ def test_keys_are_for_their_owner_alone(made):
     assert stat.S_IMODE((made / "ca").stat().st_mode) == 0o700
 
 
-def test_the_command_line_finds_its_variables(made):
+def test_cli_variables_are_generated(made):
     lines = [line.removeprefix("export ") for line in (made / "cli/env").read_text().splitlines() if "export" in line]
     api = build_api({}, dict(line.split("=", 1) for line in lines), io.StringIO())
     assert (api.scheme, api.host) == ("https", "127.0.0.1:8501")
 
 
-def test_it_makes_new_certificates_only_when_told_and_keeps_the_authority(made):
+def test_certificates_are_regenerated_only_on_request_with_same_ca(made):
     names = ("ca/ca.pem", "ca/key.pem", "server/cert.pem", "server/key.pem", "client/cert.pem")
     before = {name: (made / name).read_bytes() for name in names}
     code, _, err = quickstart("-dc=dc7")
@@ -82,7 +82,7 @@ def test_it_makes_new_certificates_only_when_told_and_keeps_the_authority(made):
     assert not [name for name in os.listdir(made / "server") if name.startswith("tmp")]
 
 
-def test_settings_name_the_folder_of_the_machines(tmp_path, monkeypatch):
+def test_settings_use_target_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, out, _ = quickstart("-installed=/etc/consul tls", "-out=x y", "-additional-dnsname=node1.example")
     assert code == 0
@@ -100,7 +100,7 @@ def test_settings_name_the_folder_of_the_machines(tmp_path, monkeypatch):
         pytest.param(["-out=/proc/x"], "no such file or directory", marks=needs_proc),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line(tmp_path, monkeypatch, arguments, text):
+def test_invalid_input_gives_one_line_error(tmp_path, monkeypatch, arguments, text):
     monkeypatch.chdir(tmp_path)
     code, out, err = quickstart(*arguments)
     assert (code, out) == (1, "")
@@ -109,7 +109,7 @@ def test_what_cannot_be_is_refused_in_one_line(tmp_path, monkeypatch, arguments,
     assert os.listdir(tmp_path) == []
 
 
-def test_an_authority_that_was_saved_as_utf_16_still_signs(made):
+def test_utf16_ca_files_can_sign(made):
     for path in (made / "ca").glob("*.pem"):
         path.write_text(path.read_text(), "utf-16", newline="\r\n")
     before = contexts(made / "server").rpc_certificate
@@ -117,7 +117,7 @@ def test_an_authority_that_was_saved_as_utf_16_still_signs(made):
     assert contexts(made / "server").rpc_certificate != before
 
 
-def test_a_renewal_keeps_the_names_and_the_places_of_the_files(tmp_path, monkeypatch):
+def test_renewal_keeps_names_and_paths(tmp_path, monkeypatch):
     def state():
         folders = [tmp_path / "consul-tls" / kind for kind in ("server", "client")]
         found = [x509.load_pem_x509_certificate((folder / "cert.pem").read_bytes()) for folder in folders]
@@ -136,7 +136,7 @@ def test_a_renewal_keeps_the_names_and_the_places_of_the_files(tmp_path, monkeyp
     assert "/opt/tls/cert.pem" in settings[0]
 
 
-def test_a_renewal_names_the_end_of_the_authority_and_refuses_one_that_has_ended(made):
+def test_renewal_reports_ca_expiry_and_rejects_expired_ca(made):
     def renewed(days):
         certificate, key = make_authority(days=days, domain="consul")
         (made / "ca/ca.pem").write_bytes(certificate)

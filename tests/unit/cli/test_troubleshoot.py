@@ -71,7 +71,7 @@ def test_faults_name_their_cause(change, faults):
         assert re.search(wanted, text), text
 
 
-def test_an_address_is_dialled_with_its_own_port_or_the_pools():
+def test_dial_uses_explicit_or_pool_port():
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
@@ -119,12 +119,12 @@ def with_finding(severity):
     return finding, agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Release": "0.2.0", "Findings": [finding]}})
 
 
-def test_a_server_whose_tag_names_no_release_is_an_earlier_one():
+def test_server_without_release_tag_counts_as_older():
     members = [{"Name": "a", "Status": 1, "Tags": {"build": "1.16.4:", "pyconsul": "1"}}]
     assert "an earlier pyconsul: a\n" in ask(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))[1]
 
 
-def test_an_agent_in_its_cluster():
+def test_healthy_agent_passes():
     code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER))
     assert (code, err) == (0, "")
     assert out.splitlines() == [
@@ -134,7 +134,7 @@ def test_an_agent_in_its_cluster():
 
 
 @pytest.mark.parametrize(("severity", "code"), [("critical", 1), ("warning", 0), ("unknown", 0)])
-def test_only_a_critical_finding_fails_and_none_is_well(severity, code):
+def test_only_critical_findings_fail_command(severity, code):
     finding, answer = with_finding(severity)
     ended, out, err, _ = ask(["troubleshoot"], answer)
     assert (ended, err, "all is well" in out) == (code, f"{severity}: b: k since then\n    So.\n    Do.\n", False)
@@ -142,7 +142,7 @@ def test_only_a_critical_finding_fails_and_none_is_well(severity, code):
     assert (ended, err, json.loads(out)["Findings"]) == (code, "", [finding])
 
 
-def test_an_agent_that_tells_no_findings_is_not_well():
+def test_agent_without_findings_api_is_not_reported_healthy():
     code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Reason": ""}}))
     assert (code, "all is well" in out) == (0, False)
     assert err.startswith("unknown: a: agent-unobserved since ")
@@ -161,7 +161,7 @@ def test_an_agent_that_tells_no_findings_is_not_well():
         ({"data-dir": "none"}, {}, [""]),
     ],
 )
-def test_the_recovery_token_is_used_when_it_is_named_or_nothing_else_is(tmp_path, monkeypatch, values, environ, tokens):
+def test_recovery_token_is_used_explicitly_or_as_fallback(tmp_path, monkeypatch, values, environ, tokens):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "recovery.token").write_text("local\n")
     monkeypatch.chdir(tmp_path)
@@ -176,7 +176,7 @@ def test_the_recovery_token_is_used_when_it_is_named_or_nothing_else_is(tmp_path
 
 
 @pytest.mark.parametrize(("leader", "code"), [("10.0.0.1:8300", 0), ("", 1)])
-def test_divergence_is_named_with_and_without_a_leader(leader, code):
+def test_divergence_is_reported_with_and_without_leader(leader, code):
     answers = {
         "/v1/agent/self": SELF,
         "/v1/agent/members": [{"Name": "a", "Status": 1}],
@@ -188,7 +188,7 @@ def test_divergence_is_named_with_and_without_a_leader(leader, code):
     assert (ended, re.findall(r"divergence since .*\n +(.*)", err)) == (code, ["one", "two"])
 
 
-def test_a_restarted_follower_is_not_back_before_gossip_is():
+def test_restarted_follower_is_unhealthy_until_gossip_rejoins():
     answers = {
         "/v1/agent/self": {**SELF, "Stats": {"agent": {}, "raft": {"state": "Follower"}}},
         "/v1/agent/members": [{"Name": "a", "Status": 1}],
@@ -201,7 +201,7 @@ def test_a_restarted_follower_is_not_back_before_gossip_is():
     )  # fmt: skip
 
 
-def test_an_agent_that_is_alone_is_told_what_to_do():
+def test_isolated_agent_gets_advice():
     answers = {"/v1/agent/self": SELF, "/v1/agent/members": [{"Name": "a", "Status": 1}]}
     code, out, err, _ = ask(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
@@ -211,7 +211,7 @@ def test_an_agent_that_is_alone_is_told_what_to_do():
     ]
 
 
-def test_no_agent_at_all():
+def test_missing_agent_is_reported():
     code, _, err, _ = ask(["troubleshoot", f"-http-addr={CLOSED}"])
     assert code == 1
     assert err.startswith("no agent is responding: ")
@@ -219,7 +219,7 @@ def test_no_agent_at_all():
     assert "`fatal error` in its log" in err
 
 
-def test_a_certificate_of_another_authority_is_not_taken_for_a_stopped_agent(tmp_path):
+def test_untrusted_certificate_is_not_reported_as_stopped_agent(tmp_path):
     files = ServerFiles(tmp_path)
     (tmp_path / "other.pem").write_text(Authority("Other CA").pem)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -235,14 +235,14 @@ def test_a_certificate_of_another_authority_is_not_taken_for_a_stopped_agent(tmp
     assert "unknown authority. Check the CA" in err
 
 
-def test_an_agent_that_hangs_is_given_up(monkeypatch):
+def test_hung_agent_times_out(monkeypatch):
     monkeypatch.setattr(troubleshoot, "ANSWER_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as paused:
         code, _, err, _ = ask(["troubleshoot", f"-http-addr=127.0.0.1:{paused.getsockname()[1]}"])
     assert (code, '/v1/agent/self": no response in 0.05 s' in err) == (1, True)
 
 
-def test_a_catalog_that_cannot_be_read_is_not_taken_for_an_empty_one():
+def test_unreadable_catalog_is_not_reported_as_empty():
     answers = {path: answer for path, answer in IN_CLUSTER.items() if path != "/v1/catalog/nodes"}
     code, _, err, _ = ask(["troubleshoot"], agent(answers))
     assert code == 1
@@ -251,7 +251,7 @@ def test_a_catalog_that_cannot_be_read_is_not_taken_for_an_empty_one():
     ]
 
 
-def test_an_agent_that_returns_429_is_reported_at_once(monkeypatch):
+def test_http_429_is_reported_immediately(monkeypatch):
     monkeypatch.setattr(troubleshoot, "LIMITED_S", 0.5)
     refusal = 429, b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
     began = time.monotonic()
@@ -260,7 +260,7 @@ def test_an_agent_that_returns_429_is_reported_at_once(monkeypatch):
     assert (code, "limits.http_max_conns_per_client" in err, "token" in err) == (1, True, False)
 
 
-def test_a_rate_limit_is_not_taken_for_a_missing_leader(monkeypatch):
+def test_rate_limit_is_not_reported_as_missing_leader(monkeypatch):
     monkeypatch.setattr(troubleshoot, "LIMITED_S", 0.5)
     finding, unlimited = with_finding("warning")
 
@@ -272,7 +272,7 @@ def test_a_rate_limit_is_not_taken_for_a_missing_leader(monkeypatch):
     assert (code, finding["Summary"] in err, "rate limit" in err, "no leader" in err) == (1, True, True, False)
 
 
-def test_an_agent_that_wants_a_token():
+def test_denial_names_required_permissions():
     code, _, err, _ = ask(["troubleshoot"], lambda *_: (403, b"Permission denied"))
     assert code == 1
     refusal, advice = err.splitlines()
@@ -280,7 +280,7 @@ def test_an_agent_that_wants_a_token():
     assert advice.startswith("use a token with agent:read and node:read")
 
 
-def test_the_agents_dns_is_asked_for_the_agent_itself():
+def test_dns_check_looks_up_own_node():
     with Agent() as consul:
         assert ask(["troubleshoot", f"-http-addr={consul.url}"])[:3:2] == (0, "")
         assert f"pyconsul={VERSION}" in ask(["members", "-detailed", f"-http-addr={consul.url}"])[1]
@@ -314,7 +314,7 @@ def only_routes(answers):
     return lambda method, target, *_: (200, answers[path]) if (path := target.split("?")[0]) in answers else (404, b"")
 
 
-def test_agent_that_cannot_list_problems_is_not_well():
+def test_agent_unable_to_list_problems_is_not_reported_healthy():
     older = only_routes(
         {path: json.dumps(body).encode() for path, body in IN_CLUSTER.items() if "problems" not in path}
     )
@@ -326,7 +326,7 @@ def test_agent_that_cannot_list_problems_is_not_well():
 
 
 @pytest.mark.parametrize("command", ["troubleshoot", "status"])
-def test_nomad_is_not_taken_for_an_agent(command):
+def test_nomad_is_not_mistaken_for_agent(command):
     nomad = only_routes({"/v1/agent/self": b'{"config": {}}', "/v1/status/leader": b'"127.0.0.1:4647"'})
     code, out, err, _ = ask([command], nomad)
     assert code == 1 and "not from a Consul agent" in out + err and "4647" not in out

@@ -93,7 +93,7 @@ def test_upstreams_are_listed_by_id_and_by_address():
         ("-upstream-envoy-id=unrouted", ['No route for upstream "unrouted"', "No clusters found on route or listener"]),
     ],
 )
-def test_each_broken_part_is_named(flag, failures):
+def test_each_broken_component_is_reported(flag, failures):
     code, out, _ = troubleshoot("proxy", flag, "-format=json")
     assert code == 0 and ("Upstream resources are valid" in out) == (not failures)
     assert [each["Message"] for each in json.loads(out) if not each["Success"]] == [
@@ -105,7 +105,7 @@ def test_each_broken_part_is_named(flag, failures):
     ]
 
 
-def test_a_wrong_endpoint_is_named():
+def test_wrong_endpoint_is_reported():
     for (code, out, err), words in (
         (troubleshoot("proxy"), "-upstream-envoy-id OR -upstream-ip is required"),
         (troubleshoot("upstreams", responses={}), "is not Envoy's admin API"),
@@ -148,7 +148,7 @@ GATEWAYS = {
 
 
 @pytest.mark.parametrize("kind", GATEWAYS)
-def test_the_upstreams_of_a_gateway_are_its_services(kind):
+def test_gateway_upstreams_are_its_services(kind):
     def checked(name):
         return troubleshoot("proxy", f"-upstream-envoy-id={name}", responses=GATEWAYS[kind])[1]
 
@@ -161,7 +161,7 @@ def test_the_upstreams_of_a_gateway_are_its_services(kind):
 
 
 @pytest.mark.parametrize(("updates", "words"), [(0, "has received no configuration"), (1, "✓ Envoy is connected")])
-def test_a_connection_counts_only_once_the_agent_has_sent_something(updates, words):
+def test_connection_counts_only_after_first_agent_response(updates, words):
     stats = [
         {"name": "control_plane.connected_state", "value": 1},
         {"name": "cluster_manager.cds.update_success", "value": updates},

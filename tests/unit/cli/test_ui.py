@@ -30,11 +30,11 @@ def run(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("path", ["/ui/", "/a/b/", "/"])
-def test_the_code_is_in_the_fragment_which_no_server_is_sent(run, path):
+def test_login_code_is_in_url_fragment(run, path):
     assert run(itself(Enabled=True, ContentPath=path), CODE)[:2] == (0, f"http://127.0.0.1:8500{path}#login=once\n")
 
 
-def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
+def test_unenrolled_agent_gets_plain_url(run):
     code, out, err = run(itself(Enabled=True, ContentPath="/ui/"), Reply(404, 0, b""))
     assert (code, out) == (0, "http://127.0.0.1:8500/ui/\n")
     assert "does not log you in" in err
@@ -48,7 +48,7 @@ def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
         ([itself(Enabled=True), Reply(403, 0, b"")], "provide a token with acl:write"),
     ],
 )
-def test_a_refusal_is_one_line_with_the_cure(run, answers, cure):
+def test_denial_gives_one_line_error_with_fix(run, answers, cure):
     code, out, err = run(*answers)
     assert (code, out, err.count("\n")) == (1, "", 1)
     assert cure in err

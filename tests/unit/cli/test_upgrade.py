@@ -69,14 +69,14 @@ def kept():
     return sorted(path.name for path in releases.RELEASES.iterdir() if path.is_dir())
 
 
-def test_an_upgrade_keeps_the_flags_and_restarts_without_a_leave(system):
+def test_upgrade_keeps_flags_and_restarts_without_leave(system):
     flags = systemd.installed_unit().flags
     assert command("upgrade", "2")[0] == 0
     assert (active(), systemd.installed_unit().flags, system.signals) == ("2", flags, [signal.SIGUSR2])
     assert releases.COMMAND.resolve() == releases.RELEASES / "1/bin/pyconsul"
 
 
-def test_a_repeated_upgrade_or_rollback_changes_nothing(system):
+def test_upgrade_and_rollback_are_idempotent(system):
     command("upgrade", "2")
     assert command("upgrade", "2")[1].startswith("Nothing to do")
     assert (len(system.starts), kept()) == (2, ["1"])
@@ -101,7 +101,7 @@ def test_packages_that_the_operator_added_move_to_the_new_release(system):
     assert names == ["botocore", "pyconsul_agent", "redis"]
 
 
-def test_a_release_that_does_not_start_is_undone_and_the_way_back_stays(system):
+def test_failed_release_is_reverted_and_rollback_target_kept(system):
     command("upgrade", "2")
     system.after_start, system.log = "activating auto-restart", "==> it is broken\n"
     code, _, err = command("upgrade", "3")
@@ -111,7 +111,7 @@ def test_a_release_that_does_not_start_is_undone_and_the_way_back_stays(system):
 
 
 @pytest.mark.parametrize("cause", ["invalid config key", "overrides ExecStart", "does not exist", "another upgrade"])
-def test_a_refused_upgrade_restarts_nothing(system, cause):
+def test_rejected_upgrade_restarts_nothing(system, cause):
     before = systemd.installed_text()
     if cause == "invalid config key":
         (install.CONFIG / "wrong.hcl").write_text("no_such_key = 1")
@@ -126,13 +126,13 @@ def test_a_refused_upgrade_restarts_nothing(system, cause):
     assert (systemd.installed_text(), len(system.starts)) == (before, 1)
 
 
-def test_a_stopped_service_stays_stopped(system):
+def test_stopped_service_stays_stopped(system):
     system.state = "inactive dead"
     assert "was not running" in command("upgrade", "2")[1]
     assert (active(), system.state) == ("2", "inactive dead")
 
 
-def test_release_0_3_0_is_given_what_it_does_not_remember(system):
+def test_release_0_3_0_gets_stored_settings_as_flags(system):
     enroll("client")
     flags = systemd.installed_unit().flags
     for version in "23":
@@ -156,7 +156,7 @@ def test_release_0_3_0_is_given_what_it_does_not_remember(system):
         ("enrollment.machines", {"EphemeralTokens": [{"ID": "a"}]}, "stop retiring"),
     ],
 )
-def test_a_server_returns_to_0_3_0_only_by_force_if_that_would_undo_something(system, name, content, harm):
+def test_lossy_rollback_to_0_3_0_requires_force(system, name, content, harm):
     command("upgrade", "2")
     enroll("server")
     system.state = "inactive dead"
@@ -221,11 +221,11 @@ def servers(health):
         ("", False),
     ],
 )
-def test_a_server_may_stop_if_the_others_have_a_quorum(health, may_stop):
+def test_server_may_stop_if_others_have_quorum(health, may_stop):
     assert (install_switch.quorum_obstacle(servers(health), "n1") is None) == may_stop
 
 
-def test_a_leader_waits_for_a_quorum_of_the_others_and_hands_leadership_over(system, monkeypatch):
+def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
     enroll("server")
     health, requests = ["Lhu"], []
     api = SimpleNamespace(
@@ -241,7 +241,7 @@ def test_a_leader_waits_for_a_quorum_of_the_others_and_hands_leadership_over(sys
     assert [request.path.rpartition("/")[2] for request in requests] == ["transfer-leader"]
 
 
-def test_the_command_runs_from_a_checkout_without_any_package():
+def test_command_runs_from_checkout_without_dependencies():
     done = subprocess.run(
         [sys.executable, "-S", "-m", "pyconsul_agent", "upgrade", "-help"], cwd=ROOT, capture_output=True
     )

@@ -37,12 +37,12 @@ def validate(run, tmp_path):
     return command
 
 
-def test_servers_that_a_flag_may_name_are_only_a_warning(validate):
+def test_missing_server_addresses_only_warn(validate):
     code, said = validate({"ca_file": "ca.pem", "auto_encrypt": {"tls": True}}, ca=CA.pem)
     assert (code, "auto_encrypt.tls needs retry_join or -retry-join" in said) == (0, True)
 
 
-def test_sidecars_that_a_start_would_refuse_are_named(validate):
+def test_invalid_sidecars_are_reported(validate):
     def services(*sidecars):
         return [{"name": f"s{n}", "port": 80, "connect": {"sidecar_service": each}} for n, each in enumerate(sidecars)]
 
@@ -53,16 +53,16 @@ def test_sidecars_that_a_start_would_refuse_are_named(validate):
     assert "Scripts are disabled" in validate({"services": services({"check": {"args": ["x"], "interval": "1s"}})})[1]
 
 
-def test_an_expected_status_may_be_one_code(validate):
+def test_expected_status_may_be_single_code(validate):
     check = {"name": "c", "http": "http://10.0.0.1/", "interval": "1s", "expect": {"status": 200}}
     assert validate({"check": check, "service": {"name": "web", "check": check}}) == (0, "")
 
 
-def test_an_option_without_effect_is_named(validate):
+def test_ignored_option_is_reported(validate):
     assert validate({"protocol": 3}) == (0, "protocol is set, but has no effect in this version\n")
 
 
-def test_a_file_that_another_machine_may_have_is_a_warning_and_a_damaged_one_an_error(validate):
+def test_missing_file_warns_and_damaged_file_fails(validate):
     certificate, key = CA.sign("a", valid=(-DAY, 90 * DAY))
     missing = "open key.pem: no such file or directory: an agent cannot start without it\n"
     assert validate(TLS, ca=CA.pem, cert=certificate) == (0, missing)
@@ -90,18 +90,18 @@ def test_a_file_that_another_machine_may_have_is_a_warning_and_a_damaged_one_an_
         ),
     ],
 )
-def test_what_a_start_would_miss_is_a_warning(validate, keys, warning):
+def test_missing_startup_requirements_warn(validate, keys, warning):
     certificate, key = CA.sign("a", valid=(-DAY, 90 * DAY))
     code, said = validate(keys, ca=CA.pem, cert=certificate, key=key)
     assert (code, said.strip()) == (0, warning)
 
 
-def test_a_data_dir_that_is_a_file_is_refused(validate):
+def test_file_as_data_dir_is_rejected(validate):
     code, said = validate({"data_dir": "a.json"})
     assert (code, 'data_dir "a.json" is not a directory' in said) == (1, True)
 
 
-def test_a_file_in_another_form_than_pem_is_told_so(validate, tmp_path):
+def test_non_pem_file_is_reported(validate, tmp_path):
     certificate, key = CA.sign("a")
     said = validate(TLS, ca=CA.pem, cert=certificate, key=base64.b64encode(key.encode()).decode())[1]
     assert "key.pem contains no private key in PEM form: the file is base64-encoded PEM" in said
@@ -109,13 +109,13 @@ def test_a_file_in_another_form_than_pem_is_told_so(validate, tmp_path):
     assert "cert.pem contains no certificate in PEM form: the file is binary" in validate(TLS, key=key)[1]
 
 
-def test_an_expired_certificate_is_told_with_its_file(validate):
+def test_expired_certificate_error_names_file(validate):
     certificate, key = CA.sign("a", valid=(-2 * DAY, -DAY))
     said = 'this agent\'s certificate has expired certificate="CN=a" file="cert.pem"\n'
     assert validate(TLS, ca=CA.pem, cert=certificate, key=key) == (0, said)
 
 
-def test_names_that_the_ca_forbids_are_told_by_validate(validate):
+def test_name_constraint_violations_are_reported(validate):
     authority = Authority(make_key=p256_key, permitted=["consul"])
     certificate, key = authority.sign("client.dc1.consul", "db.example.com", "10.0.0.1", valid=(-DAY, 90 * DAY))
     code, said = validate(TLS, ca=authority.pem, cert=certificate, key=key)
@@ -123,7 +123,7 @@ def test_names_that_the_ca_forbids_are_told_by_validate(validate):
     assert 'name constraints forbid names in this agent\'s certificate names="db.example.com"' in said
 
 
-def test_constraints_of_a_root_hold_below_an_intermediate():
+def test_root_constraints_apply_through_intermediate():
     root = Authority("root", permitted=["Consul", ".example.com"])
     middle = Authority("middle", signed_by=root)
     leaf, _ = middle.sign("consul", "a.consul", "notconsul", "example.com", "a.example.com")
@@ -131,7 +131,7 @@ def test_constraints_of_a_root_hold_below_an_intermediate():
     assert found == ["notconsul", "example.com"]
 
 
-def test_no_certificate_is_made_that_its_ca_forbids(run, tmp_path):
+def test_certificate_creation_honors_ca_constraints(run, tmp_path):
     assert run("tls ca create -name-constraint")[0] == 0
     code, said = run("tls cert create -server -additional-dnsname=db.example.com")
     assert (code, "name constraints forbid db.example.com" in said) == (1, True)
@@ -148,12 +148,12 @@ def test_no_certificate_is_made_that_its_ca_forbids(run, tmp_path):
         (f'"{"HUSH" * 9}"\n', "token.pem has quotes around the token"),
     ],
 )
-def test_a_token_file_with_more_than_the_token_is_named(run, text, cause):
+def test_malformed_token_file_is_reported(run, text, cause):
     code, said = run("members -http-addr=unix://none -token-file=token.pem", token=text)
     assert (code, cause in said, "HUSH" in said) == (1, True, False)
 
 
-def test_a_configuration_with_which_no_agent_starts_is_not_called_valid(validate, capsys):
+def test_unstartable_config_is_invalid(validate, capsys):
     validate({"pid_file": "run/pid"})
     assert main(["validate", "a.json"], stdin=io.BytesIO(), environ={}) == 0
     assert "cannot start with it" in capsys.readouterr().out

@@ -11,7 +11,7 @@ def nomad(method, target, *_):
 
 
 @pytest.mark.parametrize("line", ["kv get a", "kv get -recurse", "kv get -keys", "kv export", "kv put a b", "members"])
-def test_a_command_reports_the_wrong_port_and_prints_no_data(line):
+def test_command_reports_wrong_port_and_prints_no_data(line):
     with server(nomad, is_agent=False) as address:
         code, out, err = replay({"argv": ["consul", *line.split()]}, address)
     assert (code, out) == (1, "")
