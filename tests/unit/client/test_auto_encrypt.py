@@ -100,7 +100,7 @@ def with_servers(test, refusals=0):
     return run(main())
 
 
-def test_a_certificate_is_asked_for_and_shown_from_then_on():
+def test_certificate_is_requested_and_presented():
     async def test(world, servers):
         taken = []
         await client_of(world, taken, ["no.example", "servers.example:9999"]).obtain()
@@ -123,7 +123,7 @@ def test_a_certificate_is_asked_for_and_shown_from_then_on():
     assert "unknown certificate authority" in answer, "it was shown; these servers do not trust Connect's CA"
 
 
-def test_it_is_asked_for_until_there_is_one():
+def test_certificate_request_is_retried():
     async def test(world, servers):
         taken = []
         await client_of(world, taken).obtain()
@@ -138,7 +138,7 @@ def test_it_is_asked_for_until_there_is_one():
     assert errors.count("No servers successfully responded to the auto-encrypt request") == 5
 
 
-def test_it_is_renewed_in_the_last_third_of_its_life():
+def test_certificate_is_renewed_in_last_third_of_lifetime():
     async def test(world, servers):
         taken = []
         source = client_of(world, taken)
@@ -155,7 +155,7 @@ def test_it_is_renewed_in_the_last_third_of_its_life():
         assert 0.6 * LIFE_S - 2 < after - before < 0.9 * LIFE_S + 2
 
 
-def test_who_answers_first_is_not_trusted_for_that():
+def test_first_responder_is_not_implicitly_trusted():
     async def test(world, servers):
         taken = []
         task = asyncio.ensure_future(client_of(world, taken, ca="other-ca").obtain())
@@ -185,7 +185,7 @@ def test_who_answers_first_is_not_trusted_for_that():
         ('ca_file = "x" retry_join = ["x"] server = true', "auto_encrypt.tls can only be used on a client."),
     ],
 )
-def test_what_it_needs_is_said_at_the_start(keys, text):
+def test_missing_prerequisites_are_reported_at_startup(keys, text):
     sources = Sources(flags={"data_dir": "/d"}, fragments=[keys, "auto_encrypt { tls = true }"])
     with pytest.raises(ConfigError) as raised:
         configure(sources, files=MemoryFiles(), interfaces=INTERFACES, hostname="h")

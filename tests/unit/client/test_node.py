@@ -25,7 +25,7 @@ def client(world, **changes):
 
 
 @pytest.mark.parametrize(("seconds", "tag"), [(0.0, None), (1800.0, "30m0s"), (28800.0, "8h0m0s")])
-def test_a_reconnect_timeout_is_advertised_in_gos_text_and_only_when_it_is_set(seconds, tag):
+def test_reconnect_timeout_is_advertised_as_go_duration_when_set(seconds, tag):
     async def scene(world):
         _, node = client(world, advertise_reconnect_timeout=seconds)
         await node.start()

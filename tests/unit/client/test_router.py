@@ -48,13 +48,13 @@ def test_failure_rotates_the_first_server_once():
     assert servers.servers == (TWO, THREE, ONE)
 
 
-def test_a_failed_server_goes_to_the_end_from_any_place():
+def test_failed_server_moves_to_end():
     servers = listing(ONE, TWO, THREE)
     servers.mark_failed(TWO)
     assert servers.servers == (ONE, THREE, TWO)
 
 
-def test_an_unreachable_server_stays_last_unless_no_other_is_left_to_try():
+def test_unreachable_server_is_last_resort():
     servers = listing(ONE, TWO, THREE)
     servers.avoid([ONE])
     servers.mark_failed(TWO)
@@ -67,13 +67,13 @@ def test_an_unreachable_server_stays_last_unless_no_other_is_left_to_try():
     assert servers.first == ONE
 
 
-def test_the_only_server_is_kept():
+def test_only_server_is_kept():
     servers = listing(ONE)
     servers.mark_failed(ONE)
     assert servers.first == ONE
 
 
-def test_a_server_with_a_new_address_keeps_its_place():
+def test_readdressed_server_keeps_position():
     servers = listing(ONE, TWO)
     moved = ServerAddress("srv1", "10.9.9.9", 8300, "dc1")
     servers.add(moved)
@@ -87,7 +87,7 @@ def test_removed_server_is_gone():
     assert servers.servers == (TWO,)
 
 
-def test_adopted_order_respects_what_changed_meanwhile():
+def test_adopted_order_keeps_concurrent_changes():
     servers = listing(ONE, TWO, THREE)
     order = [THREE, ONE, TWO]
     servers.remove("srv1")
@@ -105,7 +105,7 @@ def test_order_whose_first_server_is_gone_is_not_adopted():
 
 
 @given(seed=st.integers(), nodes=st.integers(0, 100_000), count=st.integers(0, 7))
-def test_rebalance_is_between_two_and_three_minutes_or_slower_in_large_clusters(seed, nodes, count):
+def test_rebalance_interval_scales_with_cluster_size(seed, nodes, count):
     after = listing(*(server(i) for i in range(count)), seed=seed).rebalance_after_s(nodes)
     slow = nodes * 0.015625 / count if count else 0
     assert max(120.0, slow) <= after <= max(180.0, slow)
@@ -159,21 +159,21 @@ def outcome(router, method=KVS_GET, request=GET):
     return run(main())
 
 
-def test_no_servers():
+def test_call_fails_without_servers():
     error = outcome(make_router(Pool())).error
     assert isinstance(error, NoServers)
     assert str(error) == "No known Consul servers"
 
 
 @pytest.mark.parametrize("call", [(KVS_GET, GET), (KVS_APPLY, KVSRequest())], ids=["read", "write"])
-def test_a_call_that_never_left_goes_to_the_next_server_at_once(call):
+def test_unsent_call_fails_over_immediately(call):
     pool = Pool(srv1=[REFUSED], srv2=[REFUSED], srv3=[FOUND])
     result = outcome(make_router(pool, ONE, TWO, THREE), *call)
     assert result.reply == FOUND and result.waited < 0.004
 
 
 @pytest.mark.parametrize("last", [FOUND, NO_LEADER, REFUSED], ids=["state", "no state", "down"])
-def test_a_call_that_is_not_held_asks_each_server_once_without_a_pause(last):
+def test_call_without_hold_tries_each_server_once(last):
     pool = Pool(srv1=[NO_LEADER], srv2=[REFUSED], srv3=[last])
     router = make_router(pool, ONE, TWO, THREE)
     result = outcome(SimpleNamespace(call=partial(router.call, holds=False)))
@@ -187,7 +187,7 @@ def test_servers_that_refuse_connections_are_tried_once_each():
     assert [name for name, _ in pool.calls] == ["srv1", "srv2"]
 
 
-def test_a_method_that_consul_lacks_is_asked_of_each_server_once():
+def test_method_unknown_to_consul_is_tried_on_each_server():
     unknown = RPCError("rpc error making call: rpc: can't find service History.Changes")
     pool = Pool(srv1=[unknown], srv2=[unknown], srv3=[FOUND, unknown])
     router = make_router(pool, ONE, TWO, THREE)
@@ -228,7 +228,7 @@ def test_application_error_rotates_but_is_not_repeated():
     assert router.servers == (TWO, ONE)
 
 
-def test_retries_end_with_the_hold_time():
+def test_retries_stop_at_hold_timeout():
     pool = Pool(srv1=[NO_LEADER])
     result = outcome(make_router(pool, ONE))
     assert result.error is NO_LEADER
@@ -253,7 +253,7 @@ def test_server_that_leaves_is_forgotten_by_the_pool_too():
 
 
 @pytest.mark.parametrize("alive", ["srv1", "srv2", "srv3"])
-def test_rebalance_puts_a_server_first_that_answers(alive):
+def test_rebalance_prefers_responsive_server(alive):
     pool = Pool(**{name: [DENIED] for name in ("srv1", "srv2", "srv3") if name != alive})
     router = make_router(pool, ONE, TWO, THREE)
     assert run(router.rebalance())
@@ -302,13 +302,13 @@ def test_bucket_gives_its_burst_at_once_and_then_its_rate():
     assert taken(bucket, 1000.0) == 5
 
 
-def test_bucket_without_limit_never_refuses_and_rate_zero_gives_the_burst_once():
+def test_bucket_handles_unlimited_and_zero_rate():
     assert taken(TokenBucket(-1.0, 0, 0.0), 0.0) == 100
     bucket = TokenBucket(0.0, 3, 0.0)
     assert (taken(bucket, 0.0), taken(bucket, 1e6)) == (3, 0)
 
 
-def test_bucket_takes_other_limits_and_keeps_no_more_than_they_allow():
+def test_bucket_reconfiguration_caps_tokens():
     bucket = TokenBucket(1.0, 10, 0.0)
     bucket.set_limits(1.0, 4, 0.0)
     assert taken(bucket, 0.0) == 4
@@ -318,7 +318,7 @@ def test_bucket_takes_other_limits_and_keeps_no_more_than_they_allow():
     assert taken(bucket, 0.0) == 2
 
 
-def test_bucket_is_not_filled_by_a_clock_that_stands_or_goes_back():
+def test_bucket_does_not_refill_on_stopped_or_reversed_clock():
     bucket = TokenBucket(1.0, 1, 5.0)
     assert taken(bucket, 5.0) == 1
     assert taken(bucket, 4.0) == 0
