@@ -38,14 +38,14 @@ def options(tmp_path, monkeypatch):
         ({}, {"PYCONSUL_JOIN_TOKEN_FILE": "token"}),
     ],
 )
-def test_a_token_is_given_in_four_ways_and_decides_the_role(options, given, environ):
+def test_join_token_from_any_source_sets_role(options, given, environ):
     found = options(given, environ)
     assert (found.server, found.enrolled.join_token.strip(), found.warnings) == (True, TOKEN, ())
     assert TOKEN not in repr(found)
 
 
 @pytest.mark.parametrize("key", ["node_name", "datacenter", "domain"])
-def test_a_name_that_differs_from_the_enrollment_is_refused_with_its_file_and_line(options, tmp_path, key):
+def test_name_mismatch_error_has_file_and_line(options, tmp_path, key):
     with tarfile.open(ROOT / "conformance/released/0.3.0/i.tar.gz") as archive:
         (tmp_path / "enrollment.json").write_bytes(archive.extractfile("data/enrollment.json").read())
     assert options({}).enrolled.role == "server"
@@ -55,7 +55,7 @@ def test_a_name_that_differs_from_the_enrollment_is_refused_with_its_file_and_li
     assert "names.hcl:1" in str(refused.value)
 
 
-def test_the_defaults_are_secure_and_the_configuration_changes_them(options):
+def test_defaults_are_secure_and_overridable(options):
     found = options({"init": True})
     rpc = found.tls.internal_rpc
     assert (rpc.verify_incoming, rpc.verify_outgoing, rpc.verify_server_hostname) == (True, True, True)
@@ -70,7 +70,7 @@ def test_the_defaults_are_secure_and_the_configuration_changes_them(options):
     [({"init": True}, False), ({"init": True, "client": "0.0.0.0"}, True), ({}, True)],
     ids=["enrolled", "enrolled and open to the network", "not enrolled"],
 )
-def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(options, given, has_tls):
+def test_https_keeps_loopback_grpc_plaintext(options, given, has_tls):
     assert grpc_follows_https(options({**given, "hcl": ["ports { https = 8501 }"]})) is has_tls
 
 
@@ -96,7 +96,7 @@ def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(o
         ({"init": True, "hcl": ['enrollment { certificate_ttl = "29s" }']}, "between 30s and"),
     ],
 )
-def test_bad_input_is_one_line_without_the_secret(options, given, cause):
+def test_invalid_input_gives_one_line_error_without_secret(options, given, cause):
     with pytest.raises(ConfigError, match=cause) as raised:
         options(given)
     assert "\n" not in str(raised.value)
@@ -119,6 +119,6 @@ def test_every_mistyped_character_is_noticed():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_token_file_may_be_saved_as_on_windows(options, tmp_path, encoding):
+def test_windows_encoded_token_file_is_accepted(options, tmp_path, encoding):
     (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding)
     assert options({"join-token-file": "token"}).enrolled.join_token.strip() == TOKEN

@@ -39,14 +39,14 @@ def refusal(*paths, format=""):
         ("a.hcl", b" " * (FILE_BYTES_MAX + 1), f"larger than {FILE_BYTES_MAX} bytes"),
     ],
 )
-def test_a_broken_file_is_refused_by_its_name(tmp_path, name, content, reason):
+def test_invalid_file_error_names_file(tmp_path, name, content, reason):
     (tmp_path / name).write_bytes(content)
     for path in (tmp_path / name, tmp_path):
         text = refusal(path)
         assert str(tmp_path / name) in text and reason in text
 
 
-def test_a_file_in_a_code_page_is_read_with_a_warning(tmp_path):
+def test_legacy_encoding_is_read_with_warning(tmp_path):
     (tmp_path / "a.json").write_bytes('{"node_meta": {"city": "Köln"}}'.encode("latin-1"))
     options = read(tmp_path)
     assert options.node_meta == {"city": "Köln"}
@@ -56,7 +56,7 @@ def test_a_file_in_a_code_page_is_read_with_a_warning(tmp_path):
     )
 
 
-def test_a_links_loop_and_a_broken_link_are_refused_by_name(tmp_path):
+def test_symlink_loop_and_broken_link_are_rejected(tmp_path):
     (tmp_path / "loop.json").symlink_to(tmp_path / "loop.json")
     assert f"{tmp_path}/loop.json" in refusal(tmp_path)
     (tmp_path / "loop.json").unlink()
@@ -64,7 +64,7 @@ def test_a_links_loop_and_a_broken_link_are_refused_by_name(tmp_path):
     assert "no such file or directory" in refusal(tmp_path)
 
 
-def test_folders_in_a_folder_are_not_entered_also_when_they_lead_back(tmp_path):
+def test_subdirectories_are_not_traversed(tmp_path):
     (tmp_path / "self").symlink_to(tmp_path)
     (tmp_path / "deep.json").mkdir()
     (tmp_path / "deep.json" / "a.json").write_text("{")
@@ -72,7 +72,7 @@ def test_folders_in_a_folder_are_not_entered_also_when_they_lead_back(tmp_path):
     assert read(tmp_path).node_name == "b"
 
 
-def test_pipes_sockets_and_devices_of_a_folder_are_skipped_with_a_warning(tmp_path):
+def test_special_files_in_directory_are_skipped_with_warning(tmp_path):
     os.mkfifo(tmp_path / "pipe.json")
     (tmp_path / "zero.hcl").symlink_to("/dev/zero")
     with socket.socket(socket.AF_UNIX) as made:
@@ -82,12 +82,12 @@ def test_pipes_sockets_and_devices_of_a_folder_are_skipped_with_a_warning(tmp_pa
         assert f"skipping file {tmp_path}/{name}, it is not a regular file" in options.warnings
 
 
-def test_an_endless_file_that_is_named_is_refused():
+def test_endless_file_is_rejected():
     assert "larger than" in refusal("/dev/zero", format="hcl")
 
 
 @needs_proc
-def test_a_pipe_that_is_named_is_read(tmp_path):
+def test_explicit_pipe_is_read(tmp_path):
     """As shells make them: `-config-file <(...)`."""
     reading, writing = os.pipe()
     os.write(writing, b'node_name = "piped"')
@@ -105,7 +105,7 @@ def test_too_many_files_are_refused(tmp_path, monkeypatch):
     assert f"more than 5 files in {tmp_path}" in refusal(tmp_path)
 
 
-def test_http_listens_on_a_unix_socket_of_the_mode_and_owner_asked_for(tmp_path):
+def test_unix_socket_has_configured_mode_and_owner(tmp_path):
     from pyconsul_agent.env.real import RealClock
     from pyconsul_agent.env.real_net import RealNet
     from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
@@ -133,12 +133,12 @@ def test_http_listens_on_a_unix_socket_of_the_mode_and_owner_asked_for(tmp_path)
     run_async(scenario())
 
 
-def test_the_ending_of_a_name_counts_in_any_letter_case(tmp_path):
+def test_file_extension_is_case_insensitive(tmp_path):
     (tmp_path / "AGENT.JSON").write_text('{"node_name": "loud"}')
     assert read(tmp_path).node_name == "loud"
 
 
-def test_a_refusal_names_the_files_that_were_not_read(tmp_path):
+def test_error_lists_skipped_files(tmp_path):
     (tmp_path / "agent.conf").write_text('data_dir = "/d"')
     with pytest.raises(ConfigError) as refused:
         configure(Sources(paths=[str(tmp_path)]), files=RealFiles(), interfaces=[], hostname="h")
@@ -147,12 +147,12 @@ def test_a_refusal_names_the_files_that_were_not_read(tmp_path):
     assert second.startswith(f"skipping file {tmp_path}/agent.conf, extension must be .hcl or .json")
 
 
-def test_null_in_a_list_or_map_is_an_empty_text(tmp_path):
+def test_null_in_collection_becomes_empty_string(tmp_path):
     (tmp_path / "a.json").write_text('{"node_meta": {"a": null}, "retry_join": ["x", null], "watches": [null]}')
     options = read(tmp_path)
     assert (options.node_meta, options.retry_join, options.watches) == ({"a": ""}, ("x", ""), ())
 
 
-def test_an_empty_duration_is_none(tmp_path):
+def test_empty_duration_is_invalid(tmp_path):
     (tmp_path / "a.json").write_text('{"retry_interval": ""}')
     assert 'retry_interval: invalid duration: "": time: invalid duration ""' in refusal(tmp_path)

@@ -63,14 +63,14 @@ def test_names_come_from_the_enrollment_and_cannot_be_overridden(tmp_path):
         pytest.param("eth0=203.0.113.5* wg0=10.0.0.5", "eth0=203.0.113.5*", None, id="only the public network"),
     ],
 )
-def test_a_machine_finds_its_network_again_or_waits(tmp_path, before, after, expected):
+def test_machine_finds_its_network_or_waits(tmp_path, before, after, expected):
     enroll(tmp_path)
     start(tmp_path, before)
     resolved = start(tmp_path, after).resolved
     assert (None if resolved.missing_network else resolved.advertise) == expected
 
 
-def test_a_bound_address_is_remembered_until_another_is_given(tmp_path):
+def test_bind_address_is_remembered_until_overridden(tmp_path):
     enroll(tmp_path)
     both = "eth0=192.168.1.5* eth1=10.0.0.5"
     start(tmp_path, both, bind_addr="10.0.0.5")
@@ -82,14 +82,14 @@ def test_a_bound_address_is_remembered_until_another_is_given(tmp_path):
 
 
 @pytest.mark.parametrize("flags", [{}, {"bind_addr": "127.0.0.2"}, {"advertise_addr": "203.0.113.5"}])
-def test_loopback_and_foreign_addresses_do_not_stick(tmp_path, flags):
+def test_loopback_and_foreign_addresses_are_not_remembered(tmp_path, flags):
     enroll(tmp_path)
     start(tmp_path, "", **flags)
     assert start(tmp_path, "eth0=10.0.0.5").resolved.advertise == "10.0.0.5"
 
 
 @pytest.mark.parametrize("stored", ["", "[]", '{"ip": "x"}'])
-def test_without_a_stored_address_a_machine_waits_if_its_servers_are_elsewhere(tmp_path, stored):
+def test_machine_without_stored_address_waits_for_server_network(tmp_path, stored):
     enroll(tmp_path, servers=("10.0.0.1:8300",))
     (tmp_path / ADDRESS_FILE).write_text(stored)
     assert start(tmp_path, "docker0=172.17.0.1").resolved.missing_network
@@ -97,12 +97,12 @@ def test_without_a_stored_address_a_machine_waits_if_its_servers_are_elsewhere(t
 
 
 @pytest.mark.parametrize(("server", "waits"), [("10.0.0.1", True), ("s1.example", True), ("127.0.0.1:9301", False)])
-def test_a_first_start_waits_for_a_network_that_leads_to_its_server(tmp_path, server, waits):
+def test_first_start_waits_for_route_to_server(tmp_path, server, waits):
     assert bool(start(tmp_path, "", TOKEN, retry_join=[server]).resolved.missing_network) == waits
 
 
 @pytest.mark.parametrize("quote", "\"'")
-def test_a_join_token_may_be_quoted(tmp_path, quote):
+def test_join_token_may_be_quoted(tmp_path, quote):
     assert start(tmp_path, "", f"{quote}{TOKEN}{quote}\r\n").enrolled.role == "client"
 
 
@@ -116,12 +116,12 @@ def test_a_join_token_may_be_quoted(tmp_path, quote):
         ("docker0=172.17.0.1", "172.17.0.1", True),
     ],
 )
-def test_a_container_bridge_is_the_last_choice(interfaces, expected, warns):
+def test_container_bridge_is_last_choice(interfaces, expected, warns):
     warnings = []
     assert private_ipv4(host(interfaces), warnings.append) == expected
     assert ["-bind" in warning for warning in warnings] == [True] * warns
 
 
-def test_an_ambiguous_host_is_told_its_choices():
+def test_ambiguous_address_error_lists_candidates():
     with pytest.raises(ConfigError, match=r"-bind with one of 10\.0\.0\.5, 10\.1\.0\.5$"):
         private_ipv4(host("eth0=10.0.0.5 eth1=10.1.0.5 docker0=172.17.0.1"))

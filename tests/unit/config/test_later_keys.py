@@ -41,11 +41,11 @@ def outcome(key):
 
 
 @pytest.mark.parametrize(("key", "expected"), OUTCOMES.items())
-def test_a_documented_key_acts_is_said_to_have_no_effect_or_is_refused(key, expected):
+def test_documented_key_is_applied_reported_as_ignored_or_rejected(key, expected):
     assert outcome(key) == expected
 
 
-def test_a_protection_that_is_switched_off_stops_nothing():
+def test_disabled_security_option_is_accepted():
     kept, _ = parse_file("a.hcl", 'auto_config { enabled = false }\ntls { https { tls_ecdh_curves = "" } }', "hcl")
     assert kept == {"tls": {"https": {}}}
     with pytest.raises(ConfigError, match=r"a\.hcl: auto_config\.enabled is set"):
@@ -61,6 +61,6 @@ def test_a_protection_that_is_switched_off_stops_nothing():
         ("http_config.idle_timeout", "9s", "must be at least 10s"),
     ],
 )
-def test_a_bad_value_is_refused_with_what_is_allowed(key, value, text):
+def test_invalid_value_error_lists_allowed_values(key, value, text):
     with pytest.raises(ConfigError, match=f"{key} .*{text}"):
         configured(nested(key, value))

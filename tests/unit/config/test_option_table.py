@@ -224,7 +224,7 @@ OF_A_FOUNDER = {
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("key", OF_A_FOUNDER)
-def test_key_changes_a_founded_cluster(key):
+def test_init_option_affects_new_cluster(key):
     assert founded(nested(key, OF_A_FOUNDER[key])) != founded({})
 
 
@@ -246,7 +246,7 @@ def outcome(look, options):
 
 
 @pytest.mark.parametrize("key", [key for key in TABLE if key not in TESTED_SEPARATELY])
-def test_a_key_has_an_effect_or_the_docs_say_why_not(key):
+def test_every_key_has_effect_or_documented_reason(key):
     needs = NEEDS.get(key, {})
     without, with_it = configured(needs), configured(needs, nested(key, value_of(key)))
     changed = any(outcome(look, without) != outcome(look, with_it) for look in (parts, optional_parts, process, inside))
@@ -256,7 +256,7 @@ def test_a_key_has_an_effect_or_the_docs_say_why_not(key):
         assert changed, f"{key} changes nothing: give it an effect, or list it in docs/reference/differences.md"
 
 
-def test_the_docs_list_only_keys_that_there_are():
+def test_docs_list_only_existing_keys():
     for pattern in effectless():
         assert fnmatch.filter([*TABLE, *KEYS_OF_CONSUL], pattern), f"{pattern} is no key"
 
@@ -270,7 +270,7 @@ def test_every_key_of_consul_is_known(key):
         assert "invalid config key" not in str(error)
 
 
-def test_every_old_or_foreign_key_says_so():
+def test_legacy_and_foreign_keys_are_flagged():
     quiet = []
     for key in KEYS_OF_CONSUL:
         if key in TABLE or key in ("service", "check") or any(name.startswith(f"{key}.") for name in TABLE):
@@ -294,7 +294,7 @@ ODD = {
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_odd_numbers_are_taken_or_refused_in_one_line(data):
+def test_unusual_numbers_parse_or_give_one_line_error(data):
     """Whatever numbers a file holds: the configuration is refused with a text, or the parts can be constructed."""
     keys = data.draw(st.lists(st.sampled_from(NUMBERS), min_size=1, max_size=3, unique=True))
     blocks = [nested(key, data.draw(ODD[TABLE[key][0]], label=key)) for key in keys]
@@ -308,7 +308,7 @@ def test_odd_numbers_are_taken_or_refused_in_one_line(data):
     st.text(max_size=200) | st.binary(max_size=200).map(lambda raw: raw.decode("latin-1")),
     st.sampled_from(["json", "hcl"]),
 )
-def test_any_text_is_a_configuration_or_refused_by_its_name(text, kind):
+def test_arbitrary_text_parses_or_error_names_file(text, kind):
     try:
         parse_file("some.file", text, kind)
     except ConfigError as error:

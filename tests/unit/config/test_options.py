@@ -75,7 +75,7 @@ def test_defaults_of_a_server():
     assert (result.leave_on_terminate, result.skip_leave_on_interrupt) == (False, True)
 
 
-def test_dev_mode_takes_one_expected_server_and_no_more():
+def test_dev_mode_allows_only_bootstrap_expect_1():
     assert options({"bootstrap_expect": 1}, dev_mode=True).bootstrap
     with pytest.raises(ConfigError, match="not allowed in dev mode"):
         options({"bootstrap_expect": 3}, dev_mode=True)
@@ -92,7 +92,7 @@ def test_flags_win_over_files_and_list_flags_come_first():
     assert (result.ports.http, result.ports.dns) == (3, 2)
 
 
-def test_folder_is_read_in_name_order_and_foreign_files_are_skipped_with_a_warning():
+def test_directory_is_read_in_order_and_other_files_warn():
     files = {
         "c/b.json": '{"domain": "b"}',
         "c/a.json": '{"domain": "a"}',
@@ -105,7 +105,7 @@ def test_folder_is_read_in_name_order_and_foreign_files_are_skipped_with_a_warni
     assert result.warnings == ("skipping file c/x.txt, extension must be .hcl or .json, or config format must be set",)
 
 
-def test_environment_sets_the_log_format_over_files_and_under_flags():
+def test_log_format_variable_overrides_files_but_not_flags():
     files = {"a.json": '{"log_format": "classic"}'}
     assert options(files=files, paths=("a.json",), environ={"PYCONSUL_LOG_FORMAT": "modern"}).log_format == "modern"
     flags = {"log_format": "json"}
@@ -141,7 +141,7 @@ def test_file_of_the_2015_image_is_accepted():
     assert '"atlas_token" has no effect in this agent' in result.warnings
 
 
-def test_dev_mode():
+def test_dev_mode_defaults():
     result = options({"data_dir": ""}, dev_mode=True)
     assert result.dev_mode
     assert result.server
@@ -177,7 +177,7 @@ BAD_FILES = [
 
 
 @pytest.mark.parametrize(("name", "text", "error"), BAD_FILES)
-def test_bad_file_is_refused_with_consuls_words(name, text, error):
+def test_file_errors_match_consul(name, text, error):
     with pytest.raises(ConfigError) as caught:
         load(Sources(paths=(name,)), Disk(**({} if text is None else {name: text})))
     if error is not None:
@@ -226,13 +226,13 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("flags", "error"), REFUSED, ids=[row[1][:40] for row in REFUSED])
-def test_bad_configuration_is_refused_with_consuls_words(flags, error):
+def test_config_errors_match_consul(flags, error):
     with pytest.raises(ConfigError) as caught:
         options(flags)
     assert str(caught.value) == error
 
 
-def test_warnings_in_consuls_order():
+def test_warning_order_matches_consul():
     assert start_warnings(options({"server": True, "bootstrap_expect": 1})) == [
         "BootstrapExpect is set to 1; this is the same as Bootstrap mode.",
         "bootstrap = true: do not enable unless necessary",
@@ -263,7 +263,7 @@ def test_private_address_rule():
 
 
 @pytest.mark.parametrize("ip", ["2600::1", "2002:c000:204::1", "fd00::2", "2001:db8::1", "64:ff9b:1::1"])
-def test_an_ipv6_address_is_public_unless_it_is_of_the_link_or_the_host(ip):
+def test_ipv6_is_public_unless_link_local_or_loopback(ip):
     others = [InterfaceAddress("eth0", other, is_loopback=False) for other in ("fe80::1", "fc00::1", "10.0.0.1")]
     others.append(InterfaceAddress("lo", "::1", is_loopback=True))
     assert public_ipv6([*others, InterfaceAddress("eth0", ip, is_loopback=False)]) == ip
@@ -310,18 +310,18 @@ BRIDGE = [
         ('{{ GetPrivateInterfaces | sort "-size" | attr "address" }}', "10.7.0.1"),
     ],
 )
-def test_templates_on_a_routed_host_with_both_families_on_its_loopback_interface(template, text):
+def test_templates_handle_dual_stack_loopback_on_routed_host(template, text):
     routed = [InterfaceAddress("lo", ip, is_loopback=True, prefix_length=bits) for ip, bits in ROUTED]
     assert expand(template, [LOOPBACK, *routed]) == text
 
 
-def test_the_fault_of_a_template_in_bind_addr_is_named():
+def test_bind_addr_template_error_is_reported():
     with pytest.raises(ConfigError, match=r'bind_addr: .* function "GetPrivatIP" not defined'):
         options({"bind_addr": "{{ GetPrivatIP }}"})
 
 
 @pytest.mark.parametrize(("template", "text"), TEMPLATES)
-def test_template(template, text):
+def test_address_template_is_evaluated(template, text):
     others = BRIDGE if "br" in template else []
     assert expand(template, [LOOPBACK, ETH1, ETH0, PUBLIC, *others]) == text
 
@@ -335,7 +335,7 @@ def test_bad_template_is_refused(template):
         expand(template, [ETH0])
 
 
-def test_a_refusal_names_option_template_and_function():
+def test_template_error_names_option_and_function():
     for key in ("client_addr", "advertise_addr", "serf_wan"):
         with pytest.raises(ConfigError) as caught:
             options({key: "{{ GetFoo }}"})
@@ -345,7 +345,7 @@ def test_a_refusal_names_option_template_and_function():
         )
 
 
-def test_an_address_that_is_none_is_named():
+def test_invalid_address_is_reported():
     for key in ("client_addr", "advertise_addr", "advertise_addr_ipv4", "serf_lan"):
         with pytest.raises(ConfigError, match=rf"\* {key}: invalid ip address: node1\.example\n"):
             options({key: "node1.example"})
@@ -353,18 +353,18 @@ def test_an_address_that_is_none_is_named():
         options({"serf_lan": "10.0.0.1 10.0.0.2"})
 
 
-def test_an_advertise_template_without_a_match_falls_back_to_the_private_address():
+def test_unmatched_advertise_template_uses_private_address():
     found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}'})
     assert found.resolved.advertise == "172.17.0.2"
     assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so the default is used' in found.warnings
 
 
-def test_a_template_that_finds_nothing_is_told():
+def test_unmatched_template_is_reported():
     found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}', "bind_addr": "10.1.0.2"})
     assert found.resolved.advertise == "10.1.0.2"
     assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so 10.1.0.2 is used' in found.warnings
 
 
-def test_templates_are_known_in_lists_too():
+def test_templates_work_in_lists():
     found = options({"recursors": ["{{ GetPrivateIP }}"], "retry_join": ["a", '{{ GetInterfaceIP "eth7" }}']})
     assert (found.recursors, found.retry_join) == (("172.17.0.2",), ("a",))

@@ -56,7 +56,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_an_error_after_merging_names_file_and_line(tmp_path, name):
+def test_merged_config_error_names_file_and_line(tmp_path, name):
     files, text, end = CASES[name]
     for file, content in {**BASE, **files}.items():
         (tmp_path / file).write_text(content)
@@ -66,12 +66,12 @@ def test_an_error_after_merging_names_file_and_line(tmp_path, name):
     assert said.endswith(end), said
 
 
-def test_what_a_flag_has_set_is_said_in_consuls_words_alone(tmp_path):
+def test_flag_error_has_no_file_location(tmp_path):
     (tmp_path / "a.hcl").write_text(BASE["a.hcl"])
     assert error_of(tmp_path, log_level="loud").endswith("Valid log levels are: [TRACE DEBUG INFO WARN ERR ERROR]")
 
 
-def test_an_error_names_no_key_that_it_is_not_about(tmp_path):
+def test_error_names_no_unrelated_key(tmp_path):
     (tmp_path / "a.hcl").write_text(BASE["a.hcl"] + "ports { dns = 53 }")
     assert error_of(tmp_path, register_containers="yes").endswith("published or internal")
 
@@ -86,41 +86,41 @@ FILES = (
     ("number", "place"),
     list(enumerate(["a.json:1", "a.json:2", "a.json:3", "b.hcl:4", "b.hcl:6", "b.hcl:6", "b.hcl:1"])),
 )
-def test_an_element_of_a_merged_list_is_found_again(number, place):
+def test_merged_list_element_is_located(number, place):
     text = f"services[{number}]: it is bad"
     assert Origins(FILES).add_locations(text) == f"{text} ({place})"
 
 
-def test_an_entry_of_the_bootstrap_is_found_again():
+def test_bootstrap_entry_is_located():
     text = "config_entries.bootstrap[1]: bad"
     content = 'config_entries {\n bootstrap { kind = "a" }\n bootstrap {\n kind = "b"\n}\n}'
     assert Origins((("a.hcl", content),)).add_locations(text) == f"{text} (a.hcl:3)"
 
 
-def test_parts_of_paths_are_no_keys():
+def test_path_segments_are_not_treated_as_keys():
     text = "data_dir /srv/my-server/ports cannot be used"
     content = 'server = true\nports { http = 1 }\n\ndata_dir = "/srv/my-server/ports"'
     assert Origins((("a.hcl", content),)).add_locations(text) == f"{text} (a.hcl:4)"
 
 
-def test_an_element_that_no_file_has_is_left_alone():
+def test_element_without_file_has_no_location():
     assert Origins(FILES).add_locations("services[7]: bad; watches[0]: bad") == "services[7]: bad; watches[0]: bad"
     assert Origins().add_locations("services[0]: bad") == "services[0]: bad"
 
 
 @given(st.text(alphabet='{}[]=:,"\\\n#/*<-a$ \t1', max_size=200))
-def test_any_text_is_read_to_its_end(text):
+def test_scanner_terminates_on_arbitrary_text(text):
     located = Origins((("f", text),)).add_locations("services[0]: a")
     assert located.startswith("services[0]: a")
 
 
-def test_hostile_texts_take_no_time():
+def test_pathological_input_is_scanned_quickly():
     for text in ("[" * 100_000, "{" * 100_000, 'a="' + "${" * 50_000, "a=<<b\n" * 2_000, "/*" * 20_000, '"\\' * 50_000):
         with pytest.raises(ConfigError), add_error_locations(Origins((("f", text),))):
             raise ConfigError("services[0]: bad")
 
 
-def test_a_reload_names_the_place_too(tmp_path):
+def test_reload_error_includes_location(tmp_path):
     (tmp_path / "a.hcl").write_text('data_dir = "/d"\n\nservices { port = 1 }\n')
 
     def read():

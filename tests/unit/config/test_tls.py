@@ -57,11 +57,11 @@ def verified(made):
     ],
     ids=str,
 )
-def test_both_forms_say_what_is_verified(keys, expected):
+def test_legacy_keys_and_tls_block_set_verification(keys, expected):
     assert verified(options(**FILES, **keys)) == expected
 
 
-def test_a_port_may_differ_from_the_others():
+def test_tls_settings_can_differ_per_port():
     block = {
         "defaults": {**FILES, "tls_min_version": "TLSv1_3"},
         "https": {"cert_file": "api.pem", "key_file": "api-key.pem", "ca_path": "cas", "tls_min_version": "TLSv1_2"},
@@ -72,7 +72,7 @@ def test_a_port_may_differ_from_the_others():
     assert (https.ca_file, https.ca_path) == ("", "cas")
 
 
-def test_suites_are_a_list_in_one_text():
+def test_cipher_suites_are_parsed_from_string():
     suites = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
     for made in (options(tls_cipher_suites=suites), options(tls={"defaults": {"tls_cipher_suites": suites}})):
         assert tls_settings(made)[0].cipher_suites == tuple(suites.split(", "))
@@ -97,7 +97,7 @@ def test_suites_are_a_list_in_one_text():
     ],
     ids=str,
 )
-def test_what_cannot_be_is_refused(keys, text):
+def test_invalid_tls_settings_are_rejected(keys, text):
     with pytest.raises(ConfigError) as raised:
         options(**keys)
     assert text in str(raised.value)
@@ -117,13 +117,13 @@ def test_what_cannot_be_is_refused(keys, text):
     ],
     ids=str,
 )
-def test_settings_that_protect_less_than_they_seem_to_are_one_line(keys, words):
+def test_weak_settings_give_one_line_warning(keys, words):
     warnings = options(**keys).warnings
     assert len(warnings) == (words is not None)
     assert words is None or words in warnings[0]
 
 
-def test_only_the_block_asks_proxies_for_a_certificate():
+def test_only_tls_block_requires_proxy_certificates():
     assert not options(**FILES, verify_incoming=True).tls.grpc.verify_incoming
     for block in ("defaults", "grpc"):
         grpc = options(**FILES, tls={block: {"verify_incoming": True}}).tls.grpc
@@ -131,7 +131,7 @@ def test_only_the_block_asks_proxies_for_a_certificate():
 
 
 @pytest.mark.parametrize("keys", [{"verify_incoming": True}, {"tls": {"defaults": {"verify_incoming": True}}}], ids=str)
-def test_the_screen_and_the_api_show_what_is_in_effect(keys):
+def test_banner_and_api_show_effective_settings(keys):
     made = options(**FILES, verify_server_hostname=True, **keys)
     screen = banner(made, node_id="id", encrypted=False)
     assert "TLS-Outgoing: true, TLS-Incoming: true, Auto-Encrypt-TLS: false" in screen
