@@ -87,7 +87,7 @@ def scenario(config=CACHING):
     return wrap
 
 
-def test_services_and_nodes_are_asked_for_once_and_kept_fresh_by_blocking_queries():
+def test_lookups_are_cached_and_refreshed_by_blocking_queries():
     @scenario()
     async def _(setup, servers):
         for _ in range(5):
@@ -102,7 +102,7 @@ def test_services_and_nodes_are_asked_for_once_and_kept_fresh_by_blocking_querie
         assert await setup.addresses("n1.node.consul.") == [77]
 
 
-def test_what_is_cached_is_answered_without_servers():
+def test_cached_names_resolve_without_servers():
     @scenario()
     async def _(setup, servers):
         await setup.addresses()
@@ -114,7 +114,7 @@ def test_what_is_cached_is_answered_without_servers():
 
 
 @pytest.mark.parametrize(("max_age_s", "calls"), [(0.0, 1), (5.0, 2)])
-def test_prepared_queries_are_executed_again_when_the_answer_is_older_than_cache_max_age(max_age_s, calls):
+def test_prepared_query_reruns_after_cache_max_age(max_age_s, calls):
     @scenario(replace(CACHING, cache_max_age_s=max_age_s))
     async def _(setup, servers):
         for _ in range(3):
@@ -137,7 +137,7 @@ def test_reverse_names_and_other_configurations_do_not_use_the_cache():
         assert servers.times(methods.HEALTH_SERVICE_NODES) == 2
 
 
-def test_a_cached_answer_that_is_too_stale_is_asked_for_again_at_the_leader():
+def test_too_stale_entry_is_refetched_from_leader():
     class Old(Servers):
         async def call(self, method, request):
             reply = await super().call(method, request)
@@ -158,7 +158,7 @@ def test_a_cached_answer_that_is_too_stale_is_asked_for_again_at_the_leader():
     (Local(), replace(CACHING, allow_stale=False), True),
     (None, CACHING, True),
 ])  # fmt: skip
-def test_a_server_asks_its_own_state_before_the_cache(local, config, cached):
+def test_server_prefers_local_state_to_cache(local, config, cached):
     async def main():
         catalog = web(3)
         cache = Cache(catalog, StoppedClock(), random.Random(3), Recorder())

@@ -56,7 +56,7 @@ def question(type_, size, name="web.service.consul."):
     ("type_", "size", "tcp", "limit"),
     [("A", 0, False, 0), ("A", 0, True, 5), ("AAAA", 0, True, 0), ("SRV", 1232, False, 0)],
 )
-def test_the_reply_is_the_one_that_is_made_at_once(kind, type_, size, tcp, limit, monkeypatch):
+def test_sliced_reply_matches_unsliced_reply(kind, type_, size, tcp, limit, monkeypatch):
     query, config = question(type_, size), replace(CONFIG, a_record_limit=limit)
     in_slices = answered(KINDS[kind], query, config)
     monkeypatch.setattr(lookup, "LARGE_ROW_COUNT", 10_000)
@@ -68,7 +68,7 @@ def test_the_reply_is_the_one_that_is_made_at_once(kind, type_, size, tcp, limit
 
 
 @pytest.mark.parametrize(("type_", "size"), [("A", 0), ("A", 4096), ("SRV", 0), ("SRV", 1232)])
-def test_cached_replies_are_as_full_as_the_first_and_draw_from_all_instances(type_, size):
+def test_cached_replies_keep_size_and_sample_all_instances(type_, size):
     query = question(type_, size)
     outcome = answered(KINDS["own addresses"], query)
     first = parse_message(pack_outcome(query, outcome, CONFIG, tcp=False, may_trim=True))

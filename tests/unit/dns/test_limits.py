@@ -22,7 +22,7 @@ from tests.unit.dns.server_support import CLIENT, RECURSING, recursive
 
 @pytest.mark.parametrize("udp_size", [None, 0, 512, 1232, 4096, 65535])
 @pytest.mark.parametrize("type_", ["A", "SRV", "ANY", "TXT"])
-def test_a_udp_reply_is_no_longer_than_what_the_client_takes(type_, udp_size):
+def test_udp_reply_fits_client_limit(type_, udp_size):
     """But for a single record, which is sent whole (Consul does so, as recorded)."""
     catalog = web(200)
     for number in range(200):
@@ -38,7 +38,7 @@ def test_a_udp_reply_is_no_longer_than_what_the_client_takes(type_, udp_size):
     asyncio.run(main())
 
 
-def test_one_question_makes_one_question_to_each_recursor_and_one_reply():
+def test_query_is_forwarded_once_per_recursor_with_one_reply():
     async def work(setup, upstream):
         assert (await setup.ask("www.example.com.")).answers
         assert len(upstream.seen) == 1
@@ -50,7 +50,7 @@ def test_one_question_makes_one_question_to_each_recursor_and_one_reply():
     ("network", "rcode", "asked"), [("10.0.0.0/8", dns.NOERROR, 1), ("192.0.2.0/24", dns.REFUSED, 0)]
 )
 @pytest.mark.parametrize("name", ["www.example.com.", "9.9.9.9.in-addr.arpa."])
-def test_recursors_are_asked_for_those_only_who_may_use_them(name, network, rcode, asked):
+def test_recursion_is_limited_to_allowed_clients(name, network, rcode, asked):
     async def work(setup, upstream):
         reply = await setup.ask(name)
         assert (reply.rcode, len(upstream.seen)) == (rcode, asked)
@@ -63,12 +63,12 @@ def test_recursors_are_asked_for_those_only_who_may_use_them(name, network, rcod
     [("127.0.0.1", True), ("10.1.2.3", True), ("192.168.0.9", True), ("8.8.8.8", False), ("172.32.0.1", False),
      ("::1", True), ("fe80::1%eth0", True), ("2001:db8::1", False)],
 )  # fmt: skip
-def test_unless_told_otherwise_only_neighbors_may_recurse(host, expected):
+def test_recursion_defaults_to_local_networks(host, expected):
     config = DNSConfig(recursion_for=tuple(map(ip_network, LOCAL_NETWORKS)))
     assert may_recurse(host, config) == expected
 
 
-def test_a_recursor_cannot_make_a_reply_longer_than_the_client_takes():
+def test_recursor_reply_is_limited_to_client_size():
     async def work(setup, upstream):
         reply = await setup.udp(packet({"name": "www.example.com."}))
         assert len(reply) <= 512
@@ -87,14 +87,14 @@ def test_replies_are_never_answered():
     asyncio.run(main())
 
 
-def test_a_reply_of_another_class_is_not_taken():
+def test_reply_with_wrong_class_is_ignored():
     async def work(setup, upstream):
         assert (await setup.ask("www.example.com.")).answers
 
     recursive(work, mangle=lambda reply: [replace(reply, question=(*reply.question[:2], 3), answers=[]), reply])
 
 
-def test_a_reply_from_another_address_is_not_taken():
+def test_reply_from_wrong_address_is_ignored():
     async def work(setup, upstream):
         stranger = await setup.client.datagrams(print, CLIENT, 53)
 
@@ -110,7 +110,7 @@ def test_a_reply_from_another_address_is_not_taken():
     recursive(work)
 
 
-def test_ids_of_forwarded_questions_are_spread_evenly_and_never_the_client_s_own_choice():
+def test_forwarded_query_ids_are_random():
     """10,000 questions with one id: every bit of the ids sent on is set in half of them."""
     sent = []
 
@@ -147,7 +147,7 @@ def test_ids_of_forwarded_questions_are_spread_evenly_and_never_the_client_s_own
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_mutated_messages_get_a_reply_by_the_rules_or_none(seed):
+def test_mutated_messages_get_valid_reply_or_none(seed):
     config = DNSConfig() if seed else DNSConfig(recursors=(RECURSOR,), recursor_timeout_s=0.5)
 
     async def main():

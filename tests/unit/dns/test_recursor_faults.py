@@ -23,7 +23,7 @@ def silence(reply):
 @pytest.mark.parametrize(
     ("options", "error"), [({"mangle": silence}, "timeout"), ({"rcode": dns.REFUSED}, "the recursor refused the query")]
 )
-def test_a_recursor_that_keeps_failing_is_reported_until_it_responds(options, error):
+def test_failing_recursor_is_reported_until_it_responds(options, error):
     async def work(setup, upstream):
         for _ in range(FAILURES_REPORTED):
             assert setup.server.failing_recursors() == {}
@@ -36,7 +36,7 @@ def test_a_recursor_that_keeps_failing_is_reported_until_it_responds(options, er
     recursive(work, **options)
 
 
-def test_a_broken_domain_is_no_failure_of_the_recursor():
+def test_broken_domain_does_not_mark_recursor_failed():
     async def work(setup, upstream):
         for _ in range(2 * FAILURES_REPORTED):
             await setup.ask("broken.example.com.")
@@ -58,7 +58,7 @@ def test_failures_are_logged_once_and_expire():
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
-def test_an_agent_that_is_its_own_recursor_fails_at_once_and_says_so(transport):
+def test_self_recursion_fails_fast_and_is_reported(transport):
     async def work(setup, upstream):
         began = asyncio.get_running_loop().time()
         for _ in range(FAILURES_REPORTED):
@@ -79,7 +79,7 @@ def test_an_agent_that_is_its_own_recursor_fails_at_once_and_says_so(transport):
     ],
     ids=["no recursor", "a recursor without EDNS", "an update"],
 )
-def test_a_response_has_an_opt_record_exactly_if_the_question_has_one(config, question, rcode):
+def test_response_has_opt_record_only_if_query_does(config, question, rcode):
     async def work(setup, upstream):
         with_edns = await setup.ask("www.example.com.", edns=EDNS, **question)
         without = await setup.ask("www.example.com.", **question)
@@ -99,7 +99,7 @@ def test_a_response_has_an_opt_record_exactly_if_the_question_has_one(config, qu
         ("2001:db8::1", "AAAA", [dns.CNAME, dns.AAAA]),
     ],
 )
-def test_a_host_name_leads_only_to_addresses_of_the_family_that_was_asked_for(name, address, asked, types):
+def test_hostname_resolves_only_to_requested_family(name, address, asked, types):
     catalog = Catalog()
     catalog.register({"Node": "real", "Address": address})
     catalog.register({"Node": "alias", "Address": "real.node.consul", "Service": {"Service": "db"}})
@@ -110,7 +110,7 @@ def test_a_host_name_leads_only_to_addresses_of_the_family_that_was_asked_for(na
     recursive(work, catalog=catalog)
 
 
-def test_a_foreign_host_name_is_resolved_with_the_type_that_was_asked_for():
+def test_external_hostname_is_resolved_with_requested_type():
     catalog = Catalog()
     catalog.register({"Node": "n", "Address": "www.example.com", "Service": {"Service": "db"}})
 
@@ -123,7 +123,7 @@ def test_a_foreign_host_name_is_resolved_with_the_type_that_was_asked_for():
 
 @pytest.mark.parametrize("type_", ["A", "SRV"])
 @pytest.mark.parametrize("udp_size", [512, 600, 601, 602, 1232])
-def test_a_response_that_is_cut_keeps_its_opt_record_and_its_size_limit(type_, udp_size):
+def test_truncated_response_keeps_opt_record_and_size_limit(type_, udp_size):
     catalog = Catalog()
     for number in range(100):
         catalog.register({"Node": f"n{number}", "Address": f"10.3.0.{number}", "Service": {"Service": "web"}})

@@ -36,7 +36,7 @@ async def both_ways(catalog, config, questions, rounds=3):
 
 
 @pytest.mark.parametrize("name", REPLAYED)
-def test_recorded_questions_get_the_same_replies_with_and_without_preparation(name):
+def test_recorded_queries_match_with_and_without_cache(name):
     case, catalog, questions = load(name), Catalog(), []
     for step in case["steps"]:
         if "http" in step:
@@ -104,20 +104,20 @@ QUESTIONS = st.builds(
 @pytest.mark.heavy
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(catalogs(), CONFIGS, st.lists(QUESTIONS, min_size=1, max_size=4))
-def test_any_question_gets_the_same_reply_with_and_without_preparation(catalog, config, questions):
+def test_arbitrary_queries_match_with_and_without_cache(catalog, config, questions):
     asyncio.run(both_ways(catalog, config, questions, rounds=4))
 
 
 @pytest.mark.parametrize("instances", [1, 3, 4, 5, 100])
 @pytest.mark.parametrize("type_", ["A", "SRV", "ANY"])
 @pytest.mark.parametrize("edns", [None, 4096])
-def test_common_questions_are_answered_from_preparation(instances, type_, edns):
+def test_common_queries_are_served_from_cache(instances, type_, edns):
     more = {} if edns is None else {"edns": {"udp_size": edns}}
     question = packet({"name": "web.service.consul.", "type": type_, **more})
     assert asyncio.run(both_ways(web(instances), DNSConfig(), [question], rounds=6)) == 5
 
 
-def test_each_way_is_taken_where_it_is_meant_to_be():
+def test_each_query_uses_expected_cache_strategy():
     def way(count, type_):
         asked = reply_cache.resolve.RecordContext("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
         rows = list(web(count)._instances(request_for("web")))
@@ -146,14 +146,14 @@ def test_every_order_is_equally_likely(count):
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, PERMUTED_MAX, PERMUTED_MAX + 1, 40])
-def test_the_first_places_do_not_depend_on_how_many_are_wanted(count):
+def test_shuffle_prefix_is_independent_of_count(count):
     whole = list(random_indexes(random.Random(3), count, count))
     assert sorted(whole) == list(range(count))
     for wanted in range(count + 2):
         assert list(random_indexes(random.Random(3), count, wanted)) == whole[:wanted]
 
 
-def test_a_change_of_the_catalog_is_seen_by_the_very_next_question():
+def test_catalog_change_is_visible_to_next_query():
     async def main():
         catalog, local = web(3), Local()
         asker = await Asker(catalog, DNSConfig(), local).open()
@@ -169,7 +169,7 @@ def test_a_change_of_the_catalog_is_seen_by_the_very_next_question():
     asyncio.run(main())
 
 
-def test_a_reply_made_while_the_catalog_changed_is_not_kept():
+def test_reply_built_during_change_is_not_cached():
     class Moving(Catalog):
         async def call(self, method, request):
             reply = await super().call(method, request)
@@ -187,7 +187,7 @@ def test_a_reply_made_while_the_catalog_changed_is_not_kept():
     asyncio.run(main())
 
 
-def test_a_state_that_is_too_old_or_without_a_leader_is_not_answered_from():
+def test_cache_is_bypassed_when_too_stale_or_leaderless():
     async def main():
         local = Local()
         asker = await Asker(web(3), DNSConfig(max_stale_s=5.0), local).open()
@@ -201,7 +201,7 @@ def test_a_state_that_is_too_old_or_without_a_leader_is_not_answered_from():
     asyncio.run(main())
 
 
-def test_a_reload_changes_the_next_reply_and_can_turn_preparation_off():
+def test_reload_invalidates_and_can_disable_cache():
     async def main():
         asker = await Asker(web(3), DNSConfig(), Local()).open()
         question = packet({"name": "web.service.consul."})
@@ -230,7 +230,7 @@ def test_a_reload_changes_the_next_reply_and_can_turn_preparation_off():
         ("consul.", "NS"),
     ],
 )
-def test_replies_that_depend_on_more_than_the_catalog_are_made_each_time(name, type_):
+def test_replies_with_other_inputs_are_not_cached(name, type_):
     assert asyncio.run(both_ways(web(1), DNSConfig(), [packet({"name": name, "type": type_})])) == 0
 
 
@@ -246,20 +246,20 @@ def test_replies_that_depend_on_more_than_the_catalog_are_made_each_time(name, t
         ("n0.node.consul.", "MX", None),
     ],
 )
-def test_replies_without_an_answer_are_prepared_but_for_the_serial(name, type_, edns):
+def test_negative_replies_are_cached_with_fresh_serial(name, type_, edns):
     question = packet({"name": name, "type": type_, **({"edns": edns} if edns else {})})
     quick = asyncio.run(both_ways(web(2), DNSConfig(soa_min_ttl_s=5), [question]))
     assert quick == 2
 
 
-def test_a_serial_that_is_also_elsewhere_in_the_reply_is_not_guessed():
+def test_ambiguous_serial_offset_is_not_patched():
     numbers = b"\0\0\0\1" * 5
     assert FixedReply(b"head" + numbers + b"tail" + numbers, numbers).reply(StoppedClock()) is None
     reply = FixedReply(b"head" + numbers + b"tail", numbers).reply(StoppedClock())()
     assert reply == b"head" + (1_600_000_000).to_bytes(4, "big") + numbers[4:] + b"tail"
 
 
-def test_questions_without_end_do_not_take_memory_without_end(monkeypatch):
+def test_cache_memory_is_bounded(monkeypatch):
     monkeypatch.setattr(reply_cache, "QUESTIONS_MAX", 50)
 
     async def main():
@@ -283,7 +283,7 @@ def test_questions_without_end_do_not_take_memory_without_end(monkeypatch):
     asyncio.run(main())
 
 
-def test_bytes_are_counted_while_orders_are_filled_in(monkeypatch):
+def test_cached_permutations_count_toward_size(monkeypatch):
     async def main():
         asker = await Asker(web(4), DNSConfig(), Local()).open()
         kept, question = asker.server._prepared, packet({"name": "web.service.consul.", "type": "SRV"})
@@ -301,7 +301,7 @@ def test_bytes_are_counted_while_orders_are_filled_in(monkeypatch):
     asyncio.run(main())
 
 
-def test_long_datagrams_are_no_keys():
+def test_long_datagrams_are_not_cached():
     async def main():
         asker = await Asker(web(1), DNSConfig(), Local()).open()
         for number in range(3):
@@ -312,7 +312,7 @@ def test_long_datagrams_are_no_keys():
 
 
 @pytest.mark.parametrize("table", [NODES, SERVICES, CHECKS])
-def test_a_watch_of_whole_tables_is_told_of_each_commit_again_and_again(table):
+def test_table_watch_fires_on_every_commit(table):
     store, calls = Store(), []
     watch = WatchSet()
     for name in (NODES, SERVICES, CHECKS):
@@ -337,7 +337,7 @@ def _row(table):
     return {NODES: Node(node="x"), SERVICES: ServiceRow("x", NodeService(service="s")), CHECKS: Check(node="x")}[table]
 
 
-def test_nothing_is_kept_for_a_stamp_that_is_over():
+def test_outdated_stamp_caches_nothing():
     local = Local()
     replies = PreparedReplies(local, random.Random(1), StoppedClock(), Instruments().dns)
     replies.set_config(DNSConfig())

@@ -51,7 +51,7 @@ ABSENT = plans.NoSuchName()
         ("1.2.3.10.in-addr.arpa.", A, plans.Reverse("10.3.2.1")),
     ],
 )
-def test_a_name_leads_to_its_plan(name, type_, expected):
+def test_name_parses_to_lookup_plan(name, type_, expected):
     assert plans.plan(name, type_, CONFIG) == expected
 
 
@@ -64,7 +64,7 @@ def test_a_name_leads_to_its_plan(name, type_, expected):
         ("web.service.admin.port.dc2.dc", "dc2"),
     ],
 )
-def test_every_name_above_that_of_a_named_port_exists(name, datacenter):
+def test_parents_of_named_port_name_exist(name, datacenter):
     config, labels = DNSConfig(presented=DEFAULT), name.split(".")
     assert plans.plan(f"{name}.consul.", SRV, config) == Service("web", "", datacenter, port="admin")
     for at in range(1, len(labels)):
@@ -72,14 +72,14 @@ def test_every_name_above_that_of_a_named_port_exists(name, datacenter):
         assert above in (plans.EmptyNonTerminal("dc1"), plans.EmptyNonTerminal(datacenter)), labels[at:]
 
 
-def test_with_recursors_foreign_names_and_ds_of_the_zone_are_passed_on():
+def test_external_names_and_zone_ds_go_to_recursors():
     assert plans.plan("example.com.", A, RECURSING) == plans.Recurse()
     assert plans.plan("consul.", DS, RECURSING) == plans.Recurse()
     assert plans.plan("1.0.0.10.in-addr.arpa.", DS, RECURSING) == plans.Recurse()
     assert plans.plan("consul.", DS, CONFIG) == plans.EmptyNonTerminal("dc1")
 
 
-def test_ipv6_reverse_names_spell_an_address():
+def test_ipv6_reverse_name_parses_to_address():
     nibbles = ".".join(reversed("20010db8000000000000000000000008"))
     assert plans.reverse_address(f"{nibbles}.ip6.arpa.") == "2001:db8::8"
     assert plans.reverse_address(f"x{nibbles[1:]}.ip6.arpa.") is None
@@ -94,7 +94,7 @@ def test_ipv6_reverse_names_spell_an_address():
         ("RFC1035-any", "bare text=`", "bare text=`"),
     ],
 )
-def test_metadata_is_written_as_rfc_1464_has_it(key, value, expected):
+def test_metadata_encoding_follows_rfc_1464(key, value, expected):
     assert resolve.meta_text(key, value) == expected
 
 
@@ -102,7 +102,7 @@ def test_metadata_is_written_as_rfc_1464_has_it(key, value, expected):
     ("name", "expected"),
     [("web", 5), ("web-api", 3), ("we", 2), ("db", 1)],
 )
-def test_the_exact_name_then_the_longest_pattern_gives_the_ttl(name, expected):
+def test_ttl_prefers_exact_name_then_longest_pattern(name, expected):
     config = DNSConfig(service_ttl_s={"web": 5, "web*": 3, "we*": 2, "*": 1})
     assert resolve.service_ttl(name, config) == expected
 
@@ -139,11 +139,11 @@ def instance(*checks, weights=None, **service):
         ([("_node_maintenance", "passing", "")], 0),
     ],
 )
-def test_the_weight_follows_the_worst_check(checks, expected):
+def test_weight_follows_worst_check(checks, expected):
     assert resolve.weight(instance(*checks, weights=Weights(passing=10, warning=2))) == expected
 
 
-def test_only_passing_leaves_out_what_warns():
+def test_only_passing_excludes_warning_instances():
     rows = [instance(("a", status, "")) for status in ("passing", "warning", "critical")]
     assert resolve.healthy_instances(rows, only_passing=False) == rows[:2]
     assert resolve.healthy_instances(rows, only_passing=True) == rows[:1]
@@ -164,13 +164,13 @@ def test_addresses_are_translated_by_type_and_for_other_datacenters(datacenter, 
     assert resolve.node_address(node, type_, datacenter, CONFIG) == expected
 
 
-def test_the_wan_port_is_used_only_for_other_datacenters():
+def test_wan_port_is_used_only_for_remote_datacenters():
     row = instance(address="10.9.9.9", port=80, tagged_addresses={"wan": ServiceAddress(address="192.0.2.1", port=81)})
     assert resolve.service_address(row, SRV, "dc1", CONFIG) == ("10.9.9.9", 80)
     assert resolve.service_address(row, SRV, "dc2", CONFIG) == ("192.0.2.1", 81)
 
 
 @pytest.mark.parametrize("address", ["fe80::1%eth0", "10.0.0", "", "localhost", "1.2.3.4.5"])
-def test_what_is_no_numeric_address_is_a_host_name(address):
+def test_non_ip_address_is_hostname(address):
     node = Node(node="n", address=address)
     assert resolve.node_host(node, A, "dc1", CONFIG) == f"{address}."

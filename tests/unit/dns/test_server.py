@@ -39,7 +39,7 @@ def scenario(caller, config=None):
 
 
 @pytest.mark.parametrize("name", REPLAYED)
-def test_replies_are_those_recorded_from_consul(name):
+def test_replies_match_consul_recording(name):
     case = intended(name, load(name))
     catalog, asked = Catalog(), 0
 
@@ -104,7 +104,7 @@ def test_errors_of_the_catalog_become_rcodes(error, rcode):
         assert (apex.rcode, apex.answers) == (dns.SERVFAIL if rcode == dns.SERVFAIL else dns.NOERROR, [])
 
 
-def test_a_reply_older_than_max_stale_is_asked_again_from_the_leader():
+def test_reply_past_max_stale_is_refetched_from_leader():
     class Old(Catalog):
         async def call(self, method, request):
             reply = await super().call(method, request)
@@ -118,7 +118,7 @@ def test_a_reply_older_than_max_stale_is_asked_again_from_the_leader():
         assert [request.allow_stale for _, request in catalog.calls] == [True, False]
 
 
-def test_a_look_up_that_never_ends_is_given_up_and_does_not_hold_up_others():
+def test_hung_lookup_times_out_without_blocking_others():
     class Slow(Catalog):
         async def call(self, method, request):
             if getattr(request, "node", "") == "slow":
@@ -136,7 +136,7 @@ def test_a_look_up_that_never_ends_is_given_up_and_does_not_hold_up_others():
         assert (await slow).rcode == dns.SERVFAIL
 
 
-def test_more_queries_than_are_allowed_at_once_get_servfail(monkeypatch):
+def test_excess_concurrent_queries_get_servfail(monkeypatch):
     monkeypatch.setattr(server_module, "QUERIES_MAX", 2)
 
     class Stuck:
@@ -156,7 +156,7 @@ def test_more_queries_than_are_allowed_at_once_get_servfail(monkeypatch):
         await asyncio.gather(*stuck, return_exceptions=True)
 
 
-def test_a_tcp_connection_has_2_s_for_its_first_query_and_8_s_between_queries():
+def test_tcp_timeouts_are_2s_initial_and_8s_idle():
     @scenario(Catalog())
     async def _(setup):
         loop = asyncio.get_running_loop()
@@ -176,7 +176,7 @@ def test_a_tcp_connection_has_2_s_for_its_first_query_and_8_s_between_queries():
         writer.close()
 
 
-def test_a_tcp_connection_serves_all_its_queries_in_order():
+def test_tcp_queries_are_served_in_order():
     @scenario(Catalog())
     async def _(setup):
         reader, writer = await open_stream(setup.client, HOST, PORT)
@@ -193,7 +193,7 @@ def test_a_tcp_connection_serves_all_its_queries_in_order():
         writer.close()
 
 
-def test_one_address_may_have_100_tcp_connections_and_idle_ones_block_nobody():
+def test_tcp_connections_are_limited_to_100_per_address():
     @scenario(Catalog())
     async def _(setup):
         idle = [await open_stream(setup.client, HOST, PORT) for _ in range(100)]
@@ -232,7 +232,7 @@ def test_stop_ends_connections_and_queries_at_once():
     run_sim(1, main)
 
 
-def test_a_host_with_a_label_over_63_octets_is_a_failure_of_its_node_alone():
+def test_overlong_label_fails_only_its_node():
     catalog = Catalog()
     catalog.register({"Node": "n", "Address": "h" * 64, "Service": {"Service": "web", "Address": "10.1.1.1"}})
 
@@ -296,7 +296,7 @@ def test_reverse_names_have_the_ttl_of_nodes():
 # --- recursion --------------------------------------------------------------------------------------------------
 
 
-def test_names_outside_are_passed_through_from_fresh_ports_under_random_ids():
+def test_external_queries_use_fresh_ports_and_random_ids():
     async def work(setup, upstream):
         for number in range(50):
             reply = dns.parse_message(await setup.udp(packet({"name": "www.Example.com."}, number)))
@@ -308,7 +308,7 @@ def test_names_outside_are_passed_through_from_fresh_ports_under_random_ids():
     recursive(work)
 
 
-def test_forged_replies_are_not_taken():
+def test_forged_replies_are_ignored():
     def mangle(reply):
         return [
             replace(reply, id=reply.id ^ 1, answers=[]),
@@ -334,7 +334,7 @@ def test_forged_replies_are_not_taken():
     ],
     ids=["refused", "refused without the question", "silent", "broken", "over the announced size"],
 )
-def test_a_recursor_that_gives_no_usable_reply_leads_to_servfail(options):
+def test_unusable_recursor_gives_servfail(options):
     async def work(setup, upstream):
         reply = await setup.ask("www.example.com.", edns={"udp_size": 600})
         assert (reply.rcode, reply.flags & (dns.AA | dns.RA)) == (dns.SERVFAIL, dns.RA)
@@ -344,7 +344,7 @@ def test_a_recursor_that_gives_no_usable_reply_leads_to_servfail(options):
 
 
 @pytest.mark.parametrize("rcode", [1, dns.SERVFAIL, dns.NOTIMP, dns.REFUSED])
-def test_an_error_without_the_question_leads_to_the_next_recursor_at_once(rcode):
+def test_error_without_question_section_tries_next_recursor(rcode):
     async def work(setup, upstream):
         began = asyncio.get_running_loop().time()
         assert (await setup.ask("www.example.com.")).rcode == dns.SERVFAIL
@@ -354,7 +354,7 @@ def test_an_error_without_the_question_leads_to_the_next_recursor_at_once(rcode)
 
 
 @pytest.mark.parametrize("rcode", [dns.NOERROR, dns.NXDOMAIN])
-def test_an_answer_without_the_question_is_not_taken(rcode):
+def test_answer_without_question_section_is_ignored(rcode):
     def mangle(reply):
         return [replace(reply, question=None, answers=[], flags=dns.QR | rcode), reply]
 
@@ -364,7 +364,7 @@ def test_an_answer_without_the_question_is_not_taken(rcode):
     recursive(work, mangle=mangle)
 
 
-def test_host_names_of_services_are_chased_and_keep_the_ttl_of_their_records():
+def test_service_hostnames_are_resolved_with_original_ttl():
     catalog = Catalog()
     catalog.register(
         {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "ext", "Port": 1, "Address": "www.example.com"}}
@@ -383,7 +383,7 @@ def test_host_names_of_services_are_chased_and_keep_the_ttl_of_their_records():
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
-def test_loops_of_node_addresses_end_after_four_records(transport):
+def test_cname_loop_stops_after_four_records(transport):
     catalog = Catalog()
     catalog.register({"Node": "a", "Address": "b.node.consul"})
     catalog.register({"Node": "b", "Address": "a.node.consul"})
@@ -417,7 +417,7 @@ def test_random_datagrams_never_stop_the_server():
         assert not setup.log.messages("error")
 
 
-def test_unhealthy_instances_of_the_catalog_are_left_out_with_rows_that_are_incomplete():
+def test_unhealthy_and_incomplete_instances_are_omitted():
     class Odd(Catalog):
         async def call(self, method, request):
             return IndexedCheckServiceNodes(nodes=(CheckServiceNode(),))
