@@ -37,14 +37,14 @@ def nothing_stays(tmp_path, monkeypatch):
     assert os.listdir(tmp_path) == []
 
 
-def test_importing_the_package_imports_none_of_it():
+def test_package_import_does_not_load_embed():
     code = "import sys, pyconsul_agent; print(*(name for name in sys.modules if name.startswith('pyconsul_agent')))"
     environment = {**os.environ, "PYTHONPATH": str(Path(pyconsul_agent.__file__).parents[1])}
     told = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
     assert set(told.stdout.split()) == {"pyconsul_agent", "pyconsul_agent.version"}
 
 
-async def test_an_agent_ends_with_its_block_even_when_that_fails():
+async def test_agent_stops_when_block_raises():
     with pytest.raises(ZeroDivisionError):
         async with Agent() as consul:
             where = consul.http
@@ -57,7 +57,7 @@ async def test_an_agent_ends_with_its_block_even_when_that_fails():
 
 
 @needs_loopback_addresses
-async def test_a_start_that_fails_says_why():
+async def test_failed_start_reports_cause():
     async with Agent() as first:
         host, port = first.http
         with pytest.raises(ConsulError, match=f"listen tcp {host}:{port}: bind: address already in use"):
@@ -70,7 +70,7 @@ async def test_a_start_that_fails_says_why():
         await Agent().kv.get("a")
 
 
-async def test_a_cancelled_start_leaves_nothing():
+async def test_cancelled_start_cleans_up():
     class Unfinished(Cluster):
         async def _begin(self):
             await super()._begin()
@@ -86,7 +86,7 @@ async def test_a_cancelled_start_leaves_nothing():
 
 
 @pytest.mark.heavy
-async def test_an_agent_that_is_told_to_leave_has_ended(consul):
+async def test_leave_stops_agent(consul):
     assert (await consul.send("PUT", "/v1/agent/leave")).status == 200
     while consul.is_running:
         await asyncio.sleep(0.01)
@@ -96,7 +96,7 @@ async def test_an_agent_that_is_told_to_leave_has_ended(consul):
     assert consul.is_leader
 
 
-async def test_a_waiting_request_ends_with_the_agent(consul):
+async def test_pending_request_ends_on_stop(consul):
     await consul.kv.put("a", "1")
     index = (await consul.kv.entry("a")).index
     waiting = asyncio.create_task(consul.send("GET", f"/v1/kv/a?index={index}&wait=10m"))
@@ -125,7 +125,7 @@ async def test_clusters_lose_and_regain_servers():
             await cluster.until_leader()
 
 
-async def test_data_that_was_on_disk_is_found_again(tmp_path_factory):
+async def test_data_survives_restart(tmp_path_factory):
     folder = str(tmp_path_factory.mktemp("data"))
 
     for expected in (None, "1"):
@@ -134,7 +134,7 @@ async def test_data_that_was_on_disk_is_found_again(tmp_path_factory):
             await consul.kv.put("a", "1")
 
 
-async def test_agents_are_collected():
+async def test_stopped_agents_are_garbage_collected():
     async with Agent() as consul:
         instance = weakref.ref(consul._member.running())
     gc.collect()
@@ -142,7 +142,7 @@ async def test_agents_are_collected():
 
 
 @needs_loopback_addresses
-def test_agents_listen_where_the_environment_says():
+def test_environment_sets_listen_address():
     free = {"http": 0}
     assert pick_free_address(free, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"}).address in ("127.21.7.1", "127.21.7.2")
     for text in ("10.0.0.0/8", "127.21.7.1/32", "there"):
@@ -151,7 +151,7 @@ def test_agents_listen_where_the_environment_says():
 
 
 @needs_loopback_addresses
-def test_a_port_that_another_program_has_on_every_address_is_not_taken():
+def test_port_bound_on_wildcard_address_is_skipped():
     with socket.socket() as other:
         other.bind(("127.21.7.1", 0))
         taken = other.getsockname()[1]
@@ -159,20 +159,20 @@ def test_a_port_that_another_program_has_on_every_address_is_not_taken():
         assert place.address == "127.21.7.2" or place.ports["http"] != taken
 
 
-async def test_python_values_are_configuration():
+async def test_config_accepts_python_values():
     async with Agent(services=({"name": "web", "tags": ("a",)},), session_ttl_min=timedelta(seconds=1)) as consul:
         assert (await consul.send("GET", "/v1/agent/service/web")).json()["Tags"] == ["a"]
         assert (await consul.send("PUT", "/v1/session/create", b'{"TTL": "1s"}')).status == 200
 
 
-def test_a_killed_agent_still_tells_where_it_was(consul):
+def test_killed_agent_keeps_address_attributes(consul):
     before = consul.url, consul.dns
     consul.kill()
     assert (consul.url, consul.dns) == before
 
 
 @needs_loopback_addresses
-async def test_a_cluster_takes_ports_and_refuses_what_it_decides_itself():
+async def test_cluster_accepts_ports_and_rejects_managed_options():
     with pytest.raises(ConfigError, match="sets these options for each of its agents: bind_addr, node_name"):
         Cluster(node_name="a", bind_addr="127.0.0.1")
     async with Cluster(servers=1, clients=1, ports={"serf_lan": 9301}) as cluster:
@@ -181,7 +181,7 @@ async def test_a_cluster_takes_ports_and_refuses_what_it_decides_itself():
         await cluster.agents[0].restart()
 
 
-def test_an_agent_outlives_the_event_loop_that_started_it():
+def test_agent_outlives_starting_event_loop():
     consul = Agent()
     asyncio.run(consul.start())
     try:
@@ -190,7 +190,7 @@ def test_an_agent_outlives_the_event_loop_that_started_it():
         asyncio.run(consul.stop())
 
 
-def test_one_agent_too_many_is_refused_and_the_others_still_answer():
+def test_agent_limit_rejects_only_new_agent():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.ExitStack() as stack:
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
@@ -203,7 +203,7 @@ def test_one_agent_too_many_is_refused_and_the_others_still_answer():
         assert connection.getresponse().status == 200
 
 
-async def test_a_start_that_failed_leaves_its_data_directory_unlocked(tmp_path_factory):
+async def test_failed_start_unlocks_data_dir(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
     with pytest.raises(ConfigError, match="NodeID is invalid"):
         await Agent(data_dir=folder, node_id="x").start()
@@ -213,7 +213,7 @@ async def test_a_start_that_failed_leaves_its_data_directory_unlocked(tmp_path_f
 
 
 @pytest.mark.consul(bootstrap_expect=1)
-def test_a_server_that_expects_only_itself_leads(consul):
+def test_single_bootstrap_server_becomes_leader(consul):
     assert consul.is_leader
 
 
@@ -227,7 +227,7 @@ def test_streams_are_sent_and_read_whole(consul):
         consul.send("GET", "/v1/agent/monitor")
 
 
-async def test_a_cluster_that_denies_by_default_is_used_with_its_management_token():
+async def test_default_deny_cluster_uses_management_token():
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
     async with Cluster(servers=1, clients=1, acl=acl) as cluster:
         (client,) = cluster.clients
@@ -241,7 +241,7 @@ async def test_a_cluster_that_denies_by_default_is_used_with_its_management_toke
 
 
 @pytest.mark.parametrize("version", ["1.10.11", "1.22"])
-async def test_a_service_that_is_gone_may_be_deregistered_again(version):
+async def test_deregistration_is_idempotent(version):
     async with Agent(present_version=version) as consul:
         web = await consul.service("web", port=80)
         await web.deregister()
@@ -249,7 +249,7 @@ async def test_a_service_that_is_gone_may_be_deregistered_again(version):
         assert (await consul.send("GET", "/v1/agent/services")).json() == {}
 
 
-async def test_the_ca_is_created_by_the_first_request_that_needs_it_also_a_stale_one_at_a_follower():
+async def test_ca_is_created_lazily_even_by_stale_follower_read():
     async with Cluster(servers=3) as cluster:
         follower = next(server for server in cluster.servers if server is not cluster.leader)
         await follower.kv.put("before", "the CA")

@@ -12,28 +12,28 @@ from pydantic_settings import BaseSettings
 from pyconsul_agent import Consul, sync
 
 
-def test_it_is_a_blocking_consul_that_outlives_its_block(consul):
+def test_sync_client_is_usable_after_with_block(consul):
     with consul.client as client:
         assert isinstance(client, sync.Consul) and client.url == consul.url
         client.kv.put("a", "1")
     assert consul.client.send("GET", "/v1/kv/a?raw").body == b"1"
 
 
-async def test_it_is_an_awaited_consul_that_outlives_its_block(consul):
+async def test_async_client_is_usable_after_with_block(consul):
     async with consul.client as client:
         assert isinstance(client, Consul) and client.url == consul.url
         await client.kv.put("a", "1")
     assert (await consul.client.send("GET", "/v1/kv/a?raw")).body == b"1"
 
 
-def test_it_needs_no_socket_and_belongs_to_no_event_loop(consul):
+def test_client_needs_no_socket_or_specific_event_loop(consul):
     consul.hang()
     assert consul.client.kv.put("a", "1")
     assert [asyncio.run(consul.awaited.client.kv.get("a")) for _ in range(2)] == ["1", "1"]
     assert consul.requests == []
 
 
-def test_it_calls_services_by_name_as_they_are_now(consul):
+def test_client_resolves_current_service_instances(consul):
     web = consul.service("web", address=consul.http.host, port=consul.http.port)
     url = "http://web.service.consul/v1/status/leader"
     with httpx.Client(transport=consul.client.httpx_transport()) as client, requests.Session() as session:
@@ -44,13 +44,13 @@ def test_it_calls_services_by_name_as_they_are_now(consul):
             client.get(url)
 
 
-async def test_it_gives_a_connector(consul):
+async def test_client_provides_connector(consul):
     await consul.service("web", address=consul.http.host, port=consul.http.port)
     async with aiohttp.ClientSession(connector=consul.client.connector()) as client:
         assert (await client.get("http://web.service.consul/v1/status/leader")).status == 200
 
 
-def test_it_gives_settings(consul):
+def test_client_provides_settings(consul):
     class Settings(BaseSettings):
         color: str = ""
 
@@ -59,13 +59,13 @@ def test_it_gives_settings(consul):
 
 
 @pytest.mark.consul(connect={"enabled": True})
-def test_it_gives_an_identity(consul):
+def test_client_provides_identity(consul):
     with consul.client.tls("db") as tls:
         assert tls.identity.name == "db"
 
 
 @pytest.mark.consul(acl={"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "secret"}})
-def test_a_pickle_of_it_reaches_the_agent_with_its_token(consul):
+def test_pickled_client_keeps_address_and_token(consul):
     with pickle.loads(pickle.dumps(consul.client)) as copy:
         assert copy.kv.put("a", "1")
     assert consul.kv.get("a") == "1"

@@ -21,7 +21,7 @@ async def stale(agent, key):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("tls", [False, True])
-async def test_the_majority_goes_on_and_the_minority_catches_up(tls, tmp_path):
+async def test_majority_continues_and_minority_catches_up(tls, tmp_path):
     files = ServerFiles(tmp_path)
     keys = {"ca_file": files.ca, "cert_file": files.certificate, "key_file": files.key, "verify_outgoing": True}
     async with Cluster(servers=3, clients=1, **(keys if tls else {})) as cluster:
@@ -41,7 +41,7 @@ async def test_the_majority_goes_on_and_the_minority_catches_up(tls, tmp_path):
         assert await old.kv.get("a") == "2"
 
 
-def test_without_a_majority_nobody_leads(consul_cluster):
+def test_no_leader_without_majority(consul_cluster):
     for server in consul_cluster.servers[:2]:
         consul_cluster.partition(server)
     with pytest.raises(ConsulError, match="no leader within 60 s"):
@@ -58,7 +58,7 @@ def test_servers_come_back_one_by_one(consul_cluster):
 
 
 @pytest.mark.consul_cluster(servers=1, clients=1)
-def test_a_slow_link_delays_calls_and_loses_datagrams(consul_cluster):
+def test_slow_link_delays_calls_and_drops_datagrams(consul_cluster):
     server, client = consul_cluster.agents
     consul_cluster.slow_link(server, client, "100ms", loss=1)
     began = time.monotonic()
@@ -68,7 +68,7 @@ def test_a_slow_link_delays_calls_and_loses_datagrams(consul_cluster):
     assert any("other probes failed" in line for line in client.log)
 
 
-async def test_a_program_meets_a_slow_and_a_hanging_agent(consul):
+async def test_agent_can_be_made_slow_or_hung(consul):
     async with Consul(consul.url) as client:
         await consul.slow_down("100ms")
         began = time.monotonic()
@@ -85,7 +85,7 @@ async def test_a_program_meets_a_slow_and_a_hanging_agent(consul):
 
 
 @pytest.mark.parametrize("on_disk", [False, True])
-async def test_a_full_disk_ends_a_server_and_loses_nothing(on_disk, tmp_path):
+async def test_full_disk_stops_server_without_data_loss(on_disk, tmp_path):
     async with Agent(data_dir=tmp_path if on_disk else "") as consul:
         await consul.kv.put("a", "1")
         await consul.fill_disk()
@@ -98,7 +98,7 @@ async def test_a_full_disk_ends_a_server_and_loses_nothing(on_disk, tmp_path):
         assert await consul.kv.get("a") == "1"
 
 
-def test_an_error_after_faults_shows_them_with_the_seed():
+def test_error_lists_injected_faults_and_seed():
     with pytest.raises(KeyError) as raised, sync.Agent(seed=7) as consul:
         consul.hang()
         consul.kill()
@@ -106,7 +106,7 @@ def test_an_error_after_faults_shows_them_with_the_seed():
     assert raised.value.__notes__ == ["Consul ran with seed=7; faults: hang server-1; kill server-1"]
 
 
-def test_the_seed_and_the_name_decide_what_an_agent_draws():
+def test_randomness_depends_on_seed_and_agent_name():
     def drawn(name, seed):
         return Machine(name, Faults(seed)).env(real_env()).random.random()
 
@@ -115,7 +115,7 @@ def test_the_seed_and_the_name_decide_what_an_agent_draws():
 
 
 @pytest.mark.consul_cluster(servers=1, clients=1)
-def test_a_fault_that_makes_no_sense_is_refused(consul_cluster, consul):
+def test_invalid_fault_is_rejected(consul_cluster, consul):
     server, client = consul_cluster.agents
     for text, call in {
         "both sides": lambda: consul_cluster.partition(server, client),
@@ -131,7 +131,7 @@ def test_a_fault_that_makes_no_sense_is_refused(consul_cluster, consul):
     assert server.faults == []
 
 
-async def test_the_requests_of_the_program_are_recorded_also_when_cached(consul):
+async def test_requests_are_recorded_even_when_cached(consul):
     await consul.kv.put("not", "recorded")
     async with Consul(consul.url) as client:
         await client.kv.put("app/color", "blue", cas=0)

@@ -59,7 +59,7 @@ with sync.Agent() as agent, sync.Cluster(servers=1) as cluster:
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("program", [KILLED, CALLS], ids=["ports, connections and data", "calls and exit"])
-def test_a_child_leaves_the_agent_to_its_parent(program, tmp_path):
+def test_forked_child_does_not_affect_parent_agent(program, tmp_path):
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", BEGINNING + program, str(tmp_path)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stderr) == (0, "")

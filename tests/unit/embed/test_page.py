@@ -24,5 +24,5 @@ PROGRAMS = [
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_program(program):
+def test_documented_program_runs(program):
     exec(compile(program, "docs", "exec"), {"__name__": "__main__"})  # the pages are ours

@@ -32,7 +32,7 @@ def tests(tmp_path):
 
 
 @pytest.mark.heavy
-def test_the_examples_of_the_page(tests):
+def test_documented_examples_pass(tests):
     page = (ROOT / "docs/guides/pytest.md").read_text()
     outcome, output = tests("\n".join(re.findall(r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)))
     assert outcome == {"passed": 5}, output
@@ -90,19 +90,19 @@ async def test_cluster(consul_cluster):
 
 
 @pytest.mark.heavy
-def test_a_function_gets_the_form_that_fits_it(tests):
+def test_fixture_matches_sync_or_async_test(tests):
     outcome, output = tests(FORMS)
     assert outcome == {"passed": 6}, output
 
 
 @pytest.mark.heavy
-def test_it_works_in_several_processes(tests):
+def test_plugin_works_with_xdist(tests):
     outcome, output = tests(FORMS, "-n", "2", plugins=("-p", "pytest_asyncio.plugin", "-p", "xdist.plugin"))
     assert outcome == {"passed": 6}, output
 
 
 @pytest.mark.heavy
-def test_without_a_fixture_nothing_is_imported_and_without_asyncio_nothing_missed(tests):
+def test_plugin_is_lazy_and_works_without_pytest_asyncio(tests):
     code = """
 import sys
 def test_imports():
@@ -117,7 +117,7 @@ def test_blocking(consul):
 
 
 @pytest.mark.heavy
-def test_a_failure_shows_the_log_and_the_catalog(tests):
+def test_failure_report_shows_log_and_catalog(tests):
     code = """
 import pytest, urllib.request
 def test_wrong(consul):
@@ -151,7 +151,7 @@ def test_scope(wide):
 
 
 @pytest.mark.heavy
-def test_the_same_tests_run_against_a_running_consul(tests):
+def test_fixtures_work_with_external_consul(tests):
     code = """
 from pyconsul_agent import Txn
 def test_it(consul, consul_session):
@@ -181,7 +181,7 @@ def test_cluster(consul_cluster):
     assert f"{gone} did not respond" in output
 
 
-def test_a_fixture_of_the_project_with_the_same_name_is_left_alone(tests):
+def test_project_fixture_with_same_name_is_preserved(tests):
     code = """
 import pytest, sys
 from unittest.mock import Mock
@@ -214,7 +214,7 @@ def test_after_them():
 
 
 @pytest.mark.heavy
-def test_a_report_never_ends_the_run(tests):
+def test_report_error_does_not_abort_run(tests):
     outcome, output = tests(FAILS_FIRST)
     assert outcome == {"failed": 2, "passed": 1}, output
     assert re.search(r"service  web web \S+:0 passing", output)
@@ -229,7 +229,7 @@ def pytest_addoption(parser):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("folder", [".", "found/late"])
-def test_an_option_of_the_project_keeps_its_name(tests, tmp_path, folder):
+def test_project_option_does_not_conflict(tests, tmp_path, folder):
     (tmp_path / folder).mkdir(parents=True, exist_ok=True)
     (tmp_path / folder / "conftest.py").write_text(OWN_OPTION)
     (tmp_path / folder / "test_own.py").write_text("""
@@ -241,7 +241,7 @@ def test_it(pytestconfig, consul):
 
 
 @pytest.mark.heavy
-def test_the_environment_names_the_agent_of_the_test_and_no_proxy(tests):
+def test_environment_points_to_agent_and_bypasses_proxy(tests):
     code = """
 import os, pytest, urllib.request
 @pytest.fixture(autouse=True)
@@ -267,7 +267,7 @@ def test_marked(consul_session):
 
 
 @pytest.mark.heavy
-def test_anyio_awaits_an_agent_that_a_fixture_passed_on_also_on_trio(tests):
+def test_indirect_fixture_is_async_under_anyio_and_trio(tests):
     code = """
 import anyio, pytest
 @pytest.fixture
@@ -290,7 +290,7 @@ async def test_it(agent, web, anyio_backend):
     assert outcome == {"passed": 2}, output
 
 
-def test_an_agent_that_a_fixture_passed_on_stays_blocking_where_it_is_not_awaited(tests):
+def test_indirect_fixture_stays_sync_when_not_awaited(tests):
     code = """
 import pytest
 @pytest.fixture
@@ -307,7 +307,7 @@ async def test_it(agent, pytestconfig):
 
 
 @pytest.mark.heavy
-def test_an_agent_keeps_its_time_whatever_a_test_patches(tests):
+def test_agent_clock_ignores_patches(tests):
     code = """
 import freezegun, pytest
 from unittest import mock
@@ -363,7 +363,7 @@ def test_marked(consul):
     ],
     ids=["default", "ini", "option"],
 )
-def test_the_presented_version_is_chosen_and_named_in_the_header(tests, options, version, header):
+def test_presented_version_is_configurable_and_in_header(tests, options, version, header):
     outcome, output = tests(VERSIONS % version, *options)
     assert outcome == {"passed": 2}, output
     assert f"pyconsul: the fixtures present Consul {header}\n" in output
@@ -377,7 +377,7 @@ def test_the_presented_version_is_chosen_and_named_in_the_header(tests, options,
     ],
     ids=["unknown", "running"],
 )
-def test_a_version_that_cannot_be_presented_is_refused(tmp_path, options, text):
+def test_unsupported_version_is_rejected(tmp_path, options, text):
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *PLUGIN, *options], cwd=tmp_path, capture_output=True, text=True, timeout=120,
         env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
@@ -405,7 +405,7 @@ def test_pytest_does_not_rewrite_the_modules_of_the_installed_package(tmp_path):
 
 
 @pytest.mark.parametrize(("project", "is_warned"), [("[project]", False), ("[tool.pytest.ini_options]", True)])
-def test_a_project_without_settings_for_pytest_gets_no_warning_from_pytest_asyncio(tmp_path, project, is_warned):
+def test_unconfigured_project_gets_no_pytest_asyncio_warning(tmp_path, project, is_warned):
     (tmp_path / "pyproject.toml").write_text(project)
     command = [sys.executable, "-m", "pytest", *PLUGIN, "-p", "pytest_asyncio.plugin", "-p", "no:cacheprovider"]
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

@@ -20,7 +20,7 @@ def parameters(method):
 
 
 @pytest.mark.parametrize(("twin", "blocking"), TWINS)
-def test_the_names_and_arguments_are_the_same(twin, blocking):
+def test_sync_and_async_signatures_match(twin, blocking):
     names = {name for name in dir(twin) if not name.startswith(("_", "watch"))}  # a watch never ends
     assert names - set(dir(blocking)) == set()
     for name in names:
@@ -28,13 +28,13 @@ def test_the_names_and_arguments_are_the_same(twin, blocking):
             assert parameters(getattr(blocking, name)) == parameters(getattr(twin, name)), name
 
 
-def test_an_agent_and_a_client_have_the_same_type_of_store():
+def test_agent_and_client_share_store_type():
     agent = sync.Agent()
     assert type(agent.kv) is type(sync.Consul("localhost").kv) is sync.KV
     assert agent.kv.awaited is agent.awaited.kv
 
 
-def test_an_agent_without_asyncio():
+def test_agent_works_without_asyncio():
     with sync.Agent() as consul:
         assert consul.kv.put("a", "1")
         assert consul.kv.get("a") == "1"
@@ -47,7 +47,7 @@ def test_an_agent_without_asyncio():
         consul.kv.get("a")
 
 
-def test_a_cluster_without_asyncio():
+def test_cluster_works_without_asyncio():
     with sync.Cluster(servers=3) as cluster:
         lost = cluster.leader
         lost.kill()
@@ -55,7 +55,7 @@ def test_a_cluster_without_asyncio():
         assert lost in cluster.servers
 
 
-def test_it_may_be_used_below_a_running_loop():
+def test_sync_api_works_inside_running_loop():
     async def main():
         with sync.Agent() as consul:
             consul.kv.put("a", "1")
@@ -64,7 +64,7 @@ def test_it_may_be_used_below_a_running_loop():
     asyncio.run(main())
 
 
-def test_a_misspelt_key_and_a_missing_async_are_explained():
+def test_misspelled_key_and_missing_async_are_explained():
     with pytest.raises(ConsulError, match="datacentre; did you mean datacenter"):
         sync.Agent(datacentre="dc2").start()
     with pytest.raises(TypeError, match=r"use pyconsul_agent\.sync\.Agent"), pyconsul_agent.Agent():

@@ -19,7 +19,7 @@ from tests.support.waiting import SLOWNESS
 HOST = "127.0.0.1"
 
 
-async def test_a_check_given_as_a_dict_has_the_durations_of_the_http_api(consul):
+async def test_dict_check_uses_http_api_durations(consul):
     web = await consul.service("web", check={"TTL": 30 * 10**9, "Timeout": None, "Interval": ""})
     await consul.advance("20s")  # real time passes too
     assert await web.status() == "passing"
@@ -43,7 +43,7 @@ async def test_ttl_checks_expire_and_sessions_end_without_waiting(consul):
     assert consul.is_leader
 
 
-async def test_a_lock_delay_passes(consul):
+async def test_advancing_time_ends_lock_delay(consul):
     first, second = [
         (await consul.send("PUT", "/v1/session/create", b'{"LockDelay": "30s"}')).json()["ID"] for _ in range(2)
     ]
@@ -55,7 +55,7 @@ async def test_a_lock_delay_passes(consul):
     assert (await consul.send("PUT", f"/v1/kv/lock?acquire={second}")).json()
 
 
-def test_a_server_of_the_program_is_waited_for():
+def test_advancing_time_waits_for_application_server():
     """It needs longer than a turned clock would leave it."""
     asked = []
 
@@ -89,7 +89,7 @@ def test_a_server_of_the_program_is_waited_for():
 
 
 @pytest.mark.heavy
-async def test_a_cluster_has_one_clock():
+async def test_cluster_shares_one_clock():
     async with Cluster(servers=3, clients=1) as cluster:
         leader, (lost,) = cluster.leader, cluster.clients
         await lost.kill()
@@ -100,7 +100,7 @@ async def test_a_cluster_has_one_clock():
 
 
 @needs_loopback_addresses
-async def test_time_that_cannot_be_turned_says_why(consul):
+async def test_unsupported_time_advance_reports_reason(consul):
     for wrong in ("soon", "-1s", -1.0, float("inf"), float("nan")):
         with pytest.raises(ValueError):
             await consul.advance(wrong)
@@ -112,20 +112,20 @@ async def test_time_that_cannot_be_turned_says_why(consul):
 
 @pytest.mark.parametrize("more", [{}, {"bootstrap": False}])
 @needs_loopback_addresses
-async def test_a_server_that_joins_founds_no_cluster_of_its_own(consul, more):
+async def test_joining_server_does_not_bootstrap(consul, more):
     await consul.kv.put("key", "first")
     async with Agent(node_name="other", retry_join=[f"{consul.http[0]}:8301"], **more) as other:
         assert await other.kv.get("key") == await consul.kv.get("key")
         assert not [line for line in other.log if "election won" in line]
 
 
-async def test_two_turns_at_once(consul):
+async def test_concurrent_time_advances_complete(consul):
     web = await consul.service("web", ttl="30s")
     await asyncio.gather(consul.advance("20s"), consul.advance("31s"))
     assert await web.status() == "critical"
 
 
-def test_the_clock_stops_turning_when_nobody_waits_for_it():
+def test_clock_stops_advancing_without_waiter():
     async def main():
         loop = asyncio.get_running_loop()
         await asyncio.gather(
@@ -143,7 +143,7 @@ def test_the_clock_stops_turning_when_nobody_waits_for_it():
         runner.run(main())
 
 
-def test_a_turned_clock_ends_no_connection_of_the_program(consul):
+def test_advancing_time_keeps_application_connections(consul):
     """The program's clock has not moved, so it could not foresee the end, and its next request would be lost."""
     with (
         contextlib.closing(http.client.HTTPConnection(*consul.http)) as idle,
@@ -160,7 +160,7 @@ def test_a_turned_clock_ends_no_connection_of_the_program(consul):
 
 
 @pytest.mark.consul(http_config={"read_header_timeout": "1s"})
-def test_a_slow_client_is_still_cut_off_in_real_time(consul):
+def test_slow_client_times_out_in_real_time(consul):
     with socket.create_connection(consul.http, timeout=5 * SLOWNESS) as slow:
         began = time.monotonic()
         slow.sendall(b"GET /v1/status/leader HTTP/1.1\r\n")
