@@ -16,7 +16,7 @@ class Item:
         self.then()
 
 
-def test_each_is_told_at_its_time_and_at_most_a_grain_later():
+def test_deadline_fires_within_one_granularity_step():
     async def scenario():
         deadlines, told = Deadlines(), []
         for when in (7.03, 0.5, 3.0, 0.51):
@@ -29,7 +29,7 @@ def test_each_is_told_at_its_time_and_at_most_a_grain_later():
     assert all(0 <= at - name <= GRAIN_S for name, at in told)
 
 
-def test_a_far_one_is_told_at_most_a_second_later_and_shares_its_instant():
+def test_distant_deadlines_are_coalesced_within_one_second():
     async def scenario():
         deadlines, told = Deadlines(), []
         instants = {deadlines.add(Item(told, 600 + each / 1000), 600 + each / 1000) for each in range(1000)}
@@ -41,7 +41,7 @@ def test_a_far_one_is_told_at_most_a_second_later_and_shares_its_instant():
     assert all(0 <= at - name <= (FAR_GRAINS + 1) * GRAIN_S for name, at in told)
 
 
-def test_a_nearer_one_is_not_held_up_by_those_that_came_before():
+def test_earlier_deadline_is_not_delayed_by_existing_ones():
     async def scenario():
         deadlines, told = Deadlines(), []
         deadlines.add(Item(told, "far"), FAR_S * 3)
@@ -54,7 +54,7 @@ def test_a_nearer_one_is_not_held_up_by_those_that_came_before():
     assert name == "near" and 2.0 <= at <= 2.0 + GRAIN_S
 
 
-def test_a_removed_one_is_never_told_not_even_by_one_of_its_own_instant():
+def test_removed_deadline_never_fires():
     async def scenario():
         deadlines, told = Deadlines(), []
         second = Item(told, "second")
@@ -69,7 +69,7 @@ def test_a_removed_one_is_never_told_not_even_by_one_of_its_own_instant():
     assert run(scenario()) == (["first"], 0)
 
 
-def test_the_last_one_removed_by_one_that_is_told_leaves_nothing():
+def test_callback_removing_last_deadline_leaves_no_state():
     async def scenario():
         deadlines, told = Deadlines(), []
         last = Item(told, "last")
@@ -84,7 +84,7 @@ def test_the_last_one_removed_by_one_that_is_told_leaves_nothing():
     assert run(scenario()) == ((0, 0), ["first", "again"])
 
 
-def test_who_is_told_may_wait_again():
+def test_callback_can_reschedule():
     async def scenario():
         deadlines, told = Deadlines(), []
 
@@ -100,7 +100,7 @@ def test_who_is_told_may_wait_again():
     assert run(scenario()) == [1, 2, 3]
 
 
-def test_who_waits_on_for_a_time_that_has_come_is_told_a_grain_later_and_not_at_once():
+def test_rescheduling_past_deadline_fires_on_next_step():
     async def scenario():
         deadlines, told = Deadlines(), []
 
@@ -117,7 +117,7 @@ def test_who_waits_on_for_a_time_that_has_come_is_told_a_grain_later_and_not_at_
     assert 9 <= len(times) <= 10 and all(after - before >= GRAIN_S for before, after in pairwise(times))
 
 
-def test_an_error_of_one_does_not_keep_the_others_waiting():
+def test_callback_error_does_not_block_others():
     async def scenario():
         deadlines, told, errors = Deadlines(), [], []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context["exception"]))
@@ -134,7 +134,7 @@ def test_an_error_of_one_does_not_keep_the_others_waiting():
     assert run(scenario()) == (["first", "second", "third"], ["LookupError('of its own')"], 0)
 
 
-def test_ten_thousand_that_end_early_leave_a_bounded_table():
+def test_cancelled_deadlines_do_not_grow_table():
     async def scenario():
         deadlines = Deadlines()
         stays = Item([], "stays")
@@ -149,7 +149,7 @@ def test_ten_thousand_that_end_early_leave_a_bounded_table():
     assert run(scenario()) == ([1, 41], 0, 0, 0)
 
 
-def test_without_anybody_who_waits_there_is_no_timer():
+def test_no_timer_without_deadlines():
     async def scenario():
         deadlines, loop = Deadlines(), asyncio.get_running_loop()
         pending = [len([each for each in loop._scheduled if not each.cancelled()])]
@@ -162,7 +162,7 @@ def test_without_anybody_who_waits_there_is_no_timer():
     assert run(scenario()) == [0, 1, 0]
 
 
-def test_one_that_comes_again_after_all_have_gone_is_told():
+def test_deadline_added_after_table_empties_fires():
     async def scenario():
         deadlines, told = Deadlines(), []
         first = Item(told, "first")

@@ -56,7 +56,7 @@ async def greeting(port):
 
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
-def test_the_last_descriptors_are_for_the_cluster(uvloop, tmp_path):
+def test_descriptors_are_reserved_for_cluster_traffic(uvloop, tmp_path):
     async def scenario():
         users = RealNet(for_users=True)
         clients = await serve_streams(users, hello, LOCAL, 0)
@@ -86,7 +86,7 @@ def test_the_last_descriptors_are_for_the_cluster(uvloop, tmp_path):
     run_async(scenario(), uvloop=uvloop)
 
 
-def test_the_soft_limit_is_raised_as_far_as_the_hard_one_allows():
+def test_soft_limit_is_raised_to_hard_limit():
     program = (
         "import resource; from pyconsul_agent.env.descriptors import raise_limit; raise_limit(); "
         "print(*resource.getrlimit(resource.RLIMIT_NOFILE))"
@@ -99,7 +99,7 @@ def test_the_soft_limit_is_raised_as_far_as_the_hard_one_allows():
         assert told.stdout.split() == [str(min(allowed, WANTED_LIMIT)), str(allowed)]
 
 
-def test_a_burst_of_clients_is_accepted_in_one_turn_and_no_listening_socket_stays(monkeypatch):
+def test_burst_is_accepted_in_one_iteration_and_listener_closes(monkeypatch):
     monkeypatch.setattr(real_net, "has_plenty", lambda: True)
     accepted = []
 
@@ -122,7 +122,7 @@ def test_a_burst_of_clients_is_accepted_in_one_turn_and_no_listening_socket_stay
     pytest.importorskip("uvloop", reason="asyncio's own loop accepts all that wait").run(scenario())
 
 
-def test_a_process_that_refuses_clients_says_so_although_each_refusal_frees_a_descriptor():
+def test_exhaustion_is_reported_while_rejecting_clients():
     with used(1 - TO_ACCEPT - 2 / LIMIT):
         assert has_room(TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
         assert not RealHost().can_accept_clients()

@@ -50,7 +50,7 @@ def as_job_and_as_task(test):
 
 
 @scenario
-async def test_a_job_starts_inline_and_is_resumed_by_its_reply(loop, seen):
+async def test_job_starts_inline_and_resumes_on_reply(loop, seen):
     pending = inline.PendingResult(loop)
 
     async def work():
@@ -67,7 +67,7 @@ async def test_a_job_starts_inline_and_is_resumed_by_its_reply(loop, seen):
 
 
 @scenario
-async def test_a_job_never_runs_inside_the_task_that_starts_or_answers_it(loop, seen):
+async def test_job_never_runs_inside_calling_task(loop, seen):
     pending = inline.PendingResult(loop)
 
     async def work():
@@ -83,7 +83,7 @@ async def test_a_job_never_runs_inside_the_task_that_starts_or_answers_it(loop, 
 
 
 @scenario
-async def test_a_job_that_answers_another_stays_the_current_task_with_its_own_variables(loop, seen):
+async def test_job_keeps_task_and_context_when_resuming_another(loop, seen):
     pending = inline.PendingResult(loop)
 
     async def work(name, step):
@@ -100,7 +100,7 @@ async def test_a_job_that_answers_another_stays_the_current_task_with_its_own_va
 
 
 @scenario
-async def test_entering_a_timeout_gives_up_no_turn(loop, seen):
+async def test_entering_timeout_does_not_yield(loop, seen):
     async def work():
         async with timeout(1), asyncio.timeout(1):
             seen.append("inside")
@@ -109,7 +109,7 @@ async def test_entering_a_timeout_gives_up_no_turn(loop, seen):
 
 
 @scenario
-async def test_the_error_of_a_job_goes_to_the_loop_before_and_after_its_first_wait(loop, seen):
+async def test_job_errors_reach_loop_exception_handler(loop, seen):
     pending = inline.PendingResult(loop)
     loop.set_exception_handler(lambda _, context: seen.append(str(context["exception"])))
 
@@ -125,7 +125,7 @@ async def test_the_error_of_a_job_goes_to_the_loop_before_and_after_its_first_wa
 
 
 @scenario
-async def test_no_job_is_given_to_create_task_which_tracers_wrap(loop, seen):
+async def test_jobs_bypass_create_task(loop, seen):
     loop.create_task = lambda work, **_: seen.append(work)
 
     async def work():
@@ -140,7 +140,7 @@ async def test_no_job_is_given_to_create_task_which_tracers_wrap(loop, seen):
 
 
 @as_job_and_as_task
-async def test_context_variables_stay_with_who_has_set_them(loop, start, seen):
+async def test_context_variables_are_isolated(loop, start, seen):
     async def work(name, pending):
         WHO.set(name)
         await pending
@@ -155,7 +155,7 @@ async def test_context_variables_stay_with_who_has_set_them(loop, start, seen):
 
 
 @as_job_and_as_task
-async def test_timeouts_end_their_own_block_and_the_work_goes_on(loop, start, seen):
+async def test_timeout_cancels_only_its_block(loop, start, seen):
     async def work():
         for limit in (timeout, asyncio.timeout):
             with pytest.raises(TimeoutError):
@@ -170,7 +170,7 @@ async def test_timeouts_end_their_own_block_and_the_work_goes_on(loop, start, se
 
 
 @as_job_and_as_task
-async def test_a_task_group_cancels_its_parent_when_a_child_fails(loop, start, seen):
+async def test_task_group_cancels_parent_on_child_failure(loop, start, seen):
     async def fails():
         raise ValueError
 
@@ -186,7 +186,7 @@ async def test_a_task_group_cancels_its_parent_when_a_child_fails(loop, start, s
 
 
 @as_job_and_as_task
-async def test_two_may_await_one_future(loop, start, seen):
+async def test_two_jobs_can_await_one_future(loop, start, seen):
     future = loop.create_future()
 
     async def waits():
@@ -199,7 +199,7 @@ async def test_two_may_await_one_future(loop, start, seen):
 
 
 @as_job_and_as_task
-async def test_a_second_waiter_of_one_result_is_refused_and_the_first_is_answered(loop, start, seen):
+async def test_second_waiter_on_result_is_rejected(loop, start, seen):
     pending = inline.PendingResult(loop)
 
     async def waits():
@@ -215,7 +215,7 @@ async def test_a_second_waiter_of_one_result_is_refused_and_the_first_is_answere
 
 
 @as_job_and_as_task
-async def test_a_cancellation_wins_over_a_reply_of_the_same_turn_in_either_order(loop, start, seen):
+async def test_cancellation_wins_over_simultaneous_reply(loop, start, seen):
     async def work(awaited):
         try:
             seen.append(await awaited)
@@ -234,7 +234,7 @@ async def test_a_cancellation_wins_over_a_reply_of_the_same_turn_in_either_order
 
 
 @as_job_and_as_task
-async def test_a_cancellation_reaches_the_awaited_future_also_when_it_comes_from_inside(loop, start, seen):
+async def test_cancellation_propagates_to_awaited_future(loop, start, seen):
     async def work(future, inside):
         if inside:
             asyncio.current_task().cancel()
@@ -251,7 +251,7 @@ async def test_a_cancellation_reaches_the_awaited_future_also_when_it_comes_from
 
 
 @as_job_and_as_task
-async def test_it_is_listed_among_all_tasks_while_it_waits(loop, start, seen):
+async def test_waiting_job_appears_in_all_tasks(loop, start, seen):
     pending = inline.PendingResult(loop)
 
     async def work():

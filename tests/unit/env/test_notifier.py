@@ -8,7 +8,7 @@ from pyconsul_agent.env.notifier import Notifier
 from tests.support.memory_net import run
 
 
-def test_a_change_between_the_look_and_the_wait_ends_the_wait_at_once():
+def test_change_between_check_and_wait_is_not_missed():
     async def scenario():
         notifier = Notifier()
         seen = notifier.version
@@ -23,7 +23,7 @@ def test_a_change_between_the_look_and_the_wait_ends_the_wait_at_once():
     run(scenario())
 
 
-def test_a_cancelled_waiter_leaves_the_others_waiting_and_nothing_behind():
+def test_cancelled_waiter_cleans_up_without_affecting_others():
     async def scenario():
         notifier = Notifier()
         gone, stays = (asyncio.create_task(notifier.after(0)) for _ in range(2))
@@ -38,7 +38,7 @@ def test_a_cancelled_waiter_leaves_the_others_waiting_and_nothing_behind():
 
 
 @pytest.mark.parametrize(("changes", "ends"), [(2, (True, 2)), (1, (False, 10))])
-def test_a_predicate_is_asked_again_after_each_change_until_the_deadline(changes, ends):
+def test_predicate_is_rechecked_until_deadline(changes, ends):
     async def scenario():
         loop, notifier = asyncio.get_running_loop(), Notifier()
         began = loop.time()

@@ -6,7 +6,7 @@ from itertools import pairwise
 from pyconsul_agent.env.pacing import PER_ITERATION, Pacer
 
 
-async def test_a_burst_passes_in_order_and_a_few_in_each_iteration():
+async def test_burst_is_released_in_order_across_iterations():
     pacer, done, counts = Pacer(), [], [0]
 
     async def work(number):

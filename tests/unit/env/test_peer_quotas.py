@@ -7,14 +7,14 @@ def taken(shares, address):
     return sum(shares.try_acquire(address) for _ in range(1000))
 
 
-def test_addresses_that_take_all_they_can_leave_the_reserve_to_newcomers():
+def test_reserve_is_kept_for_new_addresses():
     shares = PeerQuotas(128)
     assert [taken(shares, address) for address in "abcdef"] == [112, FEW, FEW, FEW, FEW, 0]
     shares.release("b")
     assert (taken(shares, "a"), taken(shares, "f"), shares.total) == (0, 1, 128)
 
 
-def test_the_limit_of_an_address_holds_and_its_places_come_back():
+def test_per_address_limit_is_enforced_and_slots_released():
     shares = PeerQuotas(128, 3)
     assert taken(shares, "a") == 3
     for _ in range(3):

@@ -50,7 +50,7 @@ SAVED = {
 
 
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
-def test_files_are_read_however_an_editor_saved_them(save):
+def test_pem_is_read_in_any_editor_encoding(save):
     loaded(save(CERTIFICATE), save(KEY))
     assert read_ca_certificates("ca", reader(ca=save(CA.pem + CERTIFICATE))) == [
         ssl.PEM_cert_to_DER_cert(CA.pem), ssl.PEM_cert_to_DER_cert(CERTIFICATE)
@@ -59,19 +59,19 @@ def test_files_are_read_however_an_editor_saved_them(save):
 
 @pytest.mark.parametrize("form", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
 @pytest.mark.parametrize("key", [rsa_key(), p256_key()], ids=["RSA", "EC"])
-def test_keys_have_any_form(key, form):
+def test_all_key_formats_are_accepted(key, form):
     """PKCS#8, PKCS#1 for RSA, SEC 1 for curves."""
     certificate, _ = CA.sign("server.dc1.consul", key=key)
     loaded(certificate, private(key, form))
 
 
-def test_parameters_of_a_curve_may_stand_before_its_key():
+def test_ec_parameters_may_precede_key():
     """As `openssl ecparam -genkey` writes them."""
     parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
     loaded(CERTIFICATE, parameters + KEY)
 
 
-def test_one_file_may_hold_both():
+def test_certificate_and_key_may_share_file():
     both = KEY + CERTIFICATE + CA.pem
     loaded(both, both)
 
@@ -102,7 +102,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("certificate", "key", "text"), REFUSED.values(), ids=REFUSED)
-def test_a_pair_that_does_not_fit_is_refused_with_the_reason(certificate, key, text):
+def test_mismatched_pair_is_rejected_with_reason(certificate, key, text):
     files = {"key": key} | ({"cert": certificate} if certificate is not None else {})
     with pytest.raises(ValueError) as raised:
         load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), *read_key_pair("cert", "key", reader(**files)))
@@ -120,14 +120,14 @@ def test_a_pair_that_does_not_fit_is_refused_with_the_reason(certificate, key, t
     ],
     ids=["CA and key", "key", "text", "DER", "damaged"],
 )
-def test_a_ca_file_holds_certificates_only_and_is_not_shown(content, text):
+def test_ca_file_with_non_certificates_is_rejected_and_not_shown(content, text):
     with pytest.raises(ValueError) as raised:
         read_ca_certificates("ca", reader(ca=content))
     assert text in str(raised.value)
     assert len(str(raised.value)) < 100
 
 
-def test_many_blocks_without_end_are_refused_at_once():
+def test_unterminated_blocks_are_rejected_quickly():
     with pytest.raises(ValueError, match="ca is damaged"):
         read_ca_certificates("ca", reader(ca="-----BEGIN CERTIFICATE-----\n" * 300_000))
 
@@ -141,6 +141,6 @@ def test_many_blocks_without_end_are_refused_at_once():
     ],
     ids=["a line is lost", "a character is wrong", "of SSH"],
 )
-def test_a_damaged_key_is_named(key, cause):
+def test_damaged_key_is_reported(key, cause):
     with pytest.raises(ValueError, match=cause):
         loaded(CERTIFICATE, key)

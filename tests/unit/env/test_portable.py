@@ -29,7 +29,7 @@ with Agent(enable_script_checks=True, data_dir="data") as agent, Cluster(servers
 
 
 @pytest.mark.heavy
-def test_agents_run_without_the_calls_and_addresses_of_linux(tmp_path):
+def test_agents_run_without_linux_specific_features(tmp_path):
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}/tests/support/not_linux:{ROOT}"}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120
@@ -50,12 +50,12 @@ def test_agents_on_one_address_get_different_ports_before_any_listens():
         ([16, 2, 0, 0, 10, 1, 2, 3], [6, 0, 0, 0, 255, 255, 7, 7]),  # the last two are beyond its length
     ],
 )
-def test_a_sockaddr_is_read_with_and_without_a_length_byte(address, netmask):
+def test_sockaddr_parses_with_and_without_length_byte(address, netmask):
     buffers = [ctypes.create_string_buffer(bytes(each)) for each in (address, netmask)]
     assert network_of(*map(ctypes.addressof, buffers)) == ("10.1.2.3", 16)
 
 
-def test_an_answer_leaves_from_the_address_in_the_header_where_no_other_is_told():
+def test_reply_source_defaults_to_header_address():
     kind = (socket.IPPROTO_IP, real_udp_server.IP_PKTINFO)
     address = bytes([10, 1, 2, 3])
     assert real_udp_server.source_address_cmsg([(*kind, bytes(8) + address)]) == [
@@ -63,7 +63,7 @@ def test_an_answer_leaves_from_the_address_in_the_header_where_no_other_is_told(
     ]
 
 
-def test_the_full_fsync_is_preferred_and_its_failure_is_not_hidden(monkeypatch):
+def test_full_fsync_is_preferred_and_errors_propagate(monkeypatch):
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", Mock(side_effect=[0, OSError(errno.ENOTSUP, ""), OSError(errno.EIO, "disk")]))
     monkeypatch.setattr(os, "fsync", plain := Mock())
@@ -74,7 +74,7 @@ def test_the_full_fsync_is_preferred_and_its_failure_is_not_hidden(monkeypatch):
     plain.assert_called_once_with(8)
 
 
-def test_a_refused_limit_of_descriptors_is_asked_for_again_lower(monkeypatch):
+def test_rejected_descriptor_limit_is_retried_lower(monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
     monkeypatch.setattr(resource, "setrlimit", setrlimit := Mock(side_effect=[ValueError, None]))
     descriptors.raise_limit()

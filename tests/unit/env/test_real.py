@@ -48,7 +48,7 @@ async def echo(reader, writer):
 
 
 @both_loops
-def test_a_stream_carries_bytes_both_ways_without_delay_and_with_keep_alive(uvloop):
+def test_stream_is_bidirectional_with_nodelay_and_keepalive(uvloop):
     async def test(env):
         accepted = asyncio.get_running_loop().create_future()
 
@@ -77,7 +77,7 @@ def test_a_stream_carries_bytes_both_ways_without_delay_and_with_keep_alive(uvlo
 
 @both_loops
 @pytest.mark.parametrize(("bound", "to"), [(LOCAL, LOCAL), ("::", LOCAL), ("::", "::1")])
-def test_a_client_has_the_address_that_it_came_from_whatever_we_listen_on(uvloop, bound, to):
+def test_client_address_is_independent_of_listen_address(uvloop, bound, to):
     async def test(env):
         seen = asyncio.get_running_loop().create_future()
 
@@ -111,7 +111,7 @@ def test_closing_a_listener_leaves_accepted_connections_alone(uvloop):
 
 
 @both_loops
-def test_a_taken_port_is_one_clear_line(uvloop):
+def test_port_in_use_gives_one_line_error(uvloop):
     async def test(env):
         listener = await serve_streams(env.net, echo, LOCAL, 0)
         port = listener.local[1]
@@ -130,7 +130,7 @@ def test_a_taken_port_is_one_clear_line(uvloop):
 
 
 @both_loops
-def test_dial_errors_are_told_apart(uvloop):
+def test_dial_errors_are_distinguished(uvloop):
     async def test(env):
         with socket.socket() as sleeper:
             sleeper.bind((LOCAL, 0))
@@ -187,7 +187,7 @@ def test_datagrams_arrive_in_one_drain_and_sends_never_raise(uvloop):
 
 
 @both_loops
-def test_a_connected_socket_hears_its_peer_only_and_learns_that_nobody_listens(uvloop):
+def test_connected_udp_socket_filters_peer_and_reports_refusal(uvloop):
     async def test(env):
         loop = asyncio.get_running_loop()
         got, heard, refused = [], loop.create_future(), loop.create_future()
@@ -220,7 +220,7 @@ def test_a_connected_socket_hears_its_peer_only_and_learns_that_nobody_listens(u
 @pytest.mark.parametrize("bound", [LOCAL, "0.0.0.0", "::"])
 @pytest.mark.parametrize("on_the_spot", [True, False])
 @needs_loopback_addresses
-def test_a_question_is_answered_from_the_address_that_it_came_to(uvloop, bound, on_the_spot):
+def test_udp_reply_uses_query_destination_as_source(uvloop, bound, on_the_spot):
     """A connected client hears that address only; nobody else's reply reaches it."""
 
     async def test(env):
@@ -253,7 +253,7 @@ def test_a_question_is_answered_from_the_address_that_it_came_to(uvloop, bound, 
 
 
 @both_loops
-def test_many_questions_are_answered_in_turn_and_what_cannot_be_sent_is_counted(uvloop):
+def test_udp_replies_are_ordered_and_send_failures_counted(uvloop):
     async def test(env):
         loop = asyncio.get_running_loop()
         answers, full = [], loop.create_future()
@@ -279,7 +279,7 @@ def test_many_questions_are_answered_in_turn_and_what_cannot_be_sent_is_counted(
 
 
 @both_loops
-def test_a_unix_socket_replaces_a_dead_one_but_no_other_file(uvloop, tmp_path):
+def test_unix_socket_replaces_only_stale_socket(uvloop, tmp_path):
     async def test(env):
         path = str(tmp_path / "http.sock")
         dead = socket.socket(socket.AF_UNIX)
@@ -312,7 +312,7 @@ def test_a_unix_socket_replaces_a_dead_one_but_no_other_file(uvloop, tmp_path):
 
 
 @both_loops
-def test_a_child_gives_exit_code_and_merged_output(uvloop):
+def test_subprocess_returns_exit_code_and_merged_output(uvloop):
     async def test(env):
         result = await env.process.run(
             ["/bin/sh", "-c", "cat; echo $X >&2; exit 3"],
@@ -329,7 +329,7 @@ def test_a_child_gives_exit_code_and_merged_output(uvloop):
 
 
 @both_loops
-def test_output_is_cut_while_reading_and_its_end_kept(uvloop):
+def test_output_is_truncated_to_tail_while_reading(uvloop):
     async def test(env):
         result = await env.process.run(
             ["/bin/sh", "-c", "head -c 3000000 /dev/zero; echo end"], timeout_s=60, output_bytes_max=10
@@ -342,7 +342,7 @@ def test_output_is_cut_while_reading_and_its_end_kept(uvloop):
 
 @both_loops
 @pytest.mark.parametrize("cancelled", [False, True], ids=["timeout", "cancelled"])
-def test_a_process_group_is_killed_as_a_whole(uvloop, cancelled, tmp_path):
+def test_whole_process_group_is_killed(uvloop, cancelled, tmp_path):
     async def test(env):
         pids = tmp_path / "pids"
         script = f"sleep 600 & echo $! > {pids}; wait"
@@ -365,7 +365,7 @@ def test_a_process_group_is_killed_as_a_whole(uvloop, cancelled, tmp_path):
 
 @pytest.mark.parametrize("stdin", [None, b"words"], ids=["no input", "input"])
 @needs_proc
-def test_a_child_that_finds_too_few_descriptors_leaves_none_open(stdin):
+def test_spawn_without_descriptors_leaks_none(stdin):
     """Popen of Python 3.11.2 forgot the ones that it had opened."""
 
     async def test(env):
@@ -400,7 +400,7 @@ def test_a_child_that_finds_too_few_descriptors_leaves_none_open(stdin):
     with_env(test)
 
 
-def test_files_are_replaced_whole_and_leave_no_temporary(tmp_path):
+def test_file_replacement_is_atomic(tmp_path):
     files = RealFiles()
     directory = str(tmp_path / "a" / "b")
     files.make_dirs(directory)
@@ -429,7 +429,7 @@ def test_files_are_replaced_whole_and_leave_no_temporary(tmp_path):
 
 
 @both_loops
-def test_a_worker_is_one_thread_that_keeps_order_and_finishes_before_it_closes(uvloop):
+def test_worker_runs_jobs_in_order_and_drains_on_close(uvloop):
     async def test(env):
         done = []
         worker = env.blocking.worker("raft", queue_max=2)
@@ -467,14 +467,14 @@ def test_names_are_looked_up_ipv4_first():
     with_env(test)
 
 
-def test_the_loopback_interface_is_listed():
+def test_loopback_interface_is_listed():
     addresses = real_env().interfaces.addresses()
     loopback = [address for address in addresses if address.ip == LOCAL]
     assert [address.is_loopback for address in loopback] == [True]
     assert not loopback[0].is_default_route
 
 
-def test_the_default_route_with_the_lowest_metric_wins(tmp_path):
+def test_lowest_metric_default_route_wins(tmp_path):
     table = tmp_path / "route"
     table.write_text(
         "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n"
@@ -498,7 +498,7 @@ def test_clocks_share_their_base_with_the_loop():
     with_env(test, uvloop=True)
 
 
-def test_failures_speak_as_go_does():
+def test_error_messages_match_go():
     refused = ConnectionRefusedError(errno.ECONNREFUSED, "x")
     assert str(dial_failure("tcp", "[::1]:80", refused)) == "dial tcp [::1]:80: connect: connection refused"
     assert isinstance(dial_failure("tcp", "h", OSError(errno.ETIMEDOUT, "x")), NetTimeout)
@@ -506,7 +506,7 @@ def test_failures_speak_as_go_does():
     assert str(denied) == "listen udp 0.0.0.0:53: bind: permission denied"
 
 
-def test_a_locked_file_has_one_holder_until_it_is_unlocked(tmp_path):
+def test_file_lock_is_exclusive(tmp_path):
     files, path = RealFiles(), str(tmp_path / "lock")
     unlock = files.lock(path)
     with pytest.raises(BlockingIOError):
@@ -516,7 +516,7 @@ def test_a_locked_file_has_one_holder_until_it_is_unlocked(tmp_path):
 
 
 @both_loops
-def test_writing_after_the_peers_reset_is_told_by_drain_alone(uvloop):
+def test_write_after_reset_raises_only_in_drain(uvloop):
     async def test(env):
         accepted = asyncio.get_running_loop().create_future()
 
@@ -549,7 +549,7 @@ def test_writing_after_the_peers_reset_is_told_by_drain_alone(uvloop):
 
 
 @needs_loopback_addresses
-def test_what_is_sent_to_a_group_is_heard_by_all_who_are_in_it_until_they_close():
+def test_multicast_reaches_all_members_until_closed():
     group = ("239.255.83.3", 28303)
 
     async def test(env):
@@ -569,7 +569,7 @@ def test_what_is_sent_to_a_group_is_heard_by_all_who_are_in_it_until_they_close(
     with_env(test)
 
 
-def test_an_address_that_is_none_of_ours_or_not_ipv4_hears_no_group():
+def test_multicast_requires_local_ipv4_address():
     async def test(env):
         for host in ("::1", "203.0.113.9"):
             with pytest.raises(NetError):

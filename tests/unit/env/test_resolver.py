@@ -35,7 +35,7 @@ def silent(monkeypatch):
 
 
 @both_loops
-def test_names_without_an_answer_hold_up_nobody(silent, uvloop):
+def test_hung_lookups_do_not_block_others(silent, uvloop):
     async def scenario():
         names = RealResolver()
         waiting = [asyncio.create_task(names.resolve(f"silent{number}")) for number in range(100)]
@@ -56,7 +56,7 @@ def test_names_without_an_answer_hold_up_nobody(silent, uvloop):
     assert time.monotonic() - began < 10 * SLOWNESS, "and the loop ends without them"
 
 
-def test_look_ups_are_bounded_and_a_name_may_be_asked_again(silent):
+def test_lookups_are_bounded_and_retryable(silent):
     async def scenario():
         names = RealResolver(lookups_max=1)
         waiting = asyncio.create_task(names.resolve("silent"))
@@ -73,7 +73,7 @@ def test_look_ups_are_bounded_and_a_name_may_be_asked_again(silent):
 
 
 @both_loops
-def test_the_loop_is_not_asked_to_resolve_numeric_addresses(monkeypatch, uvloop):
+def test_numeric_addresses_skip_resolver(monkeypatch, uvloop):
     """uvloop's own way to connect waits for a thread that look-ups may hold."""
 
     async def scenario():

@@ -8,7 +8,7 @@ from pyconsul_agent.env.base import StreamProtocol
 
 
 @pytest.mark.parametrize(("kind", "reports"), [(asyncio.StreamReaderProtocol, 1), (StreamProtocol, 0)])
-async def test_a_reset_is_not_reported_when_the_future_is_finalized_before_its_protocol(kind, reports):
+async def test_reset_is_not_logged_when_future_is_finalized_first(kind, reports):
     reported = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     protocol = kind(asyncio.StreamReader())

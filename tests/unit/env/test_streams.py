@@ -46,7 +46,7 @@ async def listen_ipc(env, accepted):
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("listen", [listen_streams, listen_rpc, listen_gossip, listen_ipc])
-def test_writing_after_the_peers_reset_raises_nowhere_but_in_drain(listen, uvloop):
+def test_write_after_reset_raises_only_in_drain(listen, uvloop):
     async def test():
         env, accepted = real_env(), asyncio.get_running_loop().create_future()
         listener = await listen(env, accepted.set_result)
@@ -70,7 +70,7 @@ def test_writing_after_the_peers_reset_raises_nowhere_but_in_drain(listen, uvloo
     run_async(asyncio.wait_for(test(), 60), uvloop=uvloop)
 
 
-async def test_a_gossip_stream_whose_task_never_runs_is_closed_with_the_pool():
+async def test_unstarted_gossip_stream_is_closed_with_pool():
     net, accepted = real_env().net, asyncio.Event()
 
     def never_runs(work):

@@ -17,7 +17,7 @@ async def cancelled_and_goes_on():
 
 
 @pytest.mark.parametrize("limit", [lambda: timeout(1), lambda: timeout_at(asyncio.get_running_loop().time() + 1)])
-def test_a_cancellation_of_before_does_not_turn_a_timeout_into_a_cancellation(limit):
+def test_earlier_cancellation_does_not_mask_timeout(limit):
     async def scene(world):
         await cancelled_and_goes_on()
         with pytest.raises(TimeoutError):
@@ -27,7 +27,7 @@ def test_a_cancellation_of_before_does_not_turn_a_timeout_into_a_cancellation(li
     run_sim(1, scene)
 
 
-def test_a_cancellation_within_a_timeout_stays_one():
+def test_cancellation_inside_timeout_propagates():
     async def scene(world):
         await cancelled_and_goes_on()
         task = asyncio.current_task()
@@ -39,7 +39,7 @@ def test_a_cancellation_within_a_timeout_stays_one():
     run_sim(1, scene)
 
 
-def test_a_timeout_that_does_not_come_changes_nothing():
+def test_unexpired_timeout_has_no_effect():
     async def scene(world):
         async with timeout(1) as limit:
             await asyncio.sleep(0.5)
@@ -57,7 +57,7 @@ async def forever(ended):
         ended.append(True)
 
 
-def test_the_first_failure_ends_all_and_leaves_no_cancellation_behind():
+def test_first_failure_cancels_siblings_cleanly():
     async def failing():
         await asyncio.sleep(1)
         raise ConnectionResetError("gone")
@@ -72,7 +72,7 @@ def test_the_first_failure_ends_all_and_leaves_no_cancellation_behind():
     run_sim(1, scene)
 
 
-def test_the_first_end_ends_all():
+def test_first_completion_cancels_siblings():
     async def scene(world):
         ended = []
         await run_until_first_done(asyncio.sleep(1), forever(ended))
@@ -81,7 +81,7 @@ def test_the_first_end_ends_all():
     run_sim(1, scene)
 
 
-def test_whoever_is_cancelled_takes_all_along():
+def test_cancellation_propagates_to_all_children():
     async def scene(world):
         ended = []
         task = asyncio.ensure_future(run_until_first_done(forever(ended), forever(ended)))

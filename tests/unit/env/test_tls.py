@@ -54,7 +54,7 @@ def shake_hands(client, files, name=LOCAL):
 
 
 @pytest.mark.parametrize("anchor", ["root", "middle"])
-def test_an_authority_without_key_identifiers_and_an_intermediate_one_are_trusted(files, anchor):
+def test_intermediate_ca_and_ca_without_key_ids_are_trusted(files, anchor):
     shake_hands(trusting(getattr(files, anchor)), files)
 
 
@@ -62,7 +62,7 @@ def trusting(path):
     return client_context([ssl.PEM_cert_to_DER_cert(Path(path).read_text())])
 
 
-def test_other_authorities_and_names_are_refused(files, tmp_path):
+def test_wrong_ca_or_name_is_rejected(files, tmp_path):
     with pytest.raises(ssl.SSLCertVerificationError, match="signature failure"):
         shake_hands(trusting(Authorities(tmp_path).root), files)
     with pytest.raises(ssl.SSLCertVerificationError, match="IP address mismatch"):
@@ -73,7 +73,7 @@ def _tls(flags):
     return build_api({"http-addr": "https://localhost", **flags}, {}, None).connection.tls
 
 
-def test_the_command_line_reads_every_file_of_a_folder(files, tmp_path):
+def test_cli_loads_all_files_in_ca_path(files, tmp_path):
     """However they are named and saved; OpenSSL itself knows only names made of hashes."""
     (tmp_path / "more").mkdir()
     (tmp_path / "more" / "ca.txt").write_text(Path(files.root).read_text(), encoding="utf-8-sig")
@@ -84,19 +84,19 @@ def test_the_command_line_reads_every_file_of_a_folder(files, tmp_path):
     ("name", "text"),
     [("ca-file", "open /none: no such file or directory"), ("ca-path", "open /none: no such file or directory")],
 )
-def test_authorities_that_are_not_there_are_named(name, text):
+def test_missing_ca_is_reported(name, text):
     with pytest.raises(SetupError, match=f"Error loading CA File: {text}"):
         _tls({name: "/none"})
 
 
 @pytest.mark.parametrize("anchor", ["root", "middle"])
-def test_the_command_line_trusts_as_go_does(files, anchor):
+def test_cli_trust_matches_go(files, anchor):
     given = {"ca-file": getattr(files, anchor)}
     shake_hands(_tls(given), files)
 
 
 @pytest.mark.parametrize(("anchor", "uvloop"), [("root", True), ("middle", False)])
-def test_checks_and_watches_trust_as_go_does(files, anchor, uvloop, monkeypatch):
+def test_check_and_watch_trust_matches_go(files, anchor, uvloop, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", getattr(files, anchor))
     system_trust_context.cache_clear()
     shake_hands(system_trust_context("h2"), files)
@@ -135,7 +135,7 @@ def test_checks_and_watches_trust_as_go_does(files, anchor, uvloop, monkeypatch)
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
-def test_a_proxy_leads_to_a_server_with_tls(files, uvloop, monkeypatch):
+def test_tls_works_through_proxy(files, uvloop, monkeypatch):
     """It sees nothing but the server's name."""
     monkeypatch.setenv("SSL_CERT_FILE", files.root)
     system_trust_context.cache_clear()
@@ -177,7 +177,7 @@ def test_a_proxy_leads_to_a_server_with_tls(files, uvloop, monkeypatch):
     run_async(test(), uvloop=uvloop)
 
 
-def test_who_is_not_to_be_verified_is_trusted(files):
+def test_skip_verify_accepts_any_certificate(files):
     shake_hands(system_trust_context("http/1.1", verify=False), files, "other.example")
 
 
@@ -194,7 +194,7 @@ def test_certificates_on_larger_curves_work_with_tls_1_2(curve):
     connect(both.client(check_hostname=True), server)
 
 
-def test_calls_to_other_programs_accept_a_curve_that_the_agents_own_files_do_not_have():
+def test_outgoing_calls_accept_other_curves():
     authority = Authority(make_key=p256_key)
     server = material(authority, ec.generate_private_key(ec.SECP384R1())).server(verify=True)
     server.maximum_version = ssl.TLSVersion.TLSv1_2

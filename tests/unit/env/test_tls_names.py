@@ -50,13 +50,13 @@ def showing(chain, key):
         ("xn--bcher-kva.test", "bücher.test", True),
     ],
 )
-def test_names_are_matched_as_go_matches_them(name, host, is_good):
+def test_name_matching_follows_go(name, host, is_good):
     with contextlib.nullcontext() if is_good else pytest.raises(ssl.SSLCertVerificationError, match="not valid for"):
         connect(client_context(TRUSTED), showing(*CA.sign(name)), host)
 
 
 @pytest.mark.parametrize("maker", ["rpc", "checks", "commands", "python client"])
-def test_a_common_name_alone_names_nobody(maker, tmp_path, monkeypatch):
+def test_common_name_without_san_is_rejected(maker, tmp_path, monkeypatch):
     key = p256_key()
     pem = certificate(SERVER, key, SERVER, key, x509.BasicConstraints(ca=True, path_length=None)).decode()
     (tmp_path / "ca.pem").write_text(pem)
@@ -74,7 +74,7 @@ def test_a_common_name_alone_names_nobody(maker, tmp_path, monkeypatch):
     assert tls_reason(refused.value) == "x509: certificate relies on legacy Common Name field, use SANs instead"
 
 
-def test_the_name_is_sent_without_its_final_dot():
+def test_sni_omits_trailing_dot():
     server, sent = showing(*CA.sign("web.test")), []
     server.sni_callback = lambda _, name, __: sent.append(name)
     connect(client_context(TRUSTED), server, "web.test.")
@@ -82,14 +82,14 @@ def test_the_name_is_sent_without_its_final_dot():
 
 
 @pytest.mark.parametrize("host", [None, ".test", "a..test", "a\0.test"])
-def test_what_is_no_name_is_refused_before_the_handshake(host):
+def test_invalid_name_is_rejected_before_handshake(host):
     with pytest.raises(ssl.SSLError) as refused:
         connect(client_context(TRUSTED), showing(*CA.sign("web.test")), host)
     assert tls_reason(refused.value) == "tls: invalid server name"
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_a_socket_sends_nothing_to_another_name_also_without_an_explicit_handshake(at_once):
+def test_implicit_handshake_verifies_name_before_sending(at_once):
     ours, theirs = socket.socketpair()
     received = []
 
@@ -122,7 +122,7 @@ def auto_encrypted(tmp_path):
 
 
 @pytest.mark.parametrize("port", ["https", "grpc"])
-def test_the_leaf_of_a_service_is_no_client_certificate_at_an_auto_encrypt_client(auto_encrypted, port):
+def test_auto_encrypt_client_rejects_service_leaf_as_client(auto_encrypted, port):
     def call(authority):
         client = client_context(certificates(MESH.pem))
         chain, key = authority.sign("web")
@@ -134,7 +134,7 @@ def test_the_leaf_of_a_service_is_no_client_certificate_at_an_auto_encrypt_clien
         call(MESH)
 
 
-def test_a_leaf_with_the_name_of_servers_is_no_server_for_an_auto_encrypt_client(auto_encrypted):
+def test_auto_encrypt_client_rejects_leaf_with_server_name(auto_encrypted):
     connect(auto_encrypted.rpc_calls, showing(*CA.sign(SERVER)), SERVER)
     with pytest.raises(ssl.SSLCertVerificationError):
         connect(auto_encrypted.rpc_calls, showing(*MESH.sign(SERVER)), SERVER)

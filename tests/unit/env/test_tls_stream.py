@@ -81,7 +81,7 @@ async def echo(reader, writer):
 
 
 @in_memory
-async def test_what_is_written_arrives_in_both_directions_whole(here, there):
+async def test_data_arrives_intact_in_both_directions(here, there):
     (reader, writer), other = await shaken(here, there)
     echoing = asyncio.ensure_future(echo(*other))
     for data in (b"x", BIG, b"", b"y" * 70_000):
@@ -92,7 +92,7 @@ async def test_what_is_written_arrives_in_both_directions_whole(here, there):
 
 
 @in_memory
-async def test_who_has_said_the_end_may_go_on_reading(here, there):
+async def test_reading_continues_after_half_close(here, there):
     (reader, writer), (other_reader, other_writer) = await shaken(here, there)
     writer.write(b"question")
     writer.write_eof()
@@ -104,7 +104,7 @@ async def test_who_has_said_the_end_may_go_on_reading(here, there):
 
 
 @in_memory
-async def test_a_connection_that_is_cut_is_no_end(here, there):
+async def test_truncation_is_not_clean_eof(here, there):
     (_, writer), (other_reader, _) = await shaken(here, there)
     writer.write(b"half of an arch")
     await asyncio.sleep(0.1)
@@ -114,7 +114,7 @@ async def test_a_connection_that_is_cut_is_no_end(here, there):
 
 
 @in_memory
-async def test_bytes_that_are_no_tls_break_the_connection(here, there):
+async def test_non_tls_bytes_break_connection(here, there):
     (_, _), (other_reader, _) = await shaken(here, there)
     here[1].transport.write(b"GET / HTTP/1.1\r\n\r\n" * 10)
     reasons = "first record does not look like a TLS handshake|record layer failure"  # depends on OpenSSL's version
@@ -123,7 +123,7 @@ async def test_bytes_that_are_no_tls_break_the_connection(here, there):
 
 
 @in_memory
-async def test_a_reader_that_does_not_read_stops_the_writer(here, there):
+async def test_slow_reader_applies_backpressure(here, there):
     (_, writer), (other_reader, other_writer) = await shaken(here, there)
     written = 0
     with contextlib.suppress(TimeoutError):
@@ -139,7 +139,7 @@ async def test_a_reader_that_does_not_read_stops_the_writer(here, there):
 
 
 @in_memory
-async def test_what_came_before_tls_began_is_not_lost(here, there):
+async def test_bytes_buffered_before_tls_are_kept(here, there):
     """The whole greeting has come before the server wants it."""
     client = asyncio.ensure_future(upgrade_to_tls(here, client_context(), server_name="localhost"))
     received = await there[0].read(100_000)
@@ -152,7 +152,7 @@ async def test_what_came_before_tls_began_is_not_lost(here, there):
 
 
 @in_memory
-async def test_both_ends_learn_that_a_certificate_is_not_for_this_name(here, there):
+async def test_name_mismatch_is_reported_to_both_sides(here, there):
     ours, theirs = await asyncio.gather(
         upgrade_to_tls(here, client_context(), server_name="other.example"),
         upgrade_to_tls(there, server_context(), server_side=True),
@@ -167,7 +167,7 @@ async def test_both_ends_learn_that_a_certificate_is_not_for_this_name(here, the
 
 
 @in_memory
-async def test_after_a_failed_handshake_the_old_streams_hear_that_it_is_over(here, there):
+async def test_failed_handshake_closes_underlying_streams(here, there):
     """Whoever waits for their end would wait for ever."""
     here[1].write(b"this is no TLS")
     with pytest.raises(ConnectionError):
@@ -177,7 +177,7 @@ async def test_after_a_failed_handshake_the_old_streams_hear_that_it_is_over(her
 
 
 @in_memory
-async def test_a_handshake_that_is_given_up_leaves_nothing(here, there):
+async def test_cancelled_handshake_cleans_up(here, there):
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(5):
             await upgrade_to_tls(here, client_context(), server_name="localhost")
@@ -187,7 +187,7 @@ async def test_a_handshake_that_is_given_up_leaves_nothing(here, there):
 
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
-def test_real_sockets_do_the_same(uvloop):
+def test_tls_stream_works_on_real_sockets(uvloop):
     async def test():
         env = real_env()
         async with connected(env.net) as (here, there):
