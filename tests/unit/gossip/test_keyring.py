@@ -41,7 +41,7 @@ def keyring_file(path, log=None):
     return KeyringFile(RealFiles(), str(path), log or Recorder())
 
 
-def test_configured_key_is_written_at_the_first_start_and_changes_after_it(tmp_path):
+def test_initial_key_and_later_changes_are_persisted(tmp_path):
     path = tmp_path / "serf" / "local.keyring"
     kept = keyring_file(path)
     assert kept.load(Keyring((ONE,))) == Keyring((ONE,))
@@ -52,7 +52,7 @@ def test_configured_key_is_written_at_the_first_start_and_changes_after_it(tmp_p
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_file_wins_over_the_configuration_and_says_so_when_they_disagree(tmp_path):
+def test_keyring_file_overrides_config_with_warning(tmp_path):
     path, log = tmp_path / "local.keyring", Recorder()
     path.write_text(json.dumps([text(TWO), text(ONE)]))
     assert keyring_file(path, log).load(Keyring((ONE,))) == Keyring((TWO, ONE))
@@ -62,7 +62,7 @@ def test_file_wins_over_the_configuration_and_says_so_when_they_disagree(tmp_pat
     assert "keyring doesn't include key provided with -encrypt, using keyring" in str(vars(log))
 
 
-def test_without_a_path_keys_are_in_memory_and_without_keys_there_is_no_file(tmp_path):
+def test_no_file_is_written_without_path_or_keys(tmp_path):
     kept = keyring_file("")
     assert kept.load(Keyring((ONE,))) == Keyring((ONE,))
     kept.save(Keyring((TWO,)))
@@ -113,7 +113,7 @@ def operate(keyrings, **request):
     return asyncio.run(keyrings.operate(KeyringRequest(**request), caller=UNRESTRICTED)).responses
 
 
-def test_wan_and_lan_are_asked_in_this_order_with_the_decoded_key():
+def test_wan_is_queried_before_lan_with_decoded_key():
     made, lan, wan = keyrings()
     answers = operate(made, operation="install", key=text(TWO), relay_factor=3)
     assert [(each.wan, each.datacenter, each.num_nodes, each.error) for each in answers] == [
@@ -146,7 +146,7 @@ def test_every_other_datacenter_is_asked_once_for_its_lan():
     assert asked == [(name, "Internal.KeyringOperation", True) for name in ("dc2", "dc3")]
 
 
-def test_what_cannot_be_is_refused():
+def test_invalid_requests_are_rejected():
     made, lan, _ = keyrings()
     answers = operate(made, operation="use", key="abc")
     assert [each.error for each in answers] == ["illegal base64 data at input byte 0"] * 2
@@ -179,7 +179,7 @@ async def listed(node):
     }
 
 
-def test_key_is_rotated_in_a_cluster_and_outlives_a_restart_with_the_old_configuration():
+def test_rotated_key_survives_restart_with_old_config():
     async def scenario(world):
         cluster = Cluster(world)
         cluster.add_example(encrypt=text(ONE), performance={"raft_multiplier": 1}, present_version="1.10.11")
@@ -217,7 +217,7 @@ def test_key_is_rotated_in_a_cluster_and_outlives_a_restart_with_the_old_configu
     run_sim(3, scenario)
 
 
-def test_without_encryption_every_member_says_so():
+def test_every_member_reports_disabled_encryption():
     async def scenario(world):
         cluster = Cluster(world)
         cluster.add("node-a", "10.0.0.11", server=True, bootstrap=True)

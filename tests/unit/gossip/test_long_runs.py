@@ -61,13 +61,13 @@ def test_members_agree_after_mixed_faults(first):
 
 
 @pytest.mark.parametrize("seed", seeds([], long=1))
-def test_in_a_day_of_loss_and_stalls_only_the_dead_fail(seed):
+def test_day_of_loss_and_stalls_causes_no_false_failures(seed):
     report = PoolDay(seed, agents=30, loss=0.05, stall_s=20.0, stall_every_s=60.0, vanish=False).run(24.0)
     assert report.broken(detection=True) == [], report.text()
 
 
 @pytest.mark.long
-def test_a_thousand_members_hear_of_a_join_and_a_death_in_time():
+def test_join_and_death_reach_1000_members_in_time():
     seen = measure.convergence(1, 1000, loss=0.0)
     assert seen.join_rounds <= measure.JOIN_ROUNDS_MAX
     assert seen.last_failed_s <= seen.failure_bound_s

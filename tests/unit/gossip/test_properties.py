@@ -89,7 +89,7 @@ class Watched:
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
-def test_no_sequence_of_messages_breaks_what_a_member_knows(steps):
+def test_arbitrary_messages_keep_membership_invariants(steps):
     member = Watched()
     for step in steps:
         member.step(step)
@@ -102,7 +102,7 @@ def test_no_sequence_of_messages_breaks_what_a_member_knows(steps):
     st.integers(0, 200),
     st.integers(10, 200),
 )
-def test_every_message_that_fits_is_sent_so_often_and_no_packet_is_too_long(messages, mult, nodes, limit):
+def test_broadcasts_respect_retransmit_and_packet_limits(messages, mult, nodes, limit):
     queue = TransmitLimitedQueue(mult)
     for data, name in messages:
         queue.queue(data, name=name)
@@ -126,7 +126,7 @@ def test_every_message_that_fits_is_sent_so_often_and_no_packet_is_too_long(mess
     st.lists(st.sampled_from("abcdefgh"), max_size=12),
     st.floats(0, 50),
 )
-def test_a_suspicion_lasts_between_its_bounds_and_only_shrinks_by_confirmations(needed, suspectors, started):
+def test_suspicion_timeout_is_bounded_and_shrinks_on_confirmation(needed, suspectors, started):
     least, most = 4 * NANOSECONDS, 24 * NANOSECONDS
     suspicion = Suspicion("a", needed, least, most, started)
     before = suspicion.deadline
@@ -149,7 +149,7 @@ USER_EVENTS = st.builds(UserEvent, st.integers(1, 4), st.sampled_from("xy"), st.
 
 
 @given(st.lists(st.tuples(MEMBER_EVENTS | USER_EVENTS, st.sampled_from([0.0, 0.4, 1.5])), max_size=30))
-def test_gathered_events_end_as_the_single_ones_do(steps):
+def test_coalesced_events_give_same_final_state(steps):
     now, told, every = 0.0, [], []
     coalescer = Coalescer(3.0, 1.0, 3.0, 1.0)
     for event, pause in steps:
@@ -175,7 +175,7 @@ def test_gathered_events_end_as_the_single_ones_do(steps):
 
 
 @given(st.lists(st.tuples(st.integers(0, 700), st.sampled_from("xyz")), max_size=60))
-def test_a_user_event_is_delivered_at_most_once(events):
+def test_user_event_is_delivered_at_most_once(events):
     serf = Serf(SerfConfig(), name="me", tags={}, rng=random.Random(1))
     told = []
     for ltime, name in events:
@@ -184,7 +184,7 @@ def test_a_user_event_is_delivered_at_most_once(events):
     assert len(told) == len(set(told))
 
 
-def test_a_query_carries_its_filters():
+def test_query_carries_filters():
     from pyconsul_agent.wire.serf import NodeFilter, TagFilter, decode_filter
 
     member = Watched()

@@ -55,7 +55,7 @@ def options(tags, pool):
 
 
 @pytest.mark.parametrize("key", sorted(SEEN), ids="-".join)
-def test_tags_equal_those_of_real_agents(key):
+def test_tags_match_consul(key):
     tags = SEEN[key]
     if tags["role"] == "consul":
         assert server_tags(options(tags, key[1]), wan=key[1] == "wan") == tags
@@ -63,7 +63,7 @@ def test_tags_equal_those_of_real_agents(key):
         assert client_tags(AgentTags(datacenter=tags["dc"], node_id=tags["id"], build="1.10.11:")) == tags
 
 
-def test_both_pools_and_both_kinds_were_seen():
+def test_recordings_cover_both_pools_and_roles():
     assert {(pool, tags["role"]) for (_, pool), tags in SEEN.items()} == {
         ("lan", "consul"), ("lan", "node"), ("wan", "consul"),
     }  # fmt: skip
@@ -123,7 +123,7 @@ def test_build_is_the_first_three_numbers():
     assert parse_version("1.10") is None
 
 
-def test_wan_names():
+def test_wan_names_include_datacenter():
     assert wan_name("s1", "dc1") == "s1.dc1"
     assert wan_name("s1.dc1", "dc1") == "s1.dc1"
     assert parse_server(replace(server(), name="s1.dc1")).short_name == "s1"
@@ -162,7 +162,7 @@ def test_only_servers_join_the_wan():
     assert wan_rules([server(), client("c")]) == "Member 'c' is not a server"
 
 
-def test_a_member_of_the_wan_pool_is_refused_in_the_lan_but_no_server_that_only_resembles_one():
+def test_lan_rejects_wan_member_but_not_similar_server():
     assert "'s1.dc1' belongs to the WAN pool" in RULES([replace(server("s1.dc1"), port=8302)])
     assert RULES([server("s1.dc1")]) is None
     assert RULES([replace(server("s1"), port=8302)]) is None

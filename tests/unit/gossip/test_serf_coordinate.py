@@ -31,7 +31,7 @@ def test_infinite_coordinates_are_refused():
 
 
 @pytest.mark.parametrize("far", [1e300, -1e300, 1.7e308])
-def test_a_peer_beyond_all_bounds_is_refused_and_its_distance_is_a_number(far):
+def test_out_of_range_peer_is_rejected_with_finite_distance(far):
     client = CoordinateClient(random.Random(1))
     other = VivaldiCoordinate(vec=(far,) * 8, height=far)
     with pytest.raises(CoordinateError, match="invalid"):
@@ -41,13 +41,13 @@ def test_a_peer_beyond_all_bounds_is_refused_and_its_distance_is_a_number(far):
     assert distance_ns(other, VivaldiCoordinate(vec=other.vec, height=far, adjustment=-far)) == DISTANCE_NS_MAX
 
 
-def test_two_nodes_at_one_place_part_in_a_random_direction():
+def test_coincident_nodes_separate_randomly():
     client = CoordinateClient(random.Random(1))
     client.observe("b", new_coordinate(), 0.1)
     assert any(client.coordinate.vec)
 
 
-def test_a_forgotten_node_leaves_no_cache():
+def test_forgotten_node_is_removed_from_cache():
     client = CoordinateClient(random.Random(1))
     client.observe("b", new_coordinate(), 0.1)
     assert client.cached("b") == new_coordinate()

@@ -71,7 +71,7 @@ def test_update_brings_new_tags_and_keeps_the_status():
     assert serf.member("b").status is MemberStatus.ALIVE
 
 
-def test_failed_members_are_reaped_after_the_reconnect_timeout_and_left_ones_after_the_tombstone_timeout():
+def test_members_are_reaped_after_reconnect_or_tombstone_timeout():
     serf = with_members("b", "c")
     tell(serf, LeaveIntent(ltime=5, node="c"))
     serf.handle(NotifyLeave(node("b")), 100.0)
@@ -85,7 +85,7 @@ def test_failed_members_are_reaped_after_the_reconnect_timeout_and_left_ones_aft
     assert said(serf.take()) == ["member-reap b"]
 
 
-def test_the_members_own_tag_shortens_both_timeouts():
+def test_member_tag_shortens_both_timeouts():
     serf = new_serf()
     serf.handle(NotifyJoin(node("b", rc_tm="30m")), 0.0)
     serf.handle(NotifyLeave(node("b")), 0.0)
@@ -99,7 +99,7 @@ def test_the_members_own_tag_shortens_both_timeouts():
 @pytest.mark.parametrize(
     ("tag", "is_reaped"), [(".5h", True), ("-1s", True), ("0s", False), ("soon", False), ("", False)]
 )
-def test_the_members_own_tag_is_read_as_by_consul(tag, is_reaped):
+def test_timeout_tag_parsing_matches_consul(tag, is_reaped):
     serf = new_serf()
     serf.handle(NotifyJoin(node("b", rc_tm=tag)), 0.0)
     serf.handle(NotifyLeave(node("b")), 0.0)
@@ -116,7 +116,7 @@ def test_reconnect_is_tried_while_most_of_the_pool_failed():
 
 
 @pytest.mark.parametrize(("size", "per_round"), [(2, 1.0), (40, 1.0), (200, 0.32), (400, 0.16)])
-def test_after_half_of_a_pool_failed_a_member_tries_the_less_often_the_larger_the_pool_is(size, per_round):
+def test_reconnect_rate_falls_with_pool_size(size, per_round):
     names = [f"n{number}" for number in range(size - 1)]
     serf = with_members(*names)
     for name in names[: size // 2]:
@@ -149,7 +149,7 @@ def test_intents_of_names_that_never_joined_are_forgotten():
     assert not serf._table.intents
 
 
-def test_pruning_a_living_member_waits_and_spares_the_one_that_denies():
+def test_pruning_live_member_waits_for_refutation():
     serf = with_members("b", "c")
     tell(serf, LeaveIntent(ltime=5, node="b", prune=True))
     tell(serf, LeaveIntent(ltime=6, node="c", prune=True))
@@ -161,7 +161,7 @@ def test_pruning_a_living_member_waits_and_spares_the_one_that_denies():
     assert serf.member("c").status is MemberStatus.ALIVE
 
 
-def test_leave_is_announced_and_reported_when_sent_often_enough():
+def test_leave_completes_after_retransmissions():
     serf = with_members("b")
     ticket = serf.begin_leave(0.0)
     assert serf.member("me").status is MemberStatus.LEAVING
@@ -179,7 +179,7 @@ def test_leave_alone_needs_no_announcement():
     assert sent(serf) == []
 
 
-def test_announcement_that_nobody_fetches_times_out():
+def test_unsent_announcement_times_out():
     serf = with_members("b", "c")
     ticket = serf.force_leave("b", 0.0)
     serf.tick(5.0)
@@ -222,7 +222,7 @@ def test_own_user_event_is_delivered_here_and_broadcast():
         (b"x" * 500, "encoded user event exceeds configured limit of 512 bytes after encoding"),
     ],
 )
-def test_too_long_user_events_are_refused_in_the_originals_words(payload, text):
+def test_oversized_event_error_matches_serf(payload, text):
     serf = new_serf()
     with pytest.raises(UserEventTooLong) as error:
         serf.user_event("n", payload)
@@ -230,14 +230,14 @@ def test_too_long_user_events_are_refused_in_the_originals_words(payload, text):
     assert serf.stats()["event_time"] == 1
 
 
-def test_our_state_carries_events_to_a_newcomer():
+def test_push_pull_carries_events_to_new_member():
     old, young = with_members("b"), new_serf("b")
     old.user_event("deploy", b"v1")
     young.handle(MergeRemoteState(old.local_state(True), True), 0.0)
     assert UserEvent(1, "deploy", b"v1", False) in young.take()
 
 
-def test_a_joining_node_takes_old_events_for_history():
+def test_joining_node_ignores_old_events():
     old, young = with_members("b"), new_serf("b")
     old.user_event("deploy", b"v1")
     young.begin_join()
@@ -268,7 +268,7 @@ def query(**changes):
 ASKER = ("10.0.0.9", 8301)
 
 
-def test_query_is_acknowledged_handed_up_and_answered_once():
+def test_query_is_acked_delivered_and_answered_once():
     serf = with_members("b")
     effects = tell(serf, query(payload=b"p"))
     assert [decode(e.data) for e in effects if isinstance(e, SendUser)] == [
@@ -280,7 +280,7 @@ def test_query_is_acknowledged_handed_up_and_answered_once():
     assert not serf.respond(5, 17, b"0.1", 0.5)
 
 
-def test_query_seen_twice_is_silent():
+def test_duplicate_query_is_ignored():
     serf = new_serf()
     tell(serf, query())
     assert tell(serf, query()) == []
@@ -305,7 +305,7 @@ def test_answer_after_the_deadline_is_not_sent():
         ([TagFilter(tag="role", expression="(n+)+$")], False),
     ],
 )
-def test_filters_decide_who_is_asked_but_all_spread(filters, asked):
+def test_filtered_query_is_still_rebroadcast(filters, asked):
     serf = with_members("b")
     effects = tell(serf, query(filters=tuple(encode_filter(f) for f in filters)))
     assert any(isinstance(e, QueryReceived) for e in effects) is asked
@@ -313,13 +313,13 @@ def test_filters_decide_who_is_asked_but_all_spread(filters, asked):
     assert len(sent(serf)) == 1
 
 
-def test_query_that_shall_not_spread_is_not_queued():
+def test_no_broadcast_query_is_not_queued():
     serf = with_members("b")
     tell(serf, query(flags=2))
     assert sent(serf) == []
 
 
-def test_conflict_query_is_answered_with_what_is_known():
+def test_conflict_query_returns_known_member():
     serf = with_members("b")
     (effect,) = tell(serf, query(name="_serf_conflict", payload=b"b", flags=0))
     assert decode_conflict(decode(effect.data).payload).address == bytes((10, 0, 0, 2))
@@ -327,11 +327,11 @@ def test_conflict_query_is_answered_with_what_is_known():
     assert decode_conflict(decode(effect.data).payload) is None
 
 
-def test_the_owner_of_a_name_is_silent_about_it():
+def test_name_owner_ignores_conflict_query():
     assert tell(new_serf(), query(name="_serf_conflict", payload=b"me", flags=0)) == []
 
 
-def test_unknown_internal_query_is_not_handed_up():
+def test_unknown_internal_query_is_not_delivered():
     effects = tell(new_serf(), query(name="_serf_future", flags=0))
     assert not any(isinstance(e, (QueryReceived, SendUser)) for e in effects)
 
@@ -367,7 +367,7 @@ def test_own_query_counts_each_node_once_and_ends_in_time():
     assert QueryFinished(number) in serf.take()
 
 
-def test_too_long_a_query_is_refused():
+def test_oversized_query_is_rejected():
     with pytest.raises(ValueError, match="query exceeds limit of 1024 bytes"):
         new_serf().ask("load", bytes(1024), 0.0, timeout_s=1.0)
 
@@ -479,7 +479,7 @@ def test_clocks_stay_within_64_bits():
     assert decode(serf.local_state(False)).ltime == (1 << 64) - 1
 
 
-def test_state_of_a_push_pull_has_all_slots():
+def test_push_pull_state_includes_all_event_slots():
     assert len(decode(new_serf().local_state(False)).events) == 512
     assert isinstance(decode(new_serf().local_state(False)), PushPullState)
 
@@ -513,7 +513,7 @@ def joins_of(serf):
     return [message.ltime for message in sent(serf) if isinstance(message, JoinIntent) and message.node == "me"]
 
 
-def test_a_leave_of_the_same_time_as_our_join_is_denied_with_a_newer_join():
+def test_leave_with_same_lamport_time_is_refuted():
     serf = announced(7)
     tell(serf, LeaveIntent(ltime=7, node="me"))
     assert max(joins_of(serf)) > 7
@@ -521,7 +521,7 @@ def test_a_leave_of_the_same_time_as_our_join_is_denied_with_a_newer_join():
     assert len(joins_of(serf)) <= 2  # the old one may still be queued; no third is made
 
 
-def test_a_newer_state_of_ours_than_we_announced_is_denied_too():
+def test_newer_remote_state_about_self_is_refuted():
     serf = announced(7)
     state = PushPullState(ltime=9, status_ltimes={"me": 8, "other": 1})
     serf.handle(MergeRemoteState(encode(state), False), 0.0)
@@ -531,7 +531,7 @@ def test_a_newer_state_of_ours_than_we_announced_is_denied_too():
     assert serf.stats()["intent_queue"] == before
 
 
-def test_a_denial_is_newer_than_the_leave_that_push_pulls_make_of_the_one_denied():
+def test_refutation_outranks_leave_derived_from_push_pull():
     serf, witness = announced(3), new_serf("witness")
     witness.handle(NotifyJoin(node("me", 1)), 0.0)
     tell(serf, LeaveIntent(ltime=7, node="me"))
@@ -543,7 +543,7 @@ def test_a_denial_is_newer_than_the_leave_that_push_pulls_make_of_the_one_denied
     assert witness.member("me").status is MemberStatus.ALIVE
 
 
-def test_a_leaving_node_does_not_deny_its_leave():
+def test_leaving_node_does_not_refute_own_leave():
     serf = announced(7)
     serf.begin_leave(0.0)
     state = PushPullState(ltime=20, status_ltimes={"me": 19})
@@ -557,7 +557,7 @@ def address_of(serf, name):
     return member.address, member.port
 
 
-def test_who_missed_the_denial_of_a_leave_repeats_the_leave_until_it_is_denied():
+def test_leave_is_repeated_until_refutation_arrives():
     witness = with_members("b")
     witness.start(0.0)
     tell(witness, LeaveIntent(ltime=7, node="b"))
@@ -584,12 +584,12 @@ def conflict(serf, other_id):
     return serf.name_taken_by
 
 
-def test_another_node_with_our_name_is_told_until_the_next_join():
+def test_name_conflict_is_reported_until_next_join():
     serf = new_serf()
     assert conflict(serf, "bbbb") == ("10.0.0.9", 8301)
     serf.begin_join()
     assert serf.name_taken_by is None
 
 
-def test_we_ourselves_at_an_address_that_we_have_left_are_no_other_node():
+def test_own_former_address_is_not_conflict():
     assert conflict(new_serf(), "aaaa") is None

@@ -35,45 +35,45 @@ def names(found):
     return [server.name for server in found.missing]
 
 
-def test_a_missing_server_is_looked_for_wherever_one_was_and_nobody_lives_now():
+def test_search_tries_vacant_former_server_addresses():
     """Containers exchange their addresses: the second may be where we, or the third, were."""
     found = look(started(known(1), known(2), known(3)), member(1, at=9), member(3))
     assert names(found) == ["server2"]
     assert found.places == ("10.0.0.1:8301", "10.0.0.2:8301")
 
 
-def test_an_agent_that_sees_everybody_looks_for_nobody():
+def test_no_search_when_all_servers_are_visible():
     found = look(started(known(1), known(2)), member(1), member(2, LEFT))
     assert (found.missing, found.places) == ((), ())
 
 
-def test_those_who_left_are_remembered_and_looked_for_after_the_next_start():
+def test_left_servers_are_searched_after_restart():
     agent = started()
     agent.member_event(MemberEvent(JOIN, member(2)))
     agent.member_event(MemberEvent(MemberEventKind.LEAVE, member(2, LEFT)))
     assert names(look(started(*agent.saved_state.servers), member(1))) == ["server2"]
 
 
-def test_who_is_reaped_is_forgotten():
+def test_reaped_server_is_forgotten():
     agent = started(known(2))
     agent.member_event(MemberEvent(MemberEventKind.REAP, member(2, FAILED)))
     assert agent.saved_state.servers == ()
 
 
 @pytest.mark.parametrize("other", [member(2, role="node"), member(2, dc="dc2"), member(1)], ids=str)
-def test_clients_other_datacenters_and_oneself_are_no_servers_to_look_for(other):
+def test_search_excludes_clients_self_and_other_datacenters(other):
     agent = started()
     assert not agent.member_event(MemberEvent(JOIN, other))
     assert agent.saved_state.servers == ()
 
 
-def test_a_new_address_is_news_and_the_same_one_is_none():
+def test_only_new_address_counts_as_change():
     agent = started()
     assert [agent.member_event(MemberEvent(JOIN, member(2, at=at))) for at in (2, 2, 7)] == [True, False, True]
     assert agent.saved_state.servers == (known(2, at=7),)
 
 
-def test_the_own_place_is_remembered_once_nobody_is_missing():
+def test_own_address_is_saved_once_no_server_is_missing():
     agent = started(known(1), known(2))
     look(agent, member(1, at=9))
     assert known(1) in agent.saved_state.servers, "somebody else may be there, and tell where the second is"
@@ -81,7 +81,7 @@ def test_the_own_place_is_remembered_once_nobody_is_missing():
     assert known(1, at=9) in agent.saved_state.servers
 
 
-def test_rounds_follow_each_other_ever_more_slowly_while_somebody_is_missing():
+def test_search_rounds_back_off():
     agent = started(known(2))
     pauses = [look(agent, member(1)).pause_s for _ in range(12)]
     assert pauses[0] == search.PAUSE_MIN_S
@@ -89,7 +89,7 @@ def test_rounds_follow_each_other_ever_more_slowly_while_somebody_is_missing():
     assert pauses[-1] == search.PAUSE_MAX_S
 
 
-def test_a_server_with_a_leader_gives_up_and_forgets_whom_nobody_knows_any_more():
+def test_server_with_leader_stops_search_and_prunes_unknown_servers():
     agent, late = started(known(1), known(2), known(3)), search.SETTLED_S + 1
     members = member(1), member(3, FAILED)
     assert names(look(agent, *members, is_settled=True)) == ["server2", "server3"]
@@ -98,14 +98,14 @@ def test_a_server_with_a_leader_gives_up_and_forgets_whom_nobody_knows_any_more(
     assert [server.name for server in agent.saved_state.servers] == ["server1", "server3"]
 
 
-def test_a_client_with_a_server_looks_for_no_other():
+def test_connected_client_does_not_search():
     agent = started(known(2), known(3), own=9, is_server=False)
     assert names(look(agent, member(9, role="node"), member(2), is_settled=True)) == []
     assert names(look(agent, member(9, role="node"))) == ["server2", "server3"]
 
 
 @pytest.mark.parametrize(("returns", "missing"), [(True, ["server2"]), (False, [])])
-def test_who_left_on_purpose_returns_by_itself_only_when_it_shall(returns, missing):
+def test_rejoin_after_leave_requires_option(returns, missing):
     agent = started(known(2))
     agent.leave(returns=returns)
     next_life = started(*agent.saved_state.servers, left=agent.saved_state.left)
@@ -114,7 +114,7 @@ def test_who_left_on_purpose_returns_by_itself_only_when_it_shall(returns, missi
     assert names(look(next_life, member(1), member(3))) == ["server2"], "it was told to join"
 
 
-def test_the_memory_is_bounded_and_the_oldest_goes():
+def test_oldest_server_is_evicted_at_limit():
     agent = started()
     for number in range(search.SERVERS_MAX + 3):
         agent.member_event(MemberEvent(JOIN, member(number + 2)))
@@ -125,7 +125,7 @@ def test_the_memory_is_bounded_and_the_oldest_goes():
 # --- the file -----------------------------------------------------------------------------------------------------
 
 
-def test_the_file_says_what_was_remembered():
+def test_server_list_round_trips_through_file():
     servers = (known(1), KnownServer("id-2", 'ser"ver\n2', "[::1]:8301"))
     for left in (True, False):
         assert known_servers.decode(known_servers.encode(servers, left=left)) == KnownServers(servers, left)
@@ -140,6 +140,6 @@ def test_the_file_says_what_was_remembered():
     ],
     ids=lambda data: data[:40],
 )  # fmt: skip
-def test_another_file_is_refused(data):
+def test_invalid_file_is_rejected(data):
     with pytest.raises(DecodeError, match="invalid list of known servers"):
         known_servers.decode(data)

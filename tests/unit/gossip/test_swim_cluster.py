@@ -21,7 +21,7 @@ from tests.unit.gossip.swim_world import World
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("loss", [0.0, 0.15])
-def test_all_members_see_each_other_soon_after_they_joined_one(seed, loss):
+def test_members_converge_after_join(seed, loss):
     world = World(seed, loss=loss)
     hosts = [world.add(f"n{number}") for number in range(8)]
     for host in hosts[1:]:
@@ -36,7 +36,7 @@ def test_all_members_see_each_other_soon_after_they_joined_one(seed, loss):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_three_members_declare_a_dead_one_within_ring_probe_and_suspicion(seed):
+def test_failure_is_detected_within_probe_and_suspicion_time(seed):
     world = World(seed)
     hosts = world.cluster(3)
     world.run(5)
@@ -61,7 +61,7 @@ def test_confirmations_make_detection_in_a_larger_pool_fast(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_nobody_is_declared_dead_while_a_fifth_of_all_packets_is_lost(seed):
+def test_no_false_failures_at_20_percent_loss(seed):
     world = World(seed)
     hosts = world.cluster(6)
     world.loss = 0.2
@@ -69,7 +69,7 @@ def test_nobody_is_declared_dead_while_a_fifth_of_all_packets_is_lost(seed):
     assert all(not host.of(NotifyLeave) for host in hosts)
 
 
-def test_a_false_suspicion_is_refuted_everywhere():
+def test_false_suspicion_is_refuted_everywhere():
     world = World()
     hosts = world.cluster(4)
     before = hosts[3].swim.local.incarnation
@@ -83,7 +83,7 @@ def test_a_false_suspicion_is_refuted_everywhere():
 
 
 @pytest.mark.parametrize("lag_known", [False, True])
-def test_a_paused_member_is_suspected_and_refutes_when_it_wakes(lag_known):
+def test_paused_member_refutes_suspicion_on_resume(lag_known):
     world = World(3)
     hosts = world.cluster(4)
     world.run(3)
@@ -97,7 +97,7 @@ def test_a_paused_member_is_suspected_and_refutes_when_it_wakes(lag_known):
     assert hosts[1].swim.local.incarnation > 1
 
 
-def test_running_late_counts_against_our_own_health_and_forgives_those_we_probe():
+def test_local_lag_lowers_own_health_without_suspecting_peers():
     world = World()
     (host, other) = world.cluster(2)
     world.stop(other)
@@ -116,7 +116,7 @@ def test_running_late_counts_against_our_own_health_and_forgives_those_we_probe(
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_member_that_leaves_is_left_everywhere_and_never_failed(seed):
+def test_leaving_member_is_never_marked_failed(seed):
     world = World(seed)
     hosts = world.cluster(5)
     ticket = hosts[4].swim.leave(world.now, 5.0)
@@ -132,7 +132,7 @@ def test_a_member_that_leaves_is_left_everywhere_and_never_failed(seed):
     assert all("n4" not in host.states() for host in hosts[:4])  # forgotten
 
 
-def test_leaving_alone_ends_at_once_and_waiting_for_the_deaf_ends_in_time():
+def test_leave_is_immediate_alone_and_times_out_without_peers():
     world = World()
     alone = world.add("alone")
     alone.swim.leave(world.now, 5.0)
@@ -168,7 +168,7 @@ def test_two_halves_declare_each_other_dead_and_one_contact_heals_the_pool(seed)
     assert world.all_see(hosts, NodeState.ALIVE)
 
 
-def test_a_broken_path_between_two_is_bridged_by_the_others():
+def test_indirect_probes_bridge_broken_link():
     world = World(2)
     hosts = world.cluster(4)
     pair = {"n0", "n1"}
@@ -179,7 +179,7 @@ def test_a_broken_path_between_two_is_bridged_by_the_others():
     assert "suspect" not in hosts[0].lines()
 
 
-def test_a_member_reachable_by_tcp_only_stays_alive_and_is_complained_about():
+def test_tcp_only_member_stays_alive_with_warning():
     world = World(2)
     hosts = world.cluster(2)
     world.cut = lambda a, b, tcp: not tcp
@@ -188,7 +188,7 @@ def test_a_member_reachable_by_tcp_only_stays_alive_and_is_complained_about():
     assert any("other probes failed" in line for line in hosts[0].lines())
 
 
-def test_new_meta_reaches_everybody():
+def test_metadata_update_reaches_all_members():
     world = World()
     hosts = world.cluster(5)
     hosts[2].upper.meta = b"id2:new"
@@ -204,7 +204,7 @@ def test_new_meta_reaches_everybody():
         hosts[2].swim.update_meta(world.now, 5.0)
 
 
-def test_messages_and_states_of_the_layer_above_are_carried():
+def test_delegate_messages_and_state_are_delivered():
     world = World()
     hosts = world.cluster(3)
     hosts[0].upper.messages = [b"\x03hello"]
@@ -233,7 +233,7 @@ def test_probes_measure_the_round_trip():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_member_restarted_elsewhere_with_its_id_is_known_again_in_seconds(seed):
+def test_moved_member_with_same_id_rejoins_quickly(seed):
     world = World(seed)
     hosts = world.cluster(4)
     world.run(5)
@@ -249,7 +249,7 @@ def test_a_member_restarted_elsewhere_with_its_id_is_known_again_in_seconds(seed
 
 
 @pytest.mark.parametrize("meta", [b"other:", b""])
-def test_one_that_replaces_another_has_its_name_as_soon_as_the_other_is_dead(meta):
+def test_replacement_gets_name_once_holder_is_dead(meta):
     world = World(4)
     hosts = world.cluster(3)
     world.run(5)
@@ -263,7 +263,7 @@ def test_one_that_replaces_another_has_its_name_as_soon_as_the_other_is_dead(met
 
 
 @pytest.mark.parametrize("meta", [b"id2:", b"other:"])
-def test_the_name_of_a_living_member_is_never_taken_over(meta):
+def test_live_member_name_cannot_be_taken(meta):
     world = World(5)
     hosts = world.cluster(3)
     world.run(5)
@@ -275,7 +275,7 @@ def test_the_name_of_a_living_member_is_never_taken_over(meta):
     assert not any(host.of(NotifyLeave) for host in hosts)
 
 
-def test_the_same_seed_gives_the_same_run():
+def test_same_seed_gives_same_run():
     def run(seed):
         world = World(seed, loss=0.1)
         hosts = world.cluster(5)
@@ -299,7 +299,7 @@ def test_packets_stay_within_their_budget(overhead):
     assert max(len(host.of(Deliver)) for host in hosts)
 
 
-def test_a_wan_pool_works_with_its_slower_numbers():
+def test_pool_works_with_wan_timing():
     world = World(config=WAN)
     hosts = world.cluster(3)
     world.stop(hosts[0])

@@ -47,7 +47,7 @@ from tests.unit.gossip.swim_core_support import ME, STRANGER, Rig
 # --- the probe ------------------------------------------------------------------------------------------------
 
 
-def test_a_ping_names_its_target_and_says_where_to_answer():
+def test_ping_includes_target_and_reply_address():
     rig = Rig(others=1)
     [(to, ping)], _ = rig.until(Ping)
     assert to == ("10.0.1.0", 8301)
@@ -55,7 +55,7 @@ def test_a_ping_names_its_target_and_says_where_to_answer():
     assert (ping.source_address, ping.source_port) == (address_bytes(ME[0]), ME[1])
 
 
-def test_an_ack_in_time_gives_the_round_trip_and_better_health():
+def test_timely_ack_records_rtt_and_improves_health():
     rig = Rig(others=1)
     rig.swim.note_lag(1.0, rig.now)
     assert rig.swim.health_score == 1
@@ -68,7 +68,7 @@ def test_an_ack_in_time_gives_the_round_trip_and_better_health():
     assert rig.swim.health_score == 0
 
 
-def test_without_an_ack_others_are_asked_and_tcp_is_tried_and_then_the_target_is_suspect():
+def test_missed_ack_triggers_indirect_and_tcp_probes_then_suspicion():
     rig = Rig(others=6)
     [(_, ping)], _ = rig.until(Ping)
     started = rig.now
@@ -93,7 +93,7 @@ def test_without_an_ack_others_are_asked_and_tcp_is_tried_and_then_the_target_is
 
 
 @pytest.mark.parametrize(("nacks", "health"), [(0, 3), (1, 2), (3, 0)])
-def test_health_worsens_by_the_nacks_that_did_not_come(nacks, health):
+def test_missing_nacks_lower_health(nacks, health):
     rig = Rig(others=6)
     [(_, ping)], _ = rig.until(Ping)
     asked, _ = rig.until(IndirectPing)
@@ -105,7 +105,7 @@ def test_health_worsens_by_the_nacks_that_did_not_come(nacks, health):
     assert rig.swim.health_score == health
 
 
-def test_health_worsens_by_one_when_nobody_could_send_nacks():
+def test_health_drops_by_one_without_nack_capable_peers():
     rig = Rig(others=3, vsn=bytes((1, 2, 2, 2, 5, 4)))
     rig.until(Ping)
     asked, effects = rig.until(IndirectPing)
@@ -116,7 +116,7 @@ def test_health_worsens_by_one_when_nobody_could_send_nacks():
     assert rig.swim.health_score == 1
 
 
-def test_a_late_ack_counts_but_measures_nothing():
+def test_late_ack_counts_without_rtt():
     rig = Rig(others=6)
     [(_, ping)], _ = rig.until(Ping)
     rig.until(IndirectPing)
@@ -128,7 +128,7 @@ def test_a_late_ack_counts_but_measures_nothing():
     assert rig.swim.node(ping.node).state == NodeState.ALIVE
 
 
-def test_a_suspect_is_told_with_the_ping_behind_a_crc():
+def test_ping_to_suspect_carries_suspicion_and_crc():
     rig = Rig(others=1)
     rig.tell(Suspect(1, "n0", "x"))
     found, effects = rig.until(Ping)
@@ -137,14 +137,14 @@ def test_a_suspect_is_told_with_the_ping_behind_a_crc():
     assert [found[0][1], Suspect(1, "n0", "me")] in bodies
 
 
-def test_a_bounced_ping_asks_the_others_at_once():
+def test_bounced_ping_triggers_indirect_probes_immediately():
     rig = Rig(others=4)
     [(to, _)], _ = rig.until(Ping)
     rig.swim.note_refused(to, rig.now)
     assert [message for _, message in rig.sent() if isinstance(message, IndirectPing)]
 
 
-def test_sick_members_probe_slower():
+def test_unhealthy_members_probe_slower():
     awareness = Awareness(8)
     awareness.apply_delta(20)
     assert awareness.score == 7
@@ -156,21 +156,21 @@ def test_sick_members_probe_slower():
 # --- answering ------------------------------------------------------------------------------------------------
 
 
-def test_pings_are_answered_where_they_ask_with_the_payload_of_the_layer_above():
+def test_ack_goes_to_reply_address_with_delegate_payload():
     rig = Rig()
     rig.upper.ack_payload = lambda: b"\x01c"
     rig.tell(Ping(7, "me", address_bytes("10.3.3.3"), 77, "x"), Ping(8, ""), Ping(9, "other"))
     assert rig.sent() == [(("10.3.3.3", 77), Ack(7, b"\x01c")), (STRANGER, Ack(8, b"\x01c"))]
 
 
-def test_acks_carry_broadcasts_behind_them():
+def test_acks_piggyback_broadcasts():
     rig = Rig()
     rig.upper.messages = [b"\x03news"]
     rig.tell(Ping(7, "me"))
     assert [message for _, message in rig.sent()] == [Ack(7, b""), UserMessage(b"\x03news")]
 
 
-def test_an_indirect_ping_is_passed_on_and_its_ack_back():
+def test_indirect_ping_and_ack_are_relayed():
     rig = Rig()
     rig.tell(IndirectPing(40, address_bytes("10.5.5.5"), 55, "far", True, address_bytes("10.3.3.3"), 77, "asker"))
     [(to, ping)] = rig.sent()
@@ -183,7 +183,7 @@ def test_an_indirect_ping_is_passed_on_and_its_ack_back():
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-def test_an_indirect_ping_without_answer_is_nacked_if_wanted(wanted):
+def test_unanswered_indirect_ping_is_nacked_on_request(wanted):
     rig = Rig()
     rig.tell(IndirectPing(40, address_bytes("10.5.5.5"), 55, "far", wanted))
     rig.sent()
@@ -192,7 +192,7 @@ def test_an_indirect_ping_without_answer_is_nacked_if_wanted(wanted):
     assert rig.sent() == ([(STRANGER, Nack(40))] if wanted else [])
 
 
-def test_the_book_of_relayed_pings_is_bounded():
+def test_relayed_ping_table_is_bounded():
     rig = Rig()
     for number in range(PENDING_ACKS_MAX + 3):
         rig.tell(IndirectPing(number, address_bytes("10.5.5.5"), 55, "far"))
@@ -202,7 +202,7 @@ def test_the_book_of_relayed_pings_is_bounded():
 # --- bursts and garbage ---------------------------------------------------------------------------------------
 
 
-def test_a_burst_is_handled_newest_first_and_alive_before_all():
+def test_burst_is_handled_lifo_with_alive_first():
     rig = Rig()
     (packet,) = pack_compounds([b"\x08one", b"\x08two", encode_message(Alive(1, "n", bytes(4), 1, None, LAN.versions))])
     rig.swim.receive([(packet, STRANGER), (b"\x08three", STRANGER)], rig.now)
@@ -211,7 +211,7 @@ def test_a_burst_is_handled_newest_first_and_alive_before_all():
     assert [effect.data for effect in effects[1:]] == [b"three", b"two", b"one"]
 
 
-def test_a_burst_beyond_the_queue_is_dropped_with_a_warning():
+def test_queue_overflow_drops_with_warning():
     rig = Rig()
     rig.swim.receive([(b"\x08x", STRANGER)] * (HANDOFF_QUEUE_MAX + 5), rig.now)
     effects = rig.swim.take()
@@ -219,7 +219,7 @@ def test_a_burst_beyond_the_queue_is_dropped_with_a_warning():
     assert any(isinstance(e, LogLine) and "queue full" in e.message for e in effects)
 
 
-def test_garbage_fills_the_log_only_so_fast_and_the_rest_is_counted():
+def test_garbage_logging_is_rate_limited():
     rig = Rig()
     rig.swim.receive([(b"\xff", STRANGER)] * 500, rig.now)
     assert len(rig.lines()) == COMPLAINTS_MAX
@@ -257,7 +257,7 @@ stream_messages = st.one_of(
 
 @given(st.lists(packet_messages | stream_messages | st.binary(max_size=30), max_size=12))
 @settings(max_examples=150, deadline=None)
-def test_no_message_of_a_stranger_breaks_a_member(inputs):
+def test_member_survives_arbitrary_messages(inputs):
     rig = Rig(others=2)
     for turn, item in enumerate(inputs):
         rig.now += 0.7
@@ -289,7 +289,7 @@ def state(name, number=9, **changes):
     return replace(PushNodeState(name, bytes((10, 0, 2, number)), 8301, None, 1, 0, LAN.versions), **changes)
 
 
-def test_a_push_pull_is_answered_with_what_was_known_before_and_then_merged():
+def test_push_pull_replies_before_merging():
     rig = Rig(others=1)
     rig.upper.state = b"\x02ours"
     answer = decode_stream(rig.swim.stream_requested(PushPull(True, (state("new"),), b"\x02theirs"), STRANGER, rig.now))
@@ -300,7 +300,7 @@ def test_a_push_pull_is_answered_with_what_was_known_before_and_then_merged():
     assert effects == [NotifyJoin(rig.swim.node("new")), MergeRemoteState(b"\x02theirs", join=True)]
 
 
-def test_a_refused_join_is_answered_all_the_same_but_nothing_is_merged():
+def test_rejected_join_gets_reply_without_merge():
     rig = Rig()
     rig.upper.veto = "Member 'new' part of wrong datacenter 'x'"
     assert rig.swim.stream_requested(PushPull(True, (state("new"),), b"u"), STRANGER, rig.now) is not None
@@ -311,13 +311,13 @@ def test_a_refused_join_is_answered_all_the_same_but_nothing_is_merged():
 
 
 @pytest.mark.parametrize("bad", [{"meta": bytes(513)}, {"address": b"\1\2"}, {"state": 7}, {"versions": b""}])
-def test_one_impossible_entry_refuses_a_whole_join(bad):
+def test_invalid_entry_rejects_whole_join(bad):
     rig = Rig()
     rig.swim.stream_requested(PushPull(True, (state("good"), state("bad", **bad)), b""), STRANGER, rig.now)
     assert [node.name for node in rig.swim.nodes()] == ["me"]
 
 
-def test_the_joiner_judges_the_answer_itself():
+def test_joiner_validates_response():
     rig = Rig()
     first, second, third = rig.swim.join([("", STRANGER), ("n", STRANGER), ("", STRANGER)], rig.now)
     rig.swim.stream_answered(first, PushPull(True, (state("a"),), b""), rig.now)
@@ -331,7 +331,7 @@ def test_the_joiner_judges_the_answer_itself():
     assert [node.name for node in rig.swim.nodes()] == ["a", "me"]
 
 
-def test_a_stream_the_driver_forgot_is_given_up():
+def test_abandoned_stream_times_out():
     rig = Rig()
     (number,) = rig.swim.join([("", STRANGER)], rig.now)
     rig.swim.take()
@@ -353,7 +353,7 @@ def test_tcp_pings_are_answered_for_my_name_only_and_user_messages_delivered():
 # --- members --------------------------------------------------------------------------------------------------
 
 
-def test_an_address_that_is_not_allowed_is_not_known():
+def test_disallowed_address_is_ignored():
     rig = Rig()
     rig.upper.address_allowed = lambda address: address.startswith("10.")
     rig.tell(Alive(1, "out", bytes((192, 168, 0, 1)), 1, None, LAN.versions))
@@ -362,7 +362,7 @@ def test_an_address_that_is_not_allowed_is_not_known():
 
 
 @pytest.mark.parametrize("flag", [True, False])
-def test_a_move_with_the_same_id_waits_for_a_sign_that_the_old_address_is_dead(flag):
+def test_move_waits_until_old_address_is_dead(flag):
     rig = Rig(config=replace(LAN, names_follow_the_living=flag))
     old, new = Alive(5, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions), ("10.0.0.9", 1)
     rig.tell(old)
@@ -380,7 +380,7 @@ def test_a_move_with_the_same_id_waits_for_a_sign_that_the_old_address_is_dead(f
     [(None, (False, False)), (Suspect(5, "n", "x"), (True, False)), (Dead(5, "n", "x"), (True, True))],
     ids=["alive", "suspect", "dead"],
 )
-def test_a_name_goes_to_whom_its_owner_leaves_it(news, moves):
+def test_name_is_reusable_after_leave(news, moves):
     """To the same member elsewhere on suspicion, to one with another ID only after the death."""
     for same_id, moved in zip((True, False), moves, strict=True):
         rig = Rig()
@@ -392,7 +392,7 @@ def test_a_name_goes_to_whom_its_owner_leaves_it(news, moves):
         assert (rig.swim.node("n").address == "10.0.0.9") is moved
 
 
-def test_port_zero_means_our_own_port_and_the_last_incarnation_is_not_passed():
+def test_port_zero_defaults_and_incarnation_does_not_overflow():
     rig = Rig()
     rig.tell(Alive(1, "n", bytes(4), 0, None, LAN.versions))
     assert rig.swim.node("n").port == ME[1]
@@ -401,7 +401,7 @@ def test_port_zero_means_our_own_port_and_the_last_incarnation_is_not_passed():
     assert rig.swim.stream_requested(PushPull(False, (), b""), STRANGER, rig.now)
 
 
-def test_a_left_member_still_tells_of_itself():
+def test_left_member_still_reports_own_state():
     rig = Rig(others=1)
     rig.swim.leave(rig.now, 5.0)
     rig.now += 100
@@ -435,12 +435,12 @@ def test_keys_are_added_used_and_removed_by_memberlists_rules():
         (lambda ring: Keyring(tuple(n.to_bytes(16, "big") for n in range(KEYS_MAX))).add(C), "at most 256 keys"),
     ],
 )
-def test_key_operations_are_refused_with_the_words_operators_know(act, text):
+def test_key_operation_errors_match_memberlist(act, text):
     with pytest.raises(KeyringError, match=text):
         act(Keyring((A,)))
 
 
-def test_claims_to_a_name_cannot_keep_us_from_probing_the_others():
+def test_name_claims_do_not_starve_probes():
     rig = Rig(others=2)
     rig.tell(Alive(1, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions))
     probed = []
@@ -454,7 +454,7 @@ def test_claims_to_a_name_cannot_keep_us_from_probing_the_others():
     assert set(probed) == {"n", "n0", "n1"}
 
 
-def test_an_answer_from_the_old_address_voids_the_claim_of_the_new_one():
+def test_ack_from_old_address_cancels_move():
     rig = Rig()
     rig.tell(Alive(1, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions))
     rig.tell(Alive(9, "n", bytes((10, 0, 0, 9)), 1, b"id:", LAN.versions))

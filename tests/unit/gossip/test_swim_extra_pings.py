@@ -22,25 +22,25 @@ def rig_after_first_probe(others=8, **changes):
     return rig, {ping.node: ping for _, ping in pings}
 
 
-def test_an_interval_brings_a_probe_and_extra_pings_to_different_members():
+def test_probe_and_extra_pings_target_distinct_members():
     _, pings = rig_after_first_probe()
     assert len(pings) == 1 + LAN.extra_pings_max
     assert all((ping.source_node, ping.source_port) == ("me", 8301) for ping in pings.values())
 
 
 @pytest.mark.parametrize(("members", "extra"), [(1, 0), (2, 0), (4, 0), (5, 3), (8, 4), (30, 4), (1000, 4), (10**6, 4)])
-def test_as_many_as_leave_a_dead_member_overlooked_once_in_a_million_and_no_more(members, extra):
+def test_ping_count_gives_one_in_a_million_miss_rate(members, extra):
     assert extra_pings(members, 10) == extra
     if members > 2:
         assert unprobed_probability(members, extra) < OVERLOOKED_CHANCE_MAX
         assert extra == 0 or unprobed_probability(members, extra - 1) >= OVERLOOKED_CHANCE_MAX
 
 
-def test_a_configured_limit_holds_whatever_it_is():
+def test_configured_limit_is_honored():
     assert [extra_pings(30, most) for most in (-3, 0, 2, 99)] == [0, 0, 2, 4]
 
 
-def test_the_wan_has_none_and_the_lan_what_is_configured():
+def test_extra_pings_apply_only_to_lan():
     assert (WAN.extra_pings_max, LOCAL.extra_pings_max) == (0, 0)
     assert swim_config(WAN, GOSSIP_WAN) == WAN
     assert swim_config(LAN, Gossip()) == LAN
@@ -49,7 +49,7 @@ def test_the_wan_has_none_and_the_lan_what_is_configured():
     assert len(pings) == 1
 
 
-def test_an_answer_measures_nothing_and_makes_nobody_healthier():
+def test_extra_ack_affects_neither_rtt_nor_health():
     rig, pings = rig_after_first_probe()
     rig.swim.note_lag(0.3, rig.now)  # forgets the pings that wait, and costs a point
     pings = {ping.node: ping for _, ping in rig.until(Ping)[0]}
@@ -76,7 +76,7 @@ def test_in_a_large_pool_at_rest_each_member_pings_the_next_three_in_turn():
         assert extra == ([] if probed == watched else [watched])
 
 
-def test_a_suspicion_brings_back_the_random_pings_of_a_large_pool():
+def test_suspicion_resumes_random_pings_in_large_pool():
     rig = Rig(others=30, config=LAN)
     rig.tell(Suspect(1, "n20", "x"))
     assert len(extra_targets(rig)[1]) == LAN.extra_pings_max
@@ -89,7 +89,7 @@ def answer_all_but(rig, pings, silent):
     rig.swim.take()
 
 
-def test_silence_makes_a_probe_at_once_and_only_its_failure_a_suspicion():
+def test_missed_extra_ack_triggers_probe_before_suspicion():
     rig, pings = rig_after_first_probe()
     silent = list(pings)[1]
     started = rig.now
@@ -106,7 +106,7 @@ def test_silence_makes_a_probe_at_once_and_only_its_failure_a_suspicion():
     assert rig.swim.node(silent).state == NodeState.SUSPECT
 
 
-def test_one_lost_ping_costs_one_more():
+def test_lost_ping_causes_one_more_ping():
     rig, pings = rig_after_first_probe()
     silent = list(pings)[1]
     answer_all_but(rig, pings, silent)
@@ -116,7 +116,7 @@ def test_one_lost_ping_costs_one_more():
     assert rig.swim.node(silent).state == NodeState.ALIVE
 
 
-def test_who_was_deaf_makes_nothing_of_silence():
+def test_missed_ack_is_ignored_while_not_receiving():
     rig, _ = rig_after_first_probe(probe_interval_s=5.0)
     rig.now += 0.6
     rig.swim.note_lag(0.6, rig.now)
@@ -124,7 +124,7 @@ def test_who_was_deaf_makes_nothing_of_silence():
     assert not [message for _, message in rig.sent() if isinstance(message, Ping)]
 
 
-def test_a_sick_member_waits_longer_for_answers():
+def test_unhealthy_member_waits_longer_for_acks():
     rig = Rig(others=8, config=replace(LAN, probe_interval_s=5.0))
     rig.swim._awareness.apply_delta(3)
     pings = [ping for _, ping in rig.until(Ping)[0]]
@@ -135,7 +135,7 @@ def test_a_sick_member_waits_longer_for_answers():
     assert rig.now - started == pytest.approx(4 * LAN.probe_timeout_s)
 
 
-def test_a_suspect_hears_of_it_with_an_extra_ping():
+def test_extra_ping_notifies_suspect():
     rig = Rig(others=4, config=LAN)
     rig.tell(*(Suspect(1, f"n{number}", "x") for number in range(4)))
     rig.sent()
@@ -146,7 +146,7 @@ def test_a_suspect_hears_of_it_with_an_extra_ping():
         assert Suspect(1, pinged, "me") in [message for _, message in sent]
 
 
-def test_a_refused_suspicion_counts_from_the_extra_ping():
+def test_suspicion_after_refusal_starts_at_extra_ping():
     rig, pings = rig_after_first_probe(others=12)
     silent = list(pings)[1]
     started = rig.now
@@ -158,7 +158,7 @@ def test_a_refused_suspicion_counts_from_the_extra_ping():
     assert rig.swim.suspicion_ends_at(silent) == pytest.approx(started + 4.0)
 
 
-def test_a_refused_suspicion_leaves_time_to_be_refuted_however_long_the_silence():
+def test_suspicion_after_refusal_leaves_time_to_refute():
     rig = Rig(others=12, config=LAN)
     rig.swim.note_refused(rig.swim.node("n3").endpoint, rig.now)
     rig.tell(Suspect(1, "n3", "x"))
@@ -167,7 +167,7 @@ def test_a_refused_suspicion_leaves_time_to_be_refuted_however_long_the_silence(
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_in_a_pool_of_thirty_with_lost_packets_every_death_is_seen_within_eight_seconds(seed):
+def test_lossy_pool_of_30_detects_failures_within_8s(seed):
     world = PoolWorld(seed, swim=lan_without_compression(), loss=0.05, snapshots=False)
     agents = world.form([f"n{number}" for number in range(30)])
     seen = []
@@ -180,7 +180,7 @@ def test_in_a_pool_of_thirty_with_lost_packets_every_death_is_seen_within_eight_
     assert {event.member.name for event in seen} <= {"n0", "n7"}
 
 
-def test_the_judge_of_a_day_asks_it_of_every_death():
+def test_day_checker_verifies_every_detection_time():
     run = PoolDay(1, agents=3)
     run.report.detection_s = [4.0] * 99 + [8.01]
     assert run.report.broken() == ["a death seen after 8.01 s"]

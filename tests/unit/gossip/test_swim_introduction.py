@@ -40,7 +40,7 @@ def accuse(rig, incarnation):
     rig.tell(Suspect(incarnation, "me", "n0"))
 
 
-def test_who_refutes_tells_every_member_of_a_pool_of_thirty_twice_and_is_silent_after_six_seconds():
+def test_refutation_is_sent_twice_to_each_of_30_members_within_6s():
     rig = introducing(29)
     began = rig.now
     accuse(rig, 1)
@@ -51,21 +51,21 @@ def test_who_refutes_tells_every_member_of_a_pool_of_thirty_twice_and_is_silent_
     assert told_in(rig, 300.0) == []
 
 
-def test_a_member_that_starts_waits_for_somebody_to_tell():
+def test_introduction_waits_for_first_peer():
     rig = Rig(config=replace(PLAIN, introduction_steps=LAN.introduction_steps))
     assert told_in(rig, 60.0) == []
     rig.tell(Alive(1, "n0", bytes((10, 0, 1, 0)), 8301, None, LAN.versions))
     assert [to for _, to, _ in told_in(rig, 30.0)] == [("10.0.1.0", 8301)] * 2
 
 
-def test_a_simulated_pool_at_rest_has_nobody_to_introduce():
+def test_idle_pool_sends_no_introductions():
     world = PoolWorld(1, swim=replace(lan_without_compression(), extra_pings_max=0))
     world.form([f"n{number}" for number in range(40)])
     world.run(10.0)
     assert world.packets <= 40 * 2 * 11  # a ping and an ack per second and member
 
 
-def test_each_refutation_begins_anew_but_no_faster_than_gossip():
+def test_refutation_restarts_introduction_at_gossip_rate():
     rig = introducing(200)
     per_step = Counter()
     for accused in range(1, 200):
@@ -79,13 +79,13 @@ def test_each_refutation_begins_anew_but_no_faster_than_gossip():
     assert len(last) <= LAN.introduction_steps * LAN.gossip_nodes
 
 
-def test_in_a_large_pool_no_more_are_told_than_in_a_small_one():
+def test_introduction_fanout_is_bounded():
     rig = introducing(255)
     accuse(rig, 1)
     assert len(told_in(rig, 300.0)) == LAN.introduction_steps * LAN.gossip_nodes
 
 
-def test_the_dead_are_told_and_those_who_left_are_not():
+def test_introduction_includes_dead_but_not_left_members():
     rig = introducing(6)
     rig.tell(Dead(1, "n0", "n0"), Dead(1, "n1", "n2"))
     accuse(rig, 1)
@@ -93,14 +93,14 @@ def test_the_dead_are_told_and_those_who_left_are_not():
     assert told == {f"10.0.1.{number}": 2 for number in range(1, 6)}
 
 
-def test_who_leaves_tells_nobody_any_more_that_it_is_here():
+def test_leave_stops_introductions():
     rig = introducing(6)
     accuse(rig, 1)
     rig.swim.leave(rig.now, 5.0)
     assert told_in(rig, 30.0) == []
 
 
-def test_every_profile_introduces_and_none_can_be_made_to():
+def test_introductions_are_on_in_all_profiles_and_can_be_disabled():
     assert {LAN.introduction_steps, WAN.introduction_steps, LOCAL.introduction_steps} == {30}
     rig = Rig(others=6)
     accuse(rig, 1)
@@ -120,7 +120,7 @@ def time_until_one_that_missed_a_refutation_agrees(seed, steps):
     return world.run_until(lambda: doubter.serf.member("n1").status is MemberStatus.ALIVE, 60.0)
 
 
-def test_one_that_missed_a_refutation_hears_it_from_the_accused_and_not_when_chance_will_have_it():
+def test_missed_refutation_is_delivered_directly():
     seeds = range(3)
     told = [time_until_one_that_missed_a_refutation_agrees(seed, LAN.introduction_steps) for seed in seeds]
     by_chance = [time_until_one_that_missed_a_refutation_agrees(seed, 0) for seed in seeds]

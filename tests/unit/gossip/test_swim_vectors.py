@@ -13,7 +13,7 @@ from pyconsul_agent.swim.timing import (
 # --- queue ----------------------------------------------------------------------------------------------------
 
 
-def test_tickets_end_when_sent_out_replaced_or_pruned():
+def test_broadcast_finishes_when_sent_replaced_or_pruned():
     queue = TransmitLimitedQueue(1)
     queue.queue(b"sent", ticket=1)
     queue.get(2, 100, 1)
@@ -25,7 +25,7 @@ def test_tickets_end_when_sent_out_replaced_or_pruned():
     assert queue.take_finished() == []
 
 
-def test_the_queue_is_bounded():
+def test_broadcast_queue_is_bounded():
     queue = TransmitLimitedQueue(4)
     for number in range(QUEUE_MAX + 5):
         queue.queue(number.to_bytes(4, "big"))
@@ -35,7 +35,7 @@ def test_the_queue_is_bounded():
 # --- formulas -------------------------------------------------------------------------------------------------
 
 
-def test_a_confirmation_counts_once_per_suspector():
+def test_confirmation_counts_once_per_sender():
     suspicion = Suspicion("a", 2, NANOSECONDS, 6 * NANOSECONDS, 0.0)
     assert not suspicion.confirm("a")
     assert suspicion.confirm("b")
@@ -44,7 +44,7 @@ def test_a_confirmation_counts_once_per_suspector():
     assert not suspicion.confirm("d")
 
 
-def test_profiles_hold_the_numbers_of_the_protocol_page():
+def test_profiles_match_protocol_documentation():
     rows = [
         ("stream_timeout_s", 10, 30, 1), ("indirect_checks", 3, 3, 1), ("retransmit_mult", 4, 4, 2),
         ("suspicion_mult", 4, 6, 3), ("suspicion_max_timeout_mult", 6, 6, 6), ("push_pull_interval_s", 30, 60, 15),
