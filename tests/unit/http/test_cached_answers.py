@@ -72,7 +72,7 @@ def talk(state, conversation):
     return state.serve(scenario)
 
 
-def test_a_repeated_request_is_answered_alike_without_its_handler():
+def test_repeated_request_is_served_from_cache():
     async def conversation(client):
         return [await client.ask() for _ in range(5)]
 
@@ -81,7 +81,7 @@ def test_a_repeated_request_is_answered_alike_without_its_handler():
     assert state.runs == 2  # what comes only once is not worth keeping
 
 
-def test_another_connection_gets_the_same_answer_with_its_own_time():
+def test_cache_is_shared_across_connections_with_fresh_date():
     async def scenario(bench):
         heads = []
         for _ in range(4):
@@ -101,7 +101,7 @@ def test_another_connection_gets_the_same_answer_with_its_own_time():
     assert first.replace(dates[0], b"") == second.replace(dates[1], b"")
 
 
-def test_a_change_of_the_state_is_seen_by_the_next_request():
+def test_state_change_invalidates_cache():
     async def conversation(client):
         for _ in range(2):
             await client.ask()
@@ -125,7 +125,7 @@ def test_without_a_stamp_every_request_reaches_its_handler():
     assert [answer[-1] for answer in talk(state, conversation)] == ["1", "2", "2", "3", "4", "2"]
 
 
-def test_an_answer_made_while_the_state_changed_is_not_kept():
+def test_response_built_during_change_is_not_cached():
     async def conversation(client):
         def change():
             state.stamps["kv"] += 1
@@ -162,7 +162,7 @@ def test_new_response_headers_show_in_the_next_answer():
         b"GET /v1/other/a HTTP/1.1\r\nHost: x\r\n\r\n",
     ],
 )
-def test_what_depends_on_more_than_the_state_is_never_kept(data):
+def test_response_with_other_inputs_is_not_cached(data):
     async def conversation(client):
         for _ in range(4):
             await client.ask(data)
@@ -172,7 +172,7 @@ def test_what_depends_on_more_than_the_state_is_never_kept(data):
     assert state.runs == 4
 
 
-def test_errors_are_not_kept():
+def test_errors_are_not_cached():
     async def conversation(client):
         for _ in range(4):
             await client.ask()
@@ -183,7 +183,7 @@ def test_errors_are_not_kept():
     assert state.runs == 4
 
 
-def test_a_cached_request_in_pieces_or_behind_another_is_still_read_right():
+def test_fragmented_or_pipelined_cached_request_is_parsed():
     async def conversation(client):
         answers = [await client.ask() for _ in range(3)]
         await client.send(GET[:10])
@@ -203,7 +203,7 @@ def test_a_cached_request_in_pieces_or_behind_another_is_still_read_right():
     assert [answer.split()[0] for answer in answers] == ["/v1/kv/a"] * 6 + ["/v1/kv/b", "/v1/kv/a"]
 
 
-def test_a_read_that_waits_holds_up_the_cached_request_behind_it():
+def test_cached_response_waits_behind_blocking_read():
     slow = b"GET /v1/slow HTTP/1.1\r\nHost: x\r\n\r\n"
 
     async def conversation(client):
@@ -217,7 +217,7 @@ def test_a_read_that_waits_holds_up_the_cached_request_behind_it():
     assert talk(State(), conversation) == [b"slow", b"/v1/kv/a 4"]
 
 
-def test_a_bytewise_request_can_not_be_confused_with_a_cached_one_in_a_body():
+def test_cached_request_inside_body_is_not_matched():
     put = b"PUT /v1/kv/z HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(GET)
 
     async def conversation(client):
@@ -231,7 +231,7 @@ def test_a_bytewise_request_can_not_be_confused_with_a_cached_one_in_a_body():
     assert talk(State(), conversation) == b"/v1/kv/z 3"
 
 
-def test_too_many_requests_or_too_long_answers_are_forgotten():
+def test_entry_count_and_response_size_are_bounded():
     store = RequestCache(65536)
     for number in range(request_cache.ENTRIES_MAX + 1):
         store.keep(b"%d" % number, Head())

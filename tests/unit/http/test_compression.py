@@ -27,7 +27,7 @@ class Worker:
 
 
 @pytest.mark.parametrize(("size", "jobs"), [(ON_LOOP_BYTES_MAX, 0), (ON_LOOP_BYTES_MAX + 1, 1)])
-def test_only_a_large_body_goes_to_the_worker_and_equal_ones_once(size, jobs):
+def test_only_large_bodies_use_worker_and_are_deduplicated(size, jobs):
     async def scenario(world):
         compressor = Compressor(worker := Worker())
         packed = await asyncio.gather(*(compressor.packed(bytes(size)) for _ in range(10)))
@@ -36,7 +36,7 @@ def test_only_a_large_body_goes_to_the_worker_and_equal_ones_once(size, jobs):
     run_sim(1, scenario)
 
 
-def test_those_who_wait_get_their_answer_when_the_first_has_gone():
+def test_waiters_get_result_after_first_is_cancelled():
     async def scenario(world):
         compressor = Compressor(worker := Worker())
         first, *others = (asyncio.create_task(compressor.packed(LARGE)) for _ in range(4))
@@ -49,7 +49,7 @@ def test_those_who_wait_get_their_answer_when_the_first_has_gone():
 
 
 @pytest.mark.parametrize("pieces", [[], [b""], [b"[", LARGE, b"", LARGE, b"]"]], ids=["none", "empty", "several"])
-def test_pieces_that_are_compressed_by_themselves_are_one_gzip_stream(pieces):
+def test_separately_compressed_chunks_form_one_gzip_stream(pieces):
     async def scenario(world):
         packer = GzipPieces(Compressor(Worker()))
         packed = [await packer.pack(piece) for piece in pieces]
@@ -58,7 +58,7 @@ def test_pieces_that_are_compressed_by_themselves_are_one_gzip_stream(pieces):
     run_sim(1, scenario)
 
 
-def test_what_is_kept_is_bounded_by_size_and_by_time():
+def test_cache_is_bounded_by_size_and_age():
     async def scenario(world):
         recent = ShortLivedCache(10)
         for key in "abca":
@@ -70,7 +70,7 @@ def test_what_is_kept_is_bounded_by_size_and_by_time():
     run_sim(1, scenario)
 
 
-def test_fewer_watchers_of_many_rows_are_woken_in_a_turn():
+def test_large_responses_wake_fewer_watchers_per_iteration():
     async def scenario(world):
         queue, woken = WakeQueue(), []
         for _ in range(WAKES_PER_ITERATION):

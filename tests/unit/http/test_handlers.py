@@ -106,7 +106,7 @@ def kv(**replies):
 
 
 @pytest.mark.parametrize(("error", "status"), [("rpc: can't find method Health.ExternalChecks", 501), ("EOF", 500)])
-def test_a_server_that_does_not_know_external_checks_is_told_from_one_that_fails(error, status):
+def test_unsupported_external_checks_differ_from_server_error(error, status):
     site = Site(Health, Health_ExternalChecks=RPCError(f"rpc error making call: {error}"))
     assert site.do("GET /v1/health/external").status == status
 
@@ -141,7 +141,7 @@ def test_redirects_stay_on_this_host(target):
 
 
 @pytest.mark.parametrize("raw", ["a=%zz", "a=%4", "a;b"])
-def test_a_bad_query_string_is_a_server_error_without_words(raw):
+def test_malformed_query_returns_empty_500(raw):
     with pytest.raises(BadQuery):
         Query(raw)
     response = kv().do(f"GET /v1/kv/a?{raw}")
@@ -159,7 +159,7 @@ def test_a_bad_query_string_is_a_server_error_without_words(raw):
         (Rules(allow_write_from=("127.0.0.0/8",)), "OPTIONS /v1/kv/a", 200),
     ],
 )
-def test_rules_before_handlers(rules, line, status):
+def test_request_rules_apply_before_handlers(rules, line, status):
     site = Site(lambda c, d: KV(c, d), rules=rules, KVS_Get=IndexedDirEntries(index=3), KVS_Apply=True)
     assert site.do(line).status == status
     assert bool(site.caller.asked) is (status in (200, 404) and "OPTIONS" not in line)
@@ -175,7 +175,7 @@ def test_rules_before_handlers(rules, line, status):
         (RPCError("No cluster leader"), 500),
     ],
 )
-def test_errors_have_the_status_that_their_text_asks_for(error, status):
+def test_error_message_determines_status(error, status):
     response = kv(KVS_Get=error).do("GET /v1/kv/a")
     assert (response.status, response.body) == (status, str(error).encode())
 
@@ -196,7 +196,7 @@ def test_errors_have_the_status_that_their_text_asks_for(error, status):
         ("ns=x", 'Bad request: Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'),
     ],
 )
-def test_bad_parameters(query, words):
+def test_invalid_parameters_are_rejected(query, words):
     response = kv().do(f"GET /v1/kv/a?{query}")
     assert (response.status, response.body.decode()) == (400, words)
 
@@ -211,7 +211,7 @@ def test_bad_parameters(query, words):
         ("a", {}, "agent-token"),
     ],
 )
-def test_whose_token_counts(line, headers, token):
+def test_token_source_precedence(line, headers, token):
     site = kv(KVS_Get=IndexedDirEntries())
     site.do(f"GET /v1/kv/{line}", **headers)
     assert site.asked.token == token
@@ -228,7 +228,7 @@ def test_read_options_are_passed_on():
 # --- families -------------------------------------------------------------------------------------------------
 
 
-def test_a_key_is_shown_with_its_value_in_base64_or_raw():
+def test_kv_get_returns_base64_or_raw_value():
     reply = IndexedDirEntries(index=9, known_leader=True, entries=(DirEntry(key=b"a", value=b"<v>"),))
     response = kv(KVS_Get=reply).do("GET /v1/kv/a")
     assert json.loads(response.body)[0]["Value"] == "PHY+"
@@ -251,7 +251,7 @@ def test_a_key_is_shown_with_its_value_in_base64_or_raw():
         ("POST /v1/kv/a", 405, "method POST not allowed"),
     ],
 )
-def test_kv_refusals(line, status, words):
+def test_invalid_kv_requests_are_rejected(line, status, words):
     site = kv()
     response = site.do(line)
     assert (response.status, response.body.decode()) == (status, words)
@@ -270,7 +270,7 @@ def test_kv_refusals(line, status, words):
         ("DELETE /v1/kv/?recurse", "delete-tree", 0, ""),
     ],
 )
-def test_kv_writes(line, operation, index, session):
+def test_kv_writes_map_to_rpc_requests(line, operation, index, session):
     site = kv(KVS_Apply=False)
     response = site.do(line, b"v")
     asked = site.asked
@@ -279,12 +279,12 @@ def test_kv_writes(line, operation, index, session):
     assert response.body == (b"false" if conditional else b"true")
 
 
-def test_an_empty_listing_is_a_list_only_without_prefix():
+def test_empty_listing_returns_list_only_without_prefix():
     assert kv(KVS_ListKeys=IndexedKeyList()).do("GET /v1/kv/?keys").body == b"[]"
     assert kv(KVS_ListKeys=IndexedKeyList()).do("GET /v1/kv/p?keys").status == 404
 
 
-def test_a_session_without_body_is_of_this_node():
+def test_session_defaults_to_local_node():
     site = Site(Sessions, Session_Apply=UUID)
     assert site.do("PUT /v1/session/create").body.decode() == f'{{"ID":"{UUID}"}}'
     session = site.asked.session
@@ -293,13 +293,13 @@ def test_a_session_without_body_is_of_this_node():
 
 
 @pytest.mark.parametrize(("delay", "nanoseconds"), [(20, 20 * 10**9), ("20ns", 20 * 10**9), ("61s", 61 * 10**9)])
-def test_short_lock_delays_are_taken_for_seconds(delay, nanoseconds):
+def test_small_lock_delay_is_read_as_seconds(delay, nanoseconds):
     site = Site(Sessions, Session_Apply=UUID)
     site.do("PUT /v1/session/create", {"LockDelay": delay, "Unknown": 1})
     assert site.asked.session.lock_delay == nanoseconds
 
 
-def test_old_checks_stand_beside_node_checks():
+def test_legacy_checks_coexist_with_node_checks():
     site = Site(Sessions, Session_Apply=UUID)
     site.do("PUT /v1/session/create", {"Checks": ["c1"]})
     assert (site.asked.session.checks, site.asked.session.node_checks) == (("c1",), ("serfHealth",))
@@ -316,26 +316,26 @@ def test_old_checks_stand_beside_node_checks():
         ({"Checks": ["serfHealth"], "NodeChecks": ["up"]}, ("up",), None),
     ],
 )
-def test_the_old_list_of_checks_is_another_name_of_the_new_one(body, node_checks, checks):
+def test_legacy_checks_field_is_alias(body, node_checks, checks):
     site = Site(Sessions, Session_Apply=UUID)
     site.do("PUT /v1/session/create", body)
     assert (site.asked.session.node_checks, site.asked.session.checks) == (node_checks, checks)
 
 
-def test_an_unknown_session_cannot_be_renewed_and_lists_empty():
+def test_unknown_session_fails_renew_and_reads_empty():
     site = Site(Sessions, Session_Renew=IndexedSessions(), Session_Get=IndexedSessions())
     response = site.do(f"PUT /v1/session/renew/{UUID}")
     assert (response.status, response.body.decode()) == (404, f"Session id '{UUID}' not found")
     assert site.do(f"GET /v1/session/info/{UUID}").body == b"[]"
 
 
-def test_a_failed_session_read_has_empty_meta_headers():
+def test_failed_session_read_has_empty_meta_headers():
     response = Site(Sessions, Session_Get=RPCError("x")).do("GET /v1/session/info/x")
     assert (response.status, response.headers["X-Consul-Index"]) == (500, "1")
     assert response.headers["X-Consul-Knownleader"] == "false"
 
 
-def test_an_address_in_a_deregistration_means_nothing_and_other_fields_are_unknown():
+def test_deregister_ignores_address_and_rejects_unknown_fields():
     site = Site(Catalog, Catalog_Deregister=Empty())
     assert site.do("PUT /v1/catalog/deregister", {"Node": "n", "Address": "a"}).body == b"true"
     response = site.do("PUT /v1/catalog/deregister", {"Namespace": "n"})
@@ -352,7 +352,7 @@ def test_instances_have_lists_and_maps_and_never_null():
     assert (site.asked.service_tags, site.asked.tag_filter, site.asked.source.node) == (("a", "b"), True, "node-a")
 
 
-def test_a_gateways_services_have_only_the_fields_that_are_set():
+def test_gateway_services_omit_unset_fields():
     row = GatewayService(gateway=ServiceName(name="g"), service=ServiceName(name="web"), port=80, modify_index=3)
     site = Site(Catalog, Catalog_GatewayServices=IndexedGatewayServices(services=(row,)))
     (shown,) = json.loads(site.do("GET /v1/catalog/gateway-services/g").body)
@@ -380,7 +380,7 @@ def txn(**replies):
     return Site(lambda c, d: Transactions(c, d, value_bytes_max=10, body_bytes_max=1000), **replies)
 
 
-def test_a_writing_transaction():
+def test_write_transaction_returns_results():
     entry = DirEntry(key=b"k", value=b"", create_index=3, modify_index=3)
     site = txn(Txn_Apply=TxnResponse(results=(TxnResult(kv=entry),)))
     response = site.do("PUT /v1/txn", [{"kv": {"Verb": "set", "KEY": "k", "Value": "dg==", "Index": 4}}, {}])
@@ -394,7 +394,7 @@ def test_a_writing_transaction():
     }
 
 
-def test_a_reading_transaction_tells_of_the_leader_and_a_failed_one_is_a_conflict():
+def test_read_transaction_has_leader_headers_and_failure_is_409():
     reply = TxnReadResponse(index=1, known_leader=True, errors=(TxnError(op_index=0, what="no"),))
     response = txn(Txn_Read=reply).do("PUT /v1/txn", [{"KV": {"Verb": "get", "Key": "k"}}])
     assert response.status == 409
@@ -422,7 +422,7 @@ def test_a_reading_transaction_tells_of_the_leader_and_a_failed_one_is_a_conflic
         ),
     ],
 )
-def test_transactions_that_are_refused(body, status, words):
+def test_invalid_transactions_are_rejected(body, status, words):
     site = txn()
     response = site.do("PUT /v1/txn", body)
     assert (response.status, response.body.decode()) == (status, words)
@@ -432,13 +432,13 @@ def test_transactions_that_are_refused(body, status, words):
 # --- coordinates and operator ---------------------------------------------------------------------------------
 
 
-def test_a_transaction_has_room_for_the_largest_value():
+def test_transaction_accepts_largest_value():
     largest = {"Verb": "lock", "Key": "k" * 500, "Value": base64.b64encode(bytes(524288)).decode(), "Session": "s" * 36}
     (route,) = Transactions(None, Defaults("dc1", "me"), value_bytes_max=524288, body_bytes_max=524288).routes()
     assert len(json.dumps([{"KV": largest}], indent=4)) <= route.body_bytes_max
 
 
-def test_coordinates_of_a_segment_and_of_nobody():
+def test_coordinate_reads_handle_segment_and_unknown_node():
     rows = (Coordinate(node="n", segment="", coord=VivaldiCoordinate(vec=(0.5, 0.0), height=1e-05)),)
     site = Site(Coordinates, Coordinate_ListNodes=IndexedCoordinates(index=2, coordinates=rows),
                 Coordinate_Node=IndexedCoordinates())  # fmt: skip
@@ -450,7 +450,7 @@ def test_coordinates_of_a_segment_and_of_nobody():
     assert (response.status, response.body, "X-Consul-Index" in response.headers) == (404, b"", False)
 
 
-def test_an_update_without_coordinate_is_refused_and_disabled_coordinates_say_so():
+def test_missing_or_disabled_coordinates_are_reported():
     assert Site(Coordinates).do("PUT /v1/coordinate/update", {"Node": "n"}).status == 400
     site = Site(lambda c, d: Coordinates(c, d, enabled=False))
     response = site.do("GET /v1/coordinate/nodes")
@@ -464,7 +464,7 @@ def test_autopilot_configuration_has_durations_as_text():
     assert (shown["LastContactThreshold"], shown["ServerStabilizationTime"]) == ("200ms", "10s")
 
 
-def test_diagnosis_has_the_release_and_a_list_of_findings_and_calls_no_server():
+def test_diagnosis_returns_release_and_findings_without_rpc():
     site = Site(Status)
     site.caller.diagnosis = lambda: Diagnosis(reason="no quorum", servers=(DiagnosedServer(name="b", dial="refused"),))
     shown = json.loads(site.do("GET /v1/status/diagnosis").body)
@@ -473,7 +473,7 @@ def test_diagnosis_has_the_release_and_a_list_of_findings_and_calls_no_server():
     assert site.caller.asked == []
 
 
-def test_unhealthy_servers_are_shown_with_a_status_that_monitors_notice():
+def test_unhealthy_servers_return_error_status():
     for well, status in ((True, 200), (False, 429)):
         response = Site(Operator, Operator_ServerHealth=AutopilotHealthReply(healthy=well)).do(
             "GET /v1/operator/autopilot/health"
@@ -482,7 +482,7 @@ def test_unhealthy_servers_are_shown_with_a_status_that_monitors_notice():
         assert json.loads(response.body) == {"Healthy": well, "FailureTolerance": 0, "Servers": []}
 
 
-def test_only_a_conditional_change_tells_whether_it_was_made():
+def test_only_cas_update_returns_result():
     site = Site(Operator, Operator_AutopilotSetConfiguration=False)
     assert site.do("PUT /v1/operator/autopilot/configuration", {}).body == b"true"
     assert site.do("PUT /v1/operator/autopilot/configuration?cas=4", {}).body == b"false"
@@ -490,7 +490,7 @@ def test_only_a_conditional_change_tells_whether_it_was_made():
 
 
 @pytest.mark.parametrize("query", ["", "?id=a&address=b"])
-def test_a_peer_is_removed_by_exactly_one_name(query):
+def test_peer_removal_needs_exactly_one_identifier(query):
     assert Site(Operator).do(f"DELETE /v1/operator/raft/peer{query}").status == 400
 
 
@@ -501,7 +501,7 @@ def delivered(event, ltime=5):
     return UserEvent(lamport_time=ltime, name=f"consul:event:{event.name}", payload=event.encode(), coalesce=False)
 
 
-def test_firing_sends_what_other_agents_understand():
+def test_event_fire_sends_compatible_payload():
     events = Events("node-a", dict)
     site = Site(lambda c, d: EventEndpoints(c, events, lambda: UUID, d), Internal_EventFire=EventFireResponse())
     response = site.do("PUT /v1/event/fire/deploy?node=^a", b"v1")
@@ -517,13 +517,13 @@ def test_firing_sends_what_other_agents_understand():
         ("node=[", "Invalid node filter: error parsing regexp: missing closing ]: `[`"),
     ],
 )
-def test_filters_that_cannot_be_used(query, words):
+def test_invalid_filters_are_rejected(query, words):
     site = Site(lambda c, d: EventEndpoints(c, Events("n", dict), lambda: UUID, d))
     response = site.do(f"PUT /v1/event/fire/x?{query}")
     assert (response.status, response.body.decode()) == (500, words)
 
 
-def test_a_watcher_of_events_waits_for_another_newest_one():
+def test_event_list_blocks_until_newest_event_changes():
     async def scenario(world):
         events = Events("node-a", dict)
         site = Site(lambda c, d: EventEndpoints(c, events, lambda: UUID, d))
@@ -553,12 +553,12 @@ def test_a_watcher_of_events_waits_for_another_newest_one():
         ("OPTIONS /v1/query/x/explain", 200, "OPTIONS,GET", "{}"),
     ],
 )
-def test_methods_of_prepared_queries_are_told_per_path(line, status, allow, body):
+def test_allowed_query_methods_depend_on_path(line, status, allow, body):
     response = Site(PreparedQueries).do(line)
     assert (response.status, response.headers["Allow"], response.body.decode()) == (status, allow, body)
 
 
-def test_a_prepared_query_is_written_under_the_id_of_the_path():
+def test_query_update_uses_id_from_path():
     site = Site(PreparedQueries, PreparedQuery_Apply=UUID)
     assert site.do("POST /v1/query", {"name": "q", "DNS": {"TTL": "1s"}}).body == b'{"ID":"%s"}' % UUID.encode()
     assert (site.asked.op, site.asked.query.name, site.asked.query.dns.ttl) == ("create", "q", "1s")
@@ -571,14 +571,14 @@ def test_a_prepared_query_is_written_under_the_id_of_the_path():
 
 
 @pytest.mark.parametrize("path", ["x", "x/execute", "x/explain"])
-def test_an_unknown_prepared_query_is_not_found_also_behind_other_servers(path):
+def test_unknown_query_is_404_after_forwarding(path):
     error = RPCError("rpc error making call: Query not found")
     replies = {f"PreparedQuery_{name}": error for name in ("Get", "Execute", "Explain")}
     response = Site(PreparedQueries, **replies).do(f"GET /v1/query/{path}")
     assert (response.status, response.body.decode(), "X-Consul-Index" in response.headers) == (404, str(error), False)
 
 
-def test_an_execution_says_who_asks_and_shows_the_meta_data_in_its_body():
+def test_query_execute_sends_source_and_returns_metadata():
     site = Site(PreparedQueries, PreparedQuery_Execute=PreparedQueryExecuteResponse(service="web", index=3))
     response = site.do(
         "GET /v1/query/a/b/execute?near=_agent&limit=2&connect=1&cached", **{"x-forwarded-for": "1.2.3.4, x"}
@@ -600,12 +600,12 @@ def test_an_execution_says_who_asks_and_shows_the_meta_data_in_its_body():
         ("connect=x", """Error parsing 'connect' value: strconv.ParseBool: parsing "x": invalid syntax"""),
     ],
 )
-def test_parameters_that_an_execution_cannot_use(query, words):
+def test_query_execute_rejects_invalid_parameters(query, words):
     response = Site(PreparedQueries).do(f"GET /v1/query/q/execute?{query}")
     assert (response.status, response.body.decode()) == (500, words)
 
 
-def test_an_execution_that_is_too_stale_is_repeated_at_the_leader():
+def test_too_stale_query_is_retried_on_leader():
     reply = PreparedQueryExecuteResponse(last_contact=Duration(2_000_000_000))
     site = Site(PreparedQueries, PreparedQuery_Execute=reply)
     site.do("GET /v1/query/q/execute?max_stale=1s")
@@ -651,7 +651,7 @@ def cached(family, *lines, **replies):
         (PreparedQueries, "GET /v1/query/q/execute?cached", {"PreparedQuery_Execute": PreparedQueryExecuteResponse()}),
     ],
 )
-def test_a_cached_read_is_a_miss_first_and_then_a_hit(family, line, replies):
+def test_cached_read_misses_then_hits(family, line, replies):
     plain = line.removesuffix("?cached")
     shown, _ = cached(family, (plain, {}), (line, {}), (line, {}), (plain, {}), **replies)
     assert shown == [(200, None, None), (200, "MISS", None), (200, "HIT", "0"), (200, None, None)]
@@ -663,7 +663,7 @@ def test_other_reads_do_not_use_the_cache():
 
 
 @pytest.mark.parametrize("control", ["max-age=0", "must-revalidate"])
-def test_a_read_that_must_be_fresh_is_fetched_again(control):
+def test_revalidation_refetches_cached_read(control):
     line = "GET /v1/catalog/datacenters?cached"
     lines = ((line, {}), (line, {"Cache_Control": control}), (line, {"Cache_Control": "max-age=60"}))
     shown, _ = cached(Catalog, *lines, Catalog_ListDatacenters=["dc1"])
@@ -679,7 +679,7 @@ def test_a_read_that_must_be_fresh_is_fetched_again(control):
         ("?index=1&near=n", "blocking-query", "true"),
     ],
 )
-def test_health_reads_that_wait_are_shown_as_streamed(query, backend, leader):
+def test_blocking_health_reads_report_streaming_backend(query, backend, leader):
     async def ask():
         site = Site(Health, Health_ServiceNodes=IndexedCheckServiceNodes(index=3, known_leader=True))
         response = await site.ask(f"GET /v1/health/service/web{query}")
@@ -706,7 +706,7 @@ def filtered_agent(path, expression, *, services=(), checks=()):
     return response.status, sorted(json.loads(response.body))
 
 
-def test_the_agent_filters_its_own_services_and_checks():
+def test_agent_filters_local_services_and_checks():
     def services(expression):
         return filtered_agent("/v1/agent/services", expression, services=[web, db])
 

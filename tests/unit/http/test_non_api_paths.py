@@ -35,7 +35,7 @@ def links(page):
     return [address.split("?") for address in re.findall(r'(?:src|href)="([^"]+)"', page)]
 
 
-def test_without_interface_the_root_answers_and_its_path_tells_how_to_turn_it_on():
+def test_disabled_ui_explains_how_to_enable_it():
     plain = NonAPIPaths(None)
     assert (ask(plain, "/").status, ask(plain, "/").body) == (200, b"Consul Agent")
     assert [ask(plain, path) for path in ("/uix", "/robots.txt", "/favicon.ico")] == [None] * 3
@@ -45,7 +45,7 @@ def test_without_interface_the_root_answers_and_its_path_tells_how_to_turn_it_on
         assert b"start it with -ui or set ui_config { enabled = true }" in off.body
 
 
-def test_the_page_is_the_same_whatever_is_asked_for():
+def test_all_ui_paths_serve_same_page():
     ui = with_ui()
     page = ask(ui, "/ui/").body
     for path in ("/ui/dc1/services", f"/ui/{HOSTILE}", "/ui/index.html", "/ui/a/../app.js", "/ui/core/api.js"):
@@ -54,7 +54,7 @@ def test_the_page_is_the_same_whatever_is_asked_for():
     assert ask(ui, "/other") is None
 
 
-def test_the_page_allows_itself_scripts_of_its_origin_only():
+def test_csp_allows_only_same_origin_scripts():
     page = ask(with_ui(), "/ui/").body.decode()
     policy = re.search(r'Content-Security-Policy" content="([^"]*)"', page).group(1)
     assert "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'" in policy
@@ -63,7 +63,7 @@ def test_the_page_allows_itself_scripts_of_its_origin_only():
     assert re.findall(r"\son\w+=", page) == [], "no inline handlers"
 
 
-def test_what_the_page_loads_is_three_files_that_browsers_may_keep():
+def test_page_loads_three_cacheable_assets():
     ui = with_ui()
     page = ask(ui, "/ui/")
     assert page.headers["Cache-Control"] == "no-cache"
@@ -76,7 +76,7 @@ def test_what_the_page_loads_is_three_files_that_browsers_may_keep():
         assert ask(ui, path, query="v=old").headers["Cache-Control"] == "no-cache", "another version than asked for"
 
 
-def test_files_carry_their_type_and_come_compressed_to_who_takes_it():
+def test_assets_have_content_type_and_optional_gzip():
     ui = with_ui()
     for name, kind in (("app.js", "text/javascript"), ("style.css", "text/css"), ("mark.svg", "image/svg+xml")):
         plain, packed = ask(ui, f"/ui/{name}"), ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip, br"})
@@ -86,18 +86,18 @@ def test_files_carry_their_type_and_come_compressed_to_who_takes_it():
         assert gzip.decompress(packed.body) == plain.body
 
 
-def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_several_lines():
+def test_bundler_strips_indent_and_types_and_rejects_multiline_strings():
     source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
     assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.bundle_script("a.js", lambda path: source)
     with pytest.raises(ValueError, match="cannot bundle unsupported syntax: const a = `one"):
         ui_bundle.bundle_script("a.js", lambda path: "const a = `one\n  two`;")
 
 
-def test_joining_leaves_out_line_breaks_in_lists_but_not_after_a_comment():
+def test_bundler_joins_list_lines_except_after_comment():
     assert "f(a,b, // or c,\nd,);" in ui_bundle.bundle_script("a.js", lambda path: "f(\n  a,\n  b, // or c,\n  d,\n);")
 
 
-def test_the_whole_interface_stays_small():
+def test_ui_stays_within_size_budget():
     ui = with_ui()
     files = [ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")]
     assert sum(len(file.body) for file in files) < 98_000
@@ -105,7 +105,7 @@ def test_the_whole_interface_stays_small():
 
 
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
-def test_another_content_path_is_escaped_where_it_is_shown(given):
+def test_custom_content_path_is_escaped(given):
     outside = with_ui(given)
     path = UIFiles(given, since=SINCE).content_path
     page = ask(outside, path).body.decode()
@@ -125,7 +125,7 @@ def test_settings_reach_the_page_as_text():
     assert b"{{Service.Name}}" in page
 
 
-def test_a_folder_is_served_in_place_of_the_built_in_files(tmp_path: Path):
+def test_ui_dir_replaces_builtin_files(tmp_path: Path):
     (tmp_path / "ui" / "static").mkdir(parents=True)
     (tmp_path / "ui" / "index.html").write_text('<a href="{{base}}static/own.js">own</a>')
     (tmp_path / "ui" / "static" / "own.js").write_text("1")
@@ -154,7 +154,7 @@ def test_profiles_need_enable_debug():
     assert (response.status, response.body) == (401, b"ACL support disabled")
 
 
-def test_the_profile_of_tasks_groups_waiting_requests_by_where_they_wait():
+def test_task_profile_groups_by_wait_location():
     async def blocked_read():
         await asyncio.Event().wait()
 
@@ -175,7 +175,7 @@ def test_the_profile_of_tasks_groups_waiting_requests_by_where_they_wait():
     assert group.startswith("request\n") and group.index("in handler") < group.index("in blocked_read")
 
 
-def test_profiles_tell_of_objects_tasks_and_time():
+def test_profiles_report_objects_tasks_and_time():
     async def scenario():
         outside = NonAPIPaths(None, Profiles())
         assert b"objects known" in (await asked(outside, "/debug/pprof/heap")).body

@@ -44,18 +44,18 @@ def pipeline(**rules):
         ("/v1//kv/%0d%0aSet-Cookie:x", None),
     ],
 )
-def test_odd_spellings_are_redirected_to_a_local_path(target, location):
+def test_noncanonical_paths_redirect_locally(target, location):
     found = pipeline().locate(target, "GET")
     assert isinstance(found, Response)
     assert (found.status, found.headers.get("Location")) == ((301, location) if location else (400, None))
 
 
-def test_an_id_may_have_slashes_if_they_are_encoded():
+def test_id_may_contain_encoded_slashes():
     found = pipeline().locate("/v1/agent/service/http%3A%2F%2F10.0.0.1%3A80%2Fapi", "GET")
     assert (found.path, found.route.pattern) == ("/v1/agent/service/http://10.0.0.1:80/api", "/v1/agent/service/")
 
 
-def test_an_encoded_slash_is_a_slash_for_routes_and_blocks_alike():
+def test_encoded_slash_is_decoded_for_routing_and_blocking():
     rules = pipeline(block_endpoints=("/v1/agent",))
     for target in ("/v1/agent/self", "/v1/agent%2Fself", "/%76%31/agent/self"):
         found = rules.locate(target, "GET")
@@ -65,7 +65,7 @@ def test_an_encoded_slash_is_a_slash_for_routes_and_blocks_alike():
 
 
 @given(st.text(st.sampled_from("/.%20fFeEa?#\\:@\udcff é"), max_size=30))
-def test_whatever_is_asked_a_redirect_stays_here(text):
+def test_redirects_never_leave_host(text):
     found = pipeline(filter_unprintable=False).locate("/" + text, "GET")
     if isinstance(found, Response) and found.status == 301:
         location = found.headers["Location"]

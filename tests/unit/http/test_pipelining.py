@@ -46,11 +46,11 @@ def test_all_requests_before_a_half_close_are_run_and_answered():
     assert talk((WRITE + READ) * 20, EOF) == ([200] * 40, 20, 40)
 
 
-def test_a_slow_write_outlasts_a_half_close():
+def test_slow_write_completes_after_half_close():
     assert talk(WRITE, EOF, takes_s=30) == ([200], 1, 30)
 
 
-def test_after_a_half_close_a_blocking_query_gives_way_to_what_follows():
+def test_half_close_unblocks_query_before_next_request():
     assert talk(BLOCKING + WRITE, EOF) == ([200, 200], 1, 2)
 
 
@@ -59,26 +59,26 @@ def test_after_a_half_close_a_last_blocking_query_is_released():
 
 
 @pytest.mark.parametrize("part", [WRITE[:-1], WRITE[:20]])
-def test_a_request_that_a_half_close_cuts_off_is_refused(part):
+def test_request_truncated_by_half_close_is_rejected(part):
     assert talk(part, EOF) == ([400], 0, 0)
     assert talk(WRITE + part, EOF) == ([200, 400], 1, 1)
 
 
-def test_a_request_behind_a_blocking_query_waits_as_long_as_that_takes():
+def test_pipelined_request_waits_for_blocking_query():
     assert talk(BLOCKING, 1, WRITE) == ([200, 200], 1, 301 + 120)
 
 
-def test_a_line_end_behind_a_body_is_no_request():
+def test_newline_after_body_is_ignored():
     assert talk(WRITE, 2, b"\r\n") == ([200], 1, 2 + 120)
     assert talk(WRITE, 0.5, b"\r\n") == ([200], 1, 1 + 120)
     assert talk(WRITE, 2, b"\r\n", 30, WRITE, EOF) == ([200, 200], 2, 33)
 
 
-def test_a_pipelined_request_is_asked_for_its_body_in_its_turn():
+def test_pipelined_100_continue_is_sent_in_order():
     assert talk(WRITE + EXPECTING, EOF)[:2] == ([200, 100, 200], 2)
     assert talk(BLOCKING, 1, EXPECTING[:-1], 310, b"v", EOF)[:2] == ([200, 100, 200], 1)
     assert talk(WRITE + EXPECTING[:-1])[:2] == ([200, 100, 408], 1)
 
 
-def test_an_empty_body_is_not_asked_for():
+def test_empty_body_gets_no_100_continue():
     assert talk(EXPECTING[:-1].replace(b"Length: 1", b"Length: 0"), EOF)[0] == [200]

@@ -20,7 +20,7 @@ def whole(response, *, keep_alive=True, accepts="", method="GET"):
     return b"<date>".join(render_response(response, keep_alive=keep_alive, accepts=accepts, method=method))
 
 
-def test_a_head_made_again_is_the_same_and_its_body_is_not():
+def test_cached_head_is_reused_with_new_body():
     first, second = (Response(200, body, "text/plain", {"Vary": "x"}) for body in (b"one", b"three"))
     head = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nVary: x\r\nDate: <date>\r\nContent-Length: "
     assert whole(first) == head + b"3\r\n\r\none"
@@ -42,7 +42,7 @@ RESPONSES = st.builds(
 
 
 @given(RESPONSES, RESPONSES, st.sampled_from(["", "gzip", "gzip;q=0", "br"]))
-def test_whatever_was_answered_before_the_bytes_are_those_of_the_first_time(first, second, accepts):
+def test_rendering_is_independent_of_earlier_responses(first, second, accepts):
     fields = ("status", "body", "content_type", "headers", "bare", "http10")
     responses = [first, *(replace(first, **{name: getattr(second, name)}) for name in fields)]
     responses.append(replace(first, headers={name: text + "2" for name, text in first.headers.items()}))
@@ -54,7 +54,7 @@ def test_whatever_was_answered_before_the_bytes_are_those_of_the_first_time(firs
         assert whole(response, accepts=accepts) == bytes_
 
 
-def test_heads_are_bounded_and_neither_long_nor_changing_ones_are_kept():
+def test_head_cache_is_bounded_and_skips_long_or_varying_heads():
     whole(Response(200, headers={"X-Consul-Index": "5"}))
     whole(Response(301, headers={"Location": "/" + "a" * rendering.HEAD_BYTES_MAX}))
     whole(Response(400, bare=True))
@@ -65,6 +65,6 @@ def test_heads_are_bounded_and_neither_long_nor_changing_ones_are_kept():
 
 
 @pytest.mark.parametrize(("size", "packed"), [(1399, False), (1400, True)])
-def test_only_bodies_of_some_length_are_compressed(size, packed):
+def test_small_bodies_are_not_compressed(size, packed):
     assert (b"Content-Encoding: gzip" in whole(Response(200, b"x" * size), accepts="gzip")) is packed
     assert b"gzip" not in whole(Response(200, b"x" * size), accepts="gzip;q=0")

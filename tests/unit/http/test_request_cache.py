@@ -51,7 +51,7 @@ def get(target, headers=HEADERS):
 TARGETS = [b"/v1/echo?b=%20c&d", b"/v1/kv/a/b%2Fc", b"/v1/kv/", b"/v1/echo?near=_agent&filter=a+b"]
 
 
-def test_the_third_with_the_same_headers_is_read_as_the_parser_would():
+def test_cached_headers_match_parser_result():
     by_parser = [asked(get(target))[0][0] for target in TARGETS]
     for target, expected in zip(TARGETS, by_parser, strict=True):
         seen, known = asked(get(b"/v1/echo?1"), get(b"/v1/echo?2"), get(target))
@@ -71,13 +71,13 @@ def test_the_third_with_the_same_headers_is_read_as_the_parser_would():
     ],
     ids=["other headers", "fragment", "absolute", "not ASCII", "PUT", "long"],
 )
-def test_anything_else_is_the_parsers(data):
+def test_other_requests_fall_back_to_parser(data):
     _, known = asked(get(b"/v1/echo?1"), get(b"/v1/echo?2"), data)
     assert known == [False, False, False]
 
 
 @pytest.mark.parametrize("header", [b"Authorization: Basic dTpw", b"Authorization: s", b"Cookie: s"])
-def test_headers_with_passwords_are_not_kept(header):
+def test_headers_with_passwords_are_not_cached(header):
     headers = b"Host: x\r\n" + header + b"\r\n\r\n"
     _, known = asked(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
     assert known == [False] * 4
@@ -86,7 +86,7 @@ def test_headers_with_passwords_are_not_kept(header):
 TRACED = b"TraceParent: 00-1-2-01\r\nHost: x\r\nX-B3-SpanId: 1\r\nX-Request-ID:\r\nB33: x\r\n\r\n"
 
 
-def test_headers_of_tracing_go_from_the_first_head_alone():
+def test_tracing_headers_are_stripped_from_first_head_only():
     for rest in (b"", b"\r\ntraceparent: a value\r\n\r\n", get(b"/v1/kv/b", TRACED)):
         plain = get(b"/v1/kv/a", b"Host: x\r\nB33: x\r\n\r\n") + rest
         assert without_tracing(get(b"/v1/kv/a", TRACED) + rest, 1000) == plain
@@ -105,7 +105,7 @@ def test_headers_of_tracing_go_from_the_first_head_alone():
     ],
     ids=["another route", "cut", "folded", "malformed", "bare line ends", "too long"],
 )
-def test_an_unusual_head_keeps_its_headers_of_tracing(data):
+def test_unusual_head_keeps_tracing_headers(data):
     assert without_tracing(data, 1000) is None
 
 
@@ -122,14 +122,14 @@ HIDDEN = get(b"/v1/echo?hidden")
     ],
     ids=["body", "empty body", "chunk", "no chunk"],
 )
-def test_a_request_with_a_body_is_the_parsers_each_time_and_the_body_no_request(header, body):
+def test_body_goes_through_parser_and_is_not_run_as_request(header, body):
     headers = b"Host: x\r\n" + header + b"\r\n\r\n" + body
     seen, known = asked(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
     assert known == [False] * 4
     assert [pairs for _, _, pairs, *_ in seen] == [[(str(number), "")] for number in range(4)]
 
 
-def test_of_two_requests_in_one_piece_both_are_answered_and_their_block_is_not_kept():
+def test_pipelined_requests_are_served_but_not_cached():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             for turn in range(4):
@@ -150,7 +150,7 @@ def test_of_two_requests_in_one_piece_both_are_answered_and_their_block_is_not_k
     assert seen == ["0", "b", "1", "b", "2", "b", "3", "b", "20", "21", "22", "30", "31"]
 
 
-def test_a_refused_path_is_refused_all_the_same():
+def test_cached_headers_do_not_bypass_path_validation():
     async def scenario(bench):
         answers = []
         async with connection(bench) as (reader, writer):
@@ -165,7 +165,7 @@ def test_a_refused_path_is_refused_all_the_same():
     assert b" 400 " in answers[2] and rest == b"400 Bad Request"
 
 
-def test_blocks_are_bounded():
+def test_header_cache_is_bounded():
     kept = RequestCache(65536)
     head = Head()
     head.method, head.hosts = "GET", 1
@@ -184,7 +184,7 @@ def put(target, body=b"", headers=b"", method=b"PUT"):
 
 @pytest.mark.parametrize("body", [b"", b"v", b"\r\n\r\n", b"\0\xff\r\n\r\n\xfe"])
 @pytest.mark.parametrize("target", [b"/v1/kv/a%2Fb?cas=1", b"/v1/echo"])
-def test_the_third_with_a_body_of_one_length_is_read_as_the_parser_would(target, body):
+def test_cached_headers_with_body_match_parser_result(target, body):
     (expected,), _ = asked(put(target, body))
     seen, known = asked(put(b"/v1/echo?1", b"x" * len(body)), put(b"/v1/kv/2", b"y" * len(body)), put(target, body))
     assert known == [False, False, True]
@@ -192,7 +192,7 @@ def test_the_third_with_a_body_of_one_length_is_read_as_the_parser_would(target,
     assert seen[2][4] == body and seen[2][6] == len(body)
 
 
-def test_another_length_is_another_block():
+def test_content_length_is_part_of_cache_key():
     _, known = asked(*(put(b"/v1/echo", b"v" * size) for size in (1, 1, 1, 2, 2, 2, 1)))
     assert known == [False, False, True, False, False, True, True]
 
@@ -207,7 +207,7 @@ def test_another_length_is_another_block():
         b"Upgrade: h2c\r\n",
     ],
 )
-def test_with_a_body_too_some_headers_are_the_parsers(lines):
+def test_special_headers_with_body_fall_back_to_parser(lines):
     reader = Parsing()
     for _ in range(4):
         data = put(b"/v1/kv/a", b"value", lines)
@@ -229,21 +229,21 @@ def test_with_a_body_too_some_headers_are_the_parsers(lines):
         b"Host: x\r\nPadding: %s\r\nContent-Length: 5\r\n\r\n" % (b"x" * request_cache.REQUEST_BYTES_MAX),
     ],
 )
-def test_a_block_that_is_not_plain_is_not_kept(block):
+def test_unusual_header_block_is_not_cached(block):
     reader = Parsing()
     for _ in range(3):
         reader.read(b"PUT /v1/kv/a HTTP/1.1\r\n" + block + b"value")
     assert reader.cache.header_blocks == 0
 
 
-def test_a_block_is_not_learned_from_a_body_that_streamed():
+def test_streamed_request_is_not_cached():
     reader = Parsing()
     for _ in range(2):
         assert reader.read(put(b"/v1/stream", b"value"))[0].stream is not None
     assert reader.cache.header_blocks == 0
 
 
-def test_long_bodies_are_the_parsers():
+def test_long_bodies_fall_back_to_parser():
     reader = Parsing()
     for size, kept in ((request_cache.BODY_BYTES_MAX + 1, 0), (request_cache.BODY_BYTES_MAX, 1)):
         for _ in range(2):
@@ -255,7 +255,7 @@ HIDDEN_PUT = put(b"/v1/kv/hidden", b"x")
 
 
 @pytest.mark.parametrize("pieces", [1, 2, 5])
-def test_a_body_that_looks_like_a_request_is_none_however_it_comes(pieces):
+def test_body_resembling_request_is_never_executed(pieces):
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             for turn in range(4):
@@ -270,7 +270,7 @@ def test_a_body_that_looks_like_a_request_is_none_however_it_comes(pieces):
     assert serve(scenario) == [("/v1/echo", str(turn), HIDDEN_PUT) for turn in range(4)]
 
 
-def test_what_follows_a_body_is_the_next_request_and_what_lacks_is_waited_for():
+def test_body_framing_handles_extra_and_missing_bytes():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             for turn in (0, 1):
@@ -318,7 +318,7 @@ def test_what_follows_a_body_is_the_next_request_and_what_lacks_is_waited_for():
         (b"/v1/kv/blocked", b"PUT", b"12345"),
     ],
 )
-def test_refusals_and_streams_are_answered_as_ever(target, method, body):
+def test_cache_does_not_affect_errors_or_streams(target, method, body):
     taught, plain = (answers(target, method, body, teaching) for teaching in (True, False))
     assert taught == plain
 
@@ -449,7 +449,7 @@ EDITS = st.lists(
 
 
 @given(requests(), requests(), EDITS)
-def test_what_is_read_without_the_parser_is_what_the_parser_reads(first, second, edits):
+def test_fast_path_matches_parser(first, second, edits):
     reader = Parsing()
     for _ in range(2):
         reader.read(b"".join(first))
@@ -473,7 +473,7 @@ def parsing_of(reader, data):
 
 
 @given(st.binary(max_size=10), st.binary(max_size=10), TOKENS, st.sampled_from([b"PUT", b"POST"]))
-def test_a_plain_block_is_read_without_the_parser_from_the_third_time_on(one, other, value, method):
+def test_third_identical_header_block_skips_parser(one, other, value, method):
     reader = Parsing()
     other = other[: len(one)].ljust(len(one))
     for turn in range(2):
@@ -485,7 +485,7 @@ def test_a_plain_block_is_read_without_the_parser_from_the_third_time_on(one, ot
     assert [shown(each) for each in parsing_of(reader, data)] == [shown(head)]
 
 
-def test_blocks_with_bodies_are_bounded_apart_from_the_others():
+def test_requests_with_bodies_have_separate_cache_limit():
     reader = Parsing()
     for _ in range(2):
         reader.read(get(b"/v1/unlimited"))

@@ -153,7 +153,7 @@ LATER = """
 """
 
 
-def test_every_route_of_consul_is_there_with_its_methods():
+def test_every_consul_route_and_method_exists():
     loader = importlib.machinery.SourceFileLoader("reference", str(Path(__file__).parents[3] / "scripts/reference"))
     spec = importlib.util.spec_from_loader("reference", loader)
     reference = importlib.util.module_from_spec(spec)

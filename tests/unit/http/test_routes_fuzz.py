@@ -152,7 +152,7 @@ class Cluster:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize(("asked", "examples"), [(LEADER, 50), (FOLLOWER, 12), (CLIENT, 12)])
-def test_no_route_answers_a_stranger_with_an_internal_error(asked, examples):
+def test_fuzzed_requests_cause_no_internal_error(asked, examples):
     server = Cluster(asked)
     try:
 

@@ -62,7 +62,7 @@ def on(scenario):
 STREAMS = []
 
 
-def test_handler_begins_before_the_body_is_there_and_gets_all_of_it():
+def test_handler_starts_early_and_receives_whole_body():
     async def scenario(bench, streaming):
         async with connection(bench) as (reader, writer):
             writer.write(HEAD + b"Content-Length: 300000\r\n\r\nabc")
@@ -79,7 +79,7 @@ def test_handler_begins_before_the_body_is_there_and_gets_all_of_it():
 
 
 @pytest.mark.heavy
-def test_client_is_not_read_while_the_handler_takes_nothing():
+def test_slow_handler_applies_backpressure():
     async def scenario(bench, streaming):
         streaming.go.clear()
         async with connection(bench) as (reader, writer):
@@ -94,7 +94,7 @@ def test_client_is_not_read_while_the_handler_takes_nothing():
     on(scenario)
 
 
-def test_refusal_is_found_by_a_client_that_is_still_sending():
+def test_error_reaches_client_during_upload():
     async def scenario(bench, streaming):
         async with connection(bench) as (reader, writer):
             writer.write(HEAD.replace(b"PUT", b"POST") + b"Content-Length: 2000000\r\n\r\n" + b"x" * 1_000_000)
@@ -105,7 +105,7 @@ def test_refusal_is_found_by_a_client_that_is_still_sending():
     on(scenario)
 
 
-def test_client_that_stops_in_the_middle_is_given_up():
+def test_stalled_upload_times_out():
     async def scenario(bench, streaming):
         async with connection(bench) as (reader, writer):
             writer.write(HEAD + b"Content-Length: 100\r\n\r\nabc")
@@ -117,7 +117,7 @@ def test_client_that_stops_in_the_middle_is_given_up():
     on(scenario)
 
 
-def test_client_that_goes_away_ends_its_handler():
+def test_disconnect_cancels_handler():
     async def scenario(bench, streaming):
         async with connection(bench) as (_, writer):
             writer.write(HEAD + b"Content-Length: 100\r\n\r\nabc")
@@ -129,7 +129,7 @@ def test_client_that_goes_away_ends_its_handler():
     on(scenario)
 
 
-def test_body_of_a_get_on_such_a_route_is_bounded():
+def test_get_body_on_streaming_route_is_bounded():
     async def scenario(bench, streaming):
         async with connection(bench) as (reader, writer):
             writer.write(HEAD.replace(b"PUT", b"GET") + b"Content-Length: 1000000\r\n\r\n")
@@ -138,7 +138,7 @@ def test_body_of_a_get_on_such_a_route_is_bounded():
     on(scenario)
 
 
-def test_answer_that_breaks_off_is_not_taken_for_whole():
+def test_aborted_response_is_detectably_incomplete():
     async def scenario(bench, streaming):
         async with connection(bench) as (reader, writer):
             writer.write(HEAD.replace(b"PUT", b"GET") + b"\r\n")
@@ -154,7 +154,7 @@ def test_answer_that_breaks_off_is_not_taken_for_whole():
     on(scenario)
 
 
-def test_what_waits_for_a_handler_is_bounded():
+def test_handler_buffer_is_bounded():
     async def scenario():
         calls = []
         stream = BodyStream(lambda: calls.append("pause"), lambda: calls.append("resume"))
@@ -193,17 +193,17 @@ async def half_closing(bench):
         return await reader.read()
 
 
-def test_a_client_that_closes_its_half_gets_all_of_a_large_answer():
+def test_half_closed_client_gets_whole_response():
     answer = serve(half_closing, routes=slowly(finite=True, first_s=3))
     assert (answer.count(b"piece"), answer.endswith(b"0\r\n\r\n")) == (15, True)
 
 
-def test_a_stream_of_events_and_a_read_that_hangs_end_when_their_client_closes_its_half():
+def test_half_close_ends_event_stream_and_hung_read():
     assert serve(half_closing, routes=slowly(finite=False)).count(b"piece") == 1
     assert serve(half_closing, routes=slowly(finite=True, first_s=12)) == b""
 
 
-def test_a_stream_of_events_gives_way_to_a_request_behind_it_when_its_client_closes_its_half():
+def test_half_close_ends_stream_and_serves_next_request():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             writer.write(b"GET /v1/rows HTTP/1.1\r\nHost: x\r\n\r\n" + HEAD + b"Content-Length: 3\r\n\r\nabc")
@@ -214,7 +214,7 @@ def test_a_stream_of_events_gives_way_to_a_request_behind_it_when_its_client_clo
     assert b"piece\r\n0\r\n\r\nHTTP/1.1 200 OK" in answer and answer.endswith(b"\r\n\r\n3")
 
 
-def test_an_answer_that_fails_in_its_rendering_closes_the_connection_at_once():
+def test_rendering_error_closes_connection():
     async def pieces():
         yield b"one"
         raise ValueError("a bug")

@@ -87,7 +87,7 @@ def test_requests_over_tls_are_answered_like_others(certificate):
          "x509: certificate signed by unknown authority"),
     ],
 )  # fmt: skip
-def test_a_certificate_is_required_where_it_is_verified(certificate, told, logged):
+def test_verify_incoming_requires_client_certificate(certificate, told, logged):
     answer, warned = with_https(tls(verify_incoming=True), lambda bench: ask(bench, client(certificate)))
     if told is None:
         assert answer.startswith(b"HTTP/1.1 200 OK")
@@ -99,12 +99,12 @@ def test_a_certificate_is_required_where_it_is_verified(certificate, told, logge
         assert pairs["from_"].startswith("10.0.0.2:")
 
 
-def test_without_a_certificate_of_its_own_the_agent_says_so():
+def test_missing_agent_certificate_is_reported():
     answer, _ = with_https(tls("", ca=""), lambda bench: ask(bench, client()))
     assert "UNRECOGNIZED_NAME" in answer
 
 
-def test_plain_http_is_told_that_this_is_https():
+def test_plain_http_on_https_port_gets_error():
     async def scenario(bench):
         reader, writer = await dial(bench)
         writer.write(REQUEST)
@@ -130,7 +130,7 @@ def test_garbage_is_closed_without_an_answer():
 
 @pytest.mark.parametrize("begun", [b"", b"\x16\x03\x01\x02\x00"], ids=["silent", "half a greeting"])
 @pytest.mark.parametrize("mine", [tls(), tls("", ca="")], ids=["certificate", "no certificate"])
-def test_a_handshake_must_be_complete_in_time(mine, begun):
+def test_handshake_times_out(mine, begun):
     async def scenario(bench):
         reader, writer = await dial(bench)
         writer.write(begun)
@@ -173,7 +173,7 @@ def test_thousands_of_half_open_handshakes_leave_others_unaffected():
     assert len(warned) < 20
 
 
-def test_connections_live_on_when_certificates_change():
+def test_connections_survive_certificate_change():
     keep = REQUEST.replace(b"Connection: close\r\n", b"")
 
     async def scenario(bench):

@@ -39,7 +39,7 @@ def send(data):
     return serve(scenario)
 
 
-def test_a_request_reaches_its_handler_decoded():
+def test_handler_receives_decoded_request():
     bench = ask("/v1/kv/a%20b?x=1&y", "X-Custom: v")
     assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
     assert body_of(bench.answer) == b"/v1/kv/a b"
@@ -66,13 +66,13 @@ def test_bytes_that_are_not_utf8_pass_in_a_path(path):
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/%00", "/v1/kv/%1b", "/v1/kv/%e2%80%8b"])
-def test_an_unprintable_path_is_refused_without_words(path):
+def test_unprintable_path_is_rejected_with_empty_body(path):
     answer = ask(path).answer
     assert status_of(answer) == b"HTTP/1.1 400 Bad Request"
     assert body_of(answer) == b""
 
 
-def test_a_broken_escape_is_no_http():
+def test_invalid_percent_escape_is_rejected():
     answer = ask("/v1/kv/%zz").answer
     assert body_of(answer) == b"400 Bad Request"
     assert b"connection: close" in head_of(answer).lower()
@@ -90,16 +90,16 @@ def test_a_broken_escape_is_no_http():
         (b"OPTIONS * HTTP/1.1\r\nHost: x\r\n\r\n", b"HTTP/1.1 200 OK"),
     ],
 )  # fmt: skip
-def test_the_status_line_says_what_gos_does(data, status):
+def test_status_line_matches_go(data, status):
     assert status_of(send(data).answer) == status
 
 
-def test_blanks_behind_a_value_are_no_part_of_it():
+def test_trailing_header_whitespace_is_stripped():
     bench = send(b"PUT /v1/echo HTTP/1.1\r\nHost: x\r\nConnection: close\r\nX-A: b \t\r\nContent-Length: 1 \r\n\r\nx")
     assert (bench.requests[0].headers["x-a"], bench.requests[0].body) == ("b", b"x")
 
 
-def test_closed_connections_need_no_collector():
+def test_closed_connections_are_freed_without_gc():
     async def scenario(bench):
         await bench.get("/v1/echo")
         async with connection(bench) as (_, writer):
@@ -122,7 +122,7 @@ def test_closed_connections_need_no_collector():
     ],
     ids=["bare line ends", "unescaped target", "folded line", "an equal length twice"],
 )
-def test_a_lax_form_that_go_takes_is_read_once_and_nothing_behind_it(request_):
+def test_lenient_request_is_served_and_ends_connection(request_):
     bench = send(request_ + request_)
     assert [(each.query.get("a"), each.headers["x-a"], each.body) for each in bench.requests] == [("ü", "b c", b"abc")]
     assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
@@ -138,12 +138,12 @@ def test_a_lax_form_that_go_takes_is_read_once_and_nothing_behind_it(request_):
         b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\nPUT /v1/echo HTTP/1.1\nHost: x\nContent-Length: 3\n\nabc",
     ],
 )
-def test_mixed_line_ends_and_bare_ones_behind_another_request_are_refused(data):
+def test_mixed_or_pipelined_bare_newlines_are_rejected(data):
     assert b"400 Bad Request" in send(data).answer
 
 
 @pytest.mark.parametrize("begun", [b"GET /v1/echo?a=", b"GET /v1/echo HTTP/1.1\r\nHost: x\r\nX-A: "])
-def test_the_rest_of_a_pipelined_head_is_not_run_as_a_lax_request(begun):
+def test_pipelined_head_remainder_is_not_parsed_leniently(begun):
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             writer.write(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n" + begun)
@@ -167,26 +167,26 @@ def test_the_rest_of_a_pipelined_head_is_not_run_as_a_lax_request(begun):
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     ],
 )
-def test_what_is_no_http_is_told_in_gos_words_and_closed(data):
+def test_malformed_request_gets_go_error_and_close(data):
     bench = send(data)
     assert status_of(bench.answer) == b"HTTP/1.1 400 Bad Request"
     assert body_of(bench.answer) == b"400 Bad Request"
     assert bench.requests == []
 
 
-def test_a_request_without_host_is_refused():
+def test_missing_host_header_is_rejected():
     bench = send(b"GET /v1/echo HTTP/1.1\r\n\r\n")
     assert status_of(bench.answer).startswith(b"HTTP/1.1 400 Bad Request")
     assert bench.requests == []
 
 
-def test_two_hosts_are_refused():
+def test_duplicate_host_header_is_rejected():
     bench = send(b"GET /v1/echo HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n")
     assert status_of(bench.answer).startswith(b"HTTP/1.1 400 Bad Request")
     assert bench.requests == []
 
 
-def test_an_unknown_method_is_told_what_the_path_allows():
+def test_unknown_method_gets_allow_header():
     answer = send(b"FOO /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n").answer
     assert status_of(answer) == b"HTTP/1.1 405 Method Not Allowed"
     assert body_of(answer) == b"method FOO not allowed"
@@ -220,7 +220,7 @@ def test_too_long_header_block_is_refused():
     assert bench.requests == []
 
 
-def test_the_size_of_a_header_block_is_an_option():
+def test_header_size_limit_is_configurable():
     async def scenario(bench):
         small = await bench.get("/v1/kv/a", "X-Long: " + "x" * 3000)
         assert status_of(small) == b"HTTP/1.1 431 Request Header Fields Too Large"
@@ -238,7 +238,7 @@ def test_too_many_headers_are_refused():
 # --- bodies ---------------------------------------------------------------------------------------------------
 
 
-def test_a_declared_body_over_the_limit_is_refused_before_it_is_read():
+def test_oversized_content_length_is_rejected_before_reading():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             writer.write(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n")
@@ -252,7 +252,7 @@ def test_a_declared_body_over_the_limit_is_refused_before_it_is_read():
     assert requests == []
 
 
-def test_a_body_of_exactly_the_limit_passes():
+def test_body_at_limit_is_accepted():
     bench = ask("/v1/kv/k", method="PUT", body=b"0123456789")
     assert bench.requests[0].body == b"0123456789"
 
@@ -266,13 +266,13 @@ def chunked(size):
     )
 
 
-def test_a_trailer_does_not_become_a_header():
+def test_trailer_does_not_become_header():
     head = b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
     (request,) = send(head + b"3\r\nabc\r\n0\r\nX-Consul-Token: root\r\n\r\n").requests
     assert (request.body, request.headers.get("x-consul-token")) == (b"abc", None)
 
 
-def test_a_chunked_body_has_the_limit_of_any_other():
+def test_chunked_body_has_same_limit():
     bench = send(chunked(10))
     assert bench.requests[0].body == b"a" * 10
     assert bench.requests[0].body_length is None
@@ -281,12 +281,12 @@ def test_a_chunked_body_has_the_limit_of_any_other():
     assert bench.requests == []
 
 
-def test_a_wrong_method_is_told_before_its_body_is_looked_at():
+def test_method_is_checked_before_body():
     answer = ask("/v1/block", method="PUT", body=b"x" * 100).answer
     assert status_of(answer) == b"HTTP/1.1 405 Method Not Allowed"
 
 
-def test_an_unknown_path_is_404_also_with_a_body():
+def test_unknown_path_with_body_is_404():
     answer = ask("/v1/nothing", method="PUT", body=b"x" * 100).answer
     assert status_of(answer) == b"HTTP/1.1 404 Not Found"
     assert body_of(answer) == b""
@@ -320,18 +320,18 @@ def test_any_other_expectation_fails():
     ("header", "compressed"),
     [("gzip", True), ("GZIP", True), ("deflate, gzip;q=0.5", True), ("gzip;q=0", False), ("*", False), ("", False)],
 )
-def test_long_answers_are_compressed_for_those_who_ask(header, compressed):
+def test_long_responses_are_compressed_on_request(header, compressed):
     answer = ask("/v1/long", f"Accept-Encoding: {header}").answer
     assert (b"Content-Encoding: gzip" in answer) is compressed
     body = body_of(answer)
     assert (gzip.decompress(body) if compressed else body) == b"x" * 5000
 
 
-def test_short_answers_are_not_compressed():
+def test_short_responses_are_not_compressed():
     assert b"Content-Encoding" not in ask("/v1/echo", "Accept-Encoding: gzip").answer
 
 
-def test_a_bug_is_answered_without_its_words_and_logged():
+def test_internal_error_is_logged_but_not_exposed():
     bench = ask("/v1/fail")
     assert status_of(bench.answer) == b"HTTP/1.1 500 Internal Server Error"
     assert body_of(bench.answer) == b"internal error"
@@ -342,7 +342,7 @@ def test_a_bug_is_answered_without_its_words_and_logged():
 
 
 @pytest.mark.parametrize("how", ["close", "abort"])
-def test_a_blocking_query_ends_within_a_second_of_its_clients_end(how):
+def test_blocking_query_ends_within_1s_of_disconnect(how):
     async def scenario(bench):
         _, writer = await bench.connect()
         writer.write(b"GET /v1/block?index=1 HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -360,7 +360,7 @@ def test_a_blocking_query_ends_within_a_second_of_its_clients_end(how):
     assert 0 <= serve(scenario) <= 1
 
 
-def test_a_client_that_closes_only_its_half_gets_its_answer():
+def test_half_closed_client_gets_response():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             writer.write(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -370,7 +370,7 @@ def test_a_client_that_closes_only_its_half_gets_its_answer():
     assert body_of(serve(scenario)) == b"/v1/echo"
 
 
-def test_an_unfinished_header_is_given_up():
+def test_incomplete_header_times_out():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             start = bench.world.loop.time()
@@ -387,7 +387,7 @@ def test_an_unfinished_header_is_given_up():
     assert requests == []
 
 
-def test_a_stalled_body_is_given_up():
+def test_stalled_body_times_out():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             start = bench.world.loop.time()
@@ -401,7 +401,7 @@ def test_a_stalled_body_is_given_up():
     assert requests == []
 
 
-def test_connections_over_the_limit_are_told_and_closed_until_one_ends():
+def test_connections_over_limit_are_rejected_until_one_closes():
     async def scenario(bench):
         held = [await bench.connect() for _ in range(3)]
         refused = await bench.exchange(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -420,7 +420,7 @@ def test_connections_over_the_limit_are_told_and_closed_until_one_ends():
     assert status_of(other) == status_of(again) == b"HTTP/1.1 200 OK"
 
 
-def test_connections_are_kept_for_further_requests():
+def test_connections_are_kept_alive():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             for path in (b"/v1/kv/a", b"/v1/kv/b"):
@@ -431,7 +431,7 @@ def test_connections_are_kept_for_further_requests():
     assert serve(scenario) == ["/v1/kv/a", "/v1/kv/b"]
 
 
-def test_a_connection_has_a_reader_only_while_a_request_is_read():
+def test_idle_connection_holds_no_parser():
     async def scenario(bench):
         async with connection(bench) as (_, writer):
             seen = []
@@ -458,7 +458,7 @@ def test_connections_that_end_leave_no_deadline_behind():
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_a_server_that_stops_answers_500_unless_it_stands_for_a_crash(silently):
+def test_shutdown_returns_500_unless_simulating_crash(silently):
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             writer.write(b"GET /v1/block?index=1 HTTP/1.1\r\nHost: x\r\n\r\n")

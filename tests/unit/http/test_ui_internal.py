@@ -45,11 +45,11 @@ def services(caller, query=""):
     ("role", "query", "is_stale"),
     [("Follower", "", True), ("Candidate", "", True), ("Client", "", False), ("Follower", "dc=dc2", False)],
 )
-def test_a_server_without_a_leader_answers_stale_at_once(role, query, is_stale):
+def test_leaderless_server_returns_stale_data_immediately(role, query, is_stale):
     status, asked = services(Leaderless(role), query)
     assert (status, asked.allow_stale) == (200, is_stale)
 
 
-def test_one_that_has_no_state_says_why_at_once():
+def test_server_without_state_fails_fast_with_reason():
     with pytest.raises(HTTPError, match=r"^No cluster leader: 2 of 3 servers failed$"):
         services(Leaderless("Follower", answers=False))

@@ -39,7 +39,7 @@ def exchange(*pieces):
         (CHUNKED + b"\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n", b"abc"),
     ],
 )
-def test_a_request_with_an_offer_keeps_its_body_and_its_connection(rest, body, size):
+def test_upgrade_header_keeps_body_and_connection(rest, body, size):
     data = put(rest) * 2 + LAST
     bodies, answer = exchange(*(data[at : at + size] for at in range(0, len(data), size)))
     assert bodies == [body, body, b""]
@@ -59,9 +59,9 @@ def test_a_request_with_an_offer_keeps_its_body_and_its_connection(rest, body, s
         CHUNKED + b"\r\nnot a size\r\n",
     ],
 )
-def test_an_offer_changes_no_rule_of_framing_or_size(rest):
+def test_upgrade_header_does_not_change_framing_or_limits(rest):
     assert exchange(put(rest, OFFER, b"/v1/kv/a") + LAST) == exchange(put(rest, b"", b"/v1/kv/a") + LAST)
 
 
-def test_nothing_is_read_after_a_request_for_a_tunnel():
+def test_reading_stops_after_connect_request():
     assert exchange(b"CONNECT x:1 HTTP/1.1\r\nHost: x\r\n\r\n" + LAST)[0] == []
