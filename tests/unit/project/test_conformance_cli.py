@@ -19,7 +19,7 @@ def judged(run, code=0, out="", err="", folder="."):
     )
 
 
-def test_equal_output_passes_and_each_difference_is_named():
+def test_equal_output_passes_and_differences_are_reported():
     assert judged(TABLE, out=TABLE["stdout"]) == []
     assert judged(TABLE, 1, TABLE["stdout"])[0].startswith("exit code 1")
     assert judged(TABLE, out=TABLE["stdout"].rstrip())
@@ -37,14 +37,14 @@ def test_marked_parts_vary_and_their_surroundings_do_not():
     assert judged(run, out="index x of a\n")
 
 
-def test_our_own_usage_text_follows_the_recorded_head():
+def test_usage_text_may_follow_recorded_prefix():
     run = {"argv": ["consul", "members"], "stderr": "flag provided\nUsage:\n{{USAGE}}\n"}
     assert judged(run, err="flag provided\nUsage:\n\n  -x\n") == []
     assert judged(run, err="flag provided\nUsage:\n")  # none at all
     assert judged(run, err="flag given\nUsage:\n\n  -x\n")
 
 
-def test_lines_of_several_nodes_come_in_any_order_elsewhere_not():
+def test_only_per_node_lines_may_be_reordered():
     for command, good in (("exec", True), ("kv", False)):
         run = {"argv": ["consul", command], "stdout": "a\nb\n"}
         assert (judged(run, out="b\na\n") == []) is good
@@ -54,7 +54,7 @@ LOG = "==> Starting\n\n==> Log data will now stream in as it occurs:\n\n"
 LINE = "2026-11-22T22:12:49.181Z [INFO]  agent: Consul agent running!\n"
 
 
-def test_a_log_has_the_banner_the_form_and_the_lines_that_users_wait_for():
+def test_log_needs_banner_format_and_key_lines():
     run = {"argv": ["consul", "agent"], "stdout": LOG + LINE + "{{MORE LOG LINES}}"}
     other = "2026-11-22T22:12:49.181Z [DEBUG] agent.server: our own words\n"
     assert judged(run, out=LOG + other + LINE) == []
@@ -70,7 +70,7 @@ def test_counters_of_info_vary_and_their_names_do_not():
     assert judged(run, out="agent:\n\tchecks = 0\nraft:\n\tera = 2\n\tstate = Leader\n")
 
 
-def test_files_must_be_there_with_their_mode(tmp_path):
+def test_expected_files_and_modes_are_checked(tmp_path):
     run = {"argv": ["consul", "tls"], "files": {"k.pem": {"mode": "0o600", "text": "-----BEGIN X-----\nabc"}}}
     assert judged(run, folder=tmp_path) == ["file k.pem was not written"]
     path = tmp_path / "k.pem"
@@ -81,7 +81,7 @@ def test_files_must_be_there_with_their_mode(tmp_path):
     assert judged(run, folder=tmp_path) == []
 
 
-def test_only_recorded_runs_differ_on_purpose():
+def test_known_differences_refer_to_recorded_runs():
     assert set(cli.ON_PURPOSE) <= {run["name"] for run in cli.load(cli.GOLDEN)}
 
 
@@ -94,7 +94,7 @@ def test_runs_that_end_agents_come_last(setup):
 
 
 @needs_proc
-def test_a_monitor_is_ended_only_when_it_is_connected(tmp_path):
+def test_monitor_is_stopped_only_after_connecting(tmp_path):
     run = {"argv": ["consul", "monitor"], "stdout": "", "stderr": ""}
     with open(tmp_path / "out", "w+b") as out:
         assert not cli._under_way(run, out, out, 2**22 + 1)  # no such process

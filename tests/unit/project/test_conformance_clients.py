@@ -32,7 +32,7 @@ def test_every_npm_pin_has_a_version_and_a_digest_and_names_no_host():
         assert "resolved" not in package
 
 
-def test_an_installation_is_made_once_for_the_same_pins(monkeypatch, tmp_path):
+def test_install_is_cached_by_pins(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     pins, made = tmp_path / "pins", []
     pins.write_text("a==1")
@@ -47,7 +47,7 @@ def test_an_installation_is_made_once_for_the_same_pins(monkeypatch, tmp_path):
     assert len(made) == 2
 
 
-def test_an_installation_that_broke_off_is_made_again(monkeypatch, tmp_path):
+def test_interrupted_install_is_redone(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     pins, made = tmp_path / "pins", []
     pins.write_text("a==1")

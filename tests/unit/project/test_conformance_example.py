@@ -15,15 +15,15 @@ def test_patterns_are_found_in_order_with_other_lines_between():
     assert missing(["a", "x", "b"], ["^a$", "^b$"]) == ""
 
 
-def test_a_line_that_comes_too_early_is_missing():
+def test_out_of_order_line_counts_as_missing():
     assert "only earlier" in missing(["b", "a"], ["^a$", "^b$"])
 
 
-def test_a_line_that_never_comes_is_missing():
+def test_absent_line_counts_as_missing():
     assert "nowhere" in missing(["a"], ["^a$", "^b$"])
 
 
-def test_a_group_comes_in_any_order_but_before_what_follows():
+def test_group_matches_in_any_order_before_next_pattern():
     assert missing(["b", "a", "c"], [("^a$", "^b$"), "^c$"]) == ""
     assert missing(["b", "c", "a"], [("^a$", "^b$"), "^c$"]) != ""
 
@@ -33,13 +33,13 @@ def test_one_line_does_not_count_for_two_patterns_of_a_group():
     assert missing(["peer 1", "peer 2"], [("peer", r"peer \d")]) == ""
 
 
-def test_a_log_line_needs_the_whole_classic_form():
+def test_log_line_must_match_classic_format():
     assert missing(["    2026/11/23 01:02:56 [INFO] raft: x"], [info("raft: x")]) == ""
     assert missing(["2026/11/23 01:02:56 [INFO] raft: x"], [info("raft: x")]) != ""
     assert missing(["    2026/11/23 01:02:56 [INFO] raft: x (k=v)"], [info("raft: x")]) != ""
 
 
-def test_the_banner_is_the_agents_own_classic_screen():
+def test_banner_pattern_matches_classic_banner():
     from pyconsul_agent.config.banner import banner as screen
     from pyconsul_agent.config.options import Options
     from pyconsul_agent.record import replace
@@ -63,17 +63,17 @@ def test_dns_answer_is_read_as_dig_prints_it():
     assert answer.data() == ["172.17.0.2"]
 
 
-def test_dns_status_is_named():
+def test_dns_status_is_shown_by_name():
     assert dns_query.decode(bytes.fromhex("abcd85030000000000000000")).status == "NXDOMAIN"
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_an_answer_or_a_value_error(data):
+def test_arbitrary_bytes_parse_or_raise_value_error(data):
     with contextlib.suppress(ValueError):
         dns_query.decode(data)
 
 
-def test_a_step_that_does_not_hold_makes_the_exit_code(capsys):
+def test_failed_step_sets_exit_code(capsys):
     report = Report(color=False)
     assert report.step("1 good", lambda: None)
 

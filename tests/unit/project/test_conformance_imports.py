@@ -46,7 +46,7 @@ def test_conformance_has_no_import_cycle():
     "statement",
     ["import suite.a", "from suite import a", "from .a import A", "if TYPE_CHECKING:\n    from suite.a import A"],
 )
-def test_a_cycle_is_found_in_each_form_of_import(statement, tmp_path):
+def test_cycle_is_detected_for_each_import_form(statement, tmp_path):
     package = tmp_path / "suite"
     package.mkdir()
     (package / "a.py").write_text("from suite.b import B")

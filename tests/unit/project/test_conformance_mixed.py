@@ -47,18 +47,18 @@ def asked():
 
 
 @pytest.mark.parametrize("route", ROUTES)
-def test_every_route_is_asked_of_the_real_client(route):
+def test_every_route_is_exercised_on_consul_client(route):
     paths = asked()
     assert any(path.startswith(route) and path != route for path in paths) if route.endswith("/") else route in paths
 
 
-def test_scenarios_of_special_agents_are_not_played():
+def test_special_agent_scenarios_are_skipped():
     names = mixed_api.names()
     assert "kv/basic" in names and len(names) > 40
     assert not {"session/ttl", "client/forwarding", "acl/tokens", "agent/services"} & set(names)
 
 
-def test_events_have_other_names_in_each_turn_since_agents_keep_them():
+def test_event_names_are_unique_per_round():
     first, second = (json.dumps(mixed_api.steps_of("event/fire-list", turn)) for turn in (1, 2))
     assert "/v1/event/fire/deploy?" in first and "/v1/event/fire/deploy-2?" in second
     assert mixed_api.steps_of("kv/basic", 1) == mixed_api.steps_of("kv/basic", 2)
@@ -68,7 +68,7 @@ def text(value):
     return Observed(status=500, body={"text": value})
 
 
-def test_errors_are_equal_however_many_servers_passed_them_on():
+def test_error_comparison_ignores_forwarding_hops():
     once, twice = text("rpc error making call: x"), text("rpc error making call: rpc error making call: x")
     assert mixed_api.hops(once, 1) == mixed_api.hops(twice, 1) == once
     assert mixed_api.hops(twice, 0) == text("x") != mixed_api.hops(text("y"), 0)
@@ -89,7 +89,7 @@ class Side:
         ({"a": 3}, {"a": 1}, {"a": 2}, False),
     ],
 )
-def test_an_answer_must_be_that_of_the_real_side_or_the_recorded_one(monkeypatch, tmp_path, ours, real, recorded, good):
+def test_response_must_match_consul_or_recording(monkeypatch, tmp_path, ours, real, recorded, good):
     monkeypatch.setattr(mixed_api, "SCENARIOS", tmp_path / "scenarios")
     monkeypatch.setattr(mixed_api, "TRANSCRIPTS", tmp_path / "transcripts")
     for folder in ("scenarios", "transcripts"):
@@ -123,7 +123,7 @@ def test_an_answer_must_be_that_of_the_real_side_or_the_recorded_one(monkeypatch
         ("[WARN]  agent.client.memberlist.lan: memberlist: Refuting a suspect message (from: server1)", False),
     ],
 )
-def test_only_who_was_taken_for_failed_has_flapped(line, flap):
+def test_only_failed_members_count_as_flapping(line, flap):
     assert bool(mixed_client.FLAP.search(line)) is flap
 
 
@@ -145,12 +145,12 @@ SUSPECT = "[WARN]  agent.client.memberlist.lan: memberlist: Suspect server1 has 
 
 
 @pytest.mark.parametrize(("count", "good"), [(0, True), (129, True), (131, False), (600, False)])
-def test_suspicions_of_a_busy_machine_are_allowed_and_those_of_pings_that_nobody_understands_are_not(count, good):
+def test_suspicion_is_tolerated_for_load_but_not_protocol_errors(count, good):
     with contextlib.nullcontext() if good else pytest.raises(AssertionError, match="doubts others seldom"):
         mixed_client.calm(*clients(*[SUSPECT] * count), 600.0)
 
 
-def test_complaints_are_told_apart_by_what_they_say_not_by_numbers():
+def test_log_errors_are_grouped_ignoring_numbers():
     class Logged:
         def log_lines(self):
             return [
@@ -172,12 +172,12 @@ def test_complaints_are_told_apart_by_what_they_say_not_by_numbers():
         ('[ERROR] agent.anti_entropy: failed to sync remote state: error="rpc error making call: EOF"', False),
     ],
 )
-def test_a_client_may_complain_of_what_was_asked_but_not_of_what_it_does_by_itself(line, may):
+def test_client_may_log_request_errors_but_not_background_errors(line, may):
     assert bool(mixed_client.CLIENT_MAY_SAY.search(line)) is may
 
 
 @needs_loopback_addresses
-def test_two_programs_never_have_one_net():
+def test_concurrent_runs_use_distinct_networks():
     try:
         with claimed_net("127.0.5") as first, claimed_net("127.0.5") as second:
             assert first != second

@@ -20,7 +20,7 @@ from tests.support.processes import ROOT
         "E: Couldn't download packages: adduser",
     ],
 )
-def test_a_failed_download_is_told_apart(line):
+def test_download_failure_is_recognized(line):
     assert downloads.NO_DOWNLOAD.search(line)
 
 
@@ -35,7 +35,7 @@ def test_only_a_failed_download_is_repeated(said, failures, attempts, code, tmp_
     assert (tmp_path / "attempts").read_text().count(said) == attempts
 
 
-def test_an_environment_that_is_linked_from_another_checkout_is_never_made_again(tmp_path):
+def test_linked_environment_is_never_rebuilt(tmp_path):
     other = tmp_path / "other"
     (other / "bin").mkdir(parents=True)
     (other / "bin" / "python").touch()

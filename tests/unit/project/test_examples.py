@@ -26,14 +26,14 @@ def metrics():
 
 
 @pytest.mark.parametrize("name", ["alerts.yml", "grafana.json"])
-def test_monitoring_asks_for_metrics_that_there_are(name):
+def test_monitoring_example_uses_existing_metrics(name):
     text = (EXAMPLES / "monitoring" / name).read_text()
     used = {SUFFIX.sub("", word) for word in re.findall(r"\bconsul_\w+", text)}
     assert used
     assert used <= metrics()
 
 
-def test_every_panel_has_a_place_of_its_own():
+def test_dashboard_panels_do_not_overlap():
     panels = json.loads((EXAMPLES / "monitoring" / "grafana.json").read_text())["panels"]
     assert len({(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in panels}) == len(panels)
 
@@ -50,7 +50,7 @@ def pytest_in(folder):
 
 
 @pytest.mark.heavy
-def test_the_shop_notices_that_a_stock_failed():
+def test_shop_example_detects_stock_failure():
     assert re.search(r"\b3 passed in", pytest_in("discovery"))
 
 
@@ -59,7 +59,7 @@ def test_flask_under_gunicorn_is_restarted_without_a_failed_request():
     assert re.search(r"\b4 passed in", pytest_in("flask_gunicorn"))
 
 
-def test_the_unit_starts_an_agent():
+def test_example_unit_starts_agent():
     unit = (EXAMPLES / "systemd" / "pyconsul.service").read_text()
     command = re.search(r"^ExecStart=(.+)$", unit, flags=re.MULTILINE)[1].split()
     assert command[1] == "agent"
@@ -71,5 +71,5 @@ def test_the_unit_starts_an_agent():
     ("printed", "is_shown"),
     [("head\n a   1 x\nb 2\n", True), ("b 2\na 1 x\n", False), ("a 1 x\nb 22\n", False), ("", False)],
 )
-def test_a_tutorial_step_must_print_its_lines_in_order(printed, is_shown):
+def test_tutorial_output_must_match_in_order(printed, is_shown):
     assert shows(printed, "a ... x\nb  2\n") is is_shown

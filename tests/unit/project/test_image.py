@@ -18,7 +18,7 @@ from tests.support.loops import run_async
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_programs_of_the_image_use_the_interpreter_that_every_base_image_has():
+def test_image_scripts_use_portable_interpreter():
     """The environment's: python:3.13-slim, for one, has no /usr/bin/python3."""
     dockerfile = (ROOT / "Dockerfile").read_text()
     python = "/opt/pyconsul/bin/python3"
@@ -28,7 +28,7 @@ def test_programs_of_the_image_use_the_interpreter_that_every_base_image_has():
     assert programs == dict.fromkeys(["check-container", "pyconsul-init", "start"], f"#!{python} -IS")
 
 
-def test_the_entry_point_has_the_names_of_both_images():
+def test_entrypoint_has_both_legacy_names():
     dockerfile = (ROOT / "Dockerfile").read_text()
     for place in ("/bin/start", "/usr/local/bin/docker-entrypoint.sh"):
         assert f"install start {place} " in dockerfile
@@ -42,14 +42,14 @@ def test_servers_of_the_image_find_each_other_at_any_address():
     assert {key: own[key] for key in IMAGE_CONFIG} == IMAGE_CONFIG
 
 
-def test_both_configurations_of_the_image_let_a_leave_end_before_docker_kills():
+def test_leave_finishes_within_docker_stop_timeout():
     """`docker stop` waits ten seconds, and gossip needs some of them."""
     for path in ("docker/config/pyconsul.json", "docker/official.json"):
         performance = json.loads((ROOT / path).read_text())["performance"]
         assert performance == IMAGE_CONFIG["performance"] == {"raft_multiplier": 1, "leave_drain_time": "1s"}
 
 
-def test_checks_find_a_container_of_an_engine_that_has_addresses_only_by_network(tmp_path):
+def test_checks_find_container_with_per_network_addresses(tmp_path):
     """`NetworkSettings.IPAddress` is gone in Docker 29."""
     engine_at = runpy.run_path(str(ROOT / "docker/check-container"))["Engine"]
 
@@ -73,7 +73,7 @@ print(signal.sigwait(wanted).name)
 """
 
 
-def test_the_init_does_not_repeat_a_ctrl_c_of_the_terminal():
+def test_init_does_not_duplicate_terminal_sigint():
     command = ["setsid", "--ctty", sys.executable, ROOT / "docker/pyconsul-init", sys.executable, "-c", FIRST_SIGNAL]
     outer, inner = os.openpty()
     with (
@@ -88,7 +88,7 @@ def test_the_init_does_not_repeat_a_ctrl_c_of_the_terminal():
         assert init.stdout.read() == "SIGTERM\n"
 
 
-def test_the_dockerfile_copies_only_files_that_a_clone_has():
+def test_dockerfile_copies_only_tracked_files():
     allowed = re.findall(r"^!(.*)", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
     lines = re.findall(r"^COPY (?!--from)(.*) \S+$", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
     sources = " ".join(lines).split()
@@ -96,6 +96,6 @@ def test_the_dockerfile_copies_only_files_that_a_clone_has():
     assert [name for name in sources if not (ROOT / name).exists() or name.partition("/")[0] not in allowed] == []
 
 
-def test_the_compose_files_share_no_volume():
+def test_compose_files_share_no_volume():
     plain, secure = (yaml.safe_load((ROOT / name).read_text()) for name in ("compose.yml", "compose.secure.yml"))
     assert plain["volumes"].keys().isdisjoint(secure["volumes"])

@@ -73,26 +73,26 @@ def command(*words, **facts):
     return start.command_of(list(words), Host(**facts)).command
 
 
-def test_flags_first_start_the_agent_of_the_old_image():
+def test_leading_flags_select_legacy_image_mode():
     assert command("-server", "-bootstrap") == [
         "pyconsul", "agent", "-config-dir=/config", "-recursor=8.8.8.8", "-server", "-bootstrap"
     ]  # fmt: skip
     assert command() == ["pyconsul", "agent", "-config-dir=/config", "-recursor=8.8.8.8"]
 
 
-def test_agent_first_starts_the_agent_of_the_official_image():
+def test_agent_command_selects_official_image_mode():
     assert command("agent", "-server", "-ui") == [
         "pyconsul", "agent", "-config-file=/opt/pyconsul/official.json", "-config-dir=/consul/config",
         "-data-dir=/consul/data", "-server", "-ui",
     ]  # fmt: skip
 
 
-def test_development_mode_keeps_nothing():
+def test_dev_mode_persists_nothing():
     assert "-data-dir=/consul/data" not in command("agent", "-dev", "-client=0.0.0.0")
     assert "-data-dir=/data" not in command("-dev", configs={})
 
 
-def test_agent_first_finds_what_an_earlier_release_stored():
+def test_agent_command_finds_older_release_data():
     assert "-config-dir=/config" in command("agent", "-server", files=("/data/node-id",))
     own = {**IMAGE_CONFIG, "web.json": "{}"}
     assert "-config-dir=/config" in command("agent", "-server", configs={"/config": own})
@@ -100,12 +100,12 @@ def test_agent_first_finds_what_an_earlier_release_stored():
     assert "-config-dir=/consul/config" in both
 
 
-def test_configuration_mounted_over_ours_still_gets_a_folder_for_the_state():
+def test_mounted_config_still_gets_data_dir():
     assert "-data-dir=/data" in command("-server", configs={"/config": {"a.json": '{"server": true}'}})
     assert "-data-dir=/data" not in command("-server", configs={"/config": {"a.hcl": 'data_dir = "/data/x"'}})
 
 
-def test_flags_first_read_the_images_folder_before_any_other():
+def test_legacy_mode_reads_image_config_first():
     """It has the folder for the state and the ports. An earlier `agent -config-dir` did without it."""
 
     def folders(*words, **facts):
@@ -122,14 +122,14 @@ def test_interfaces_become_addresses_that_flags_may_overrule():
     assert words[-3:] == ["-bind=10.2.0.2", "-client=10.1.0.2", "-bind=10.9.9.9"]
 
 
-def test_configuration_in_the_environment_is_read_after_the_folder():
+def test_environment_config_is_read_after_directory():
     words = command("agent", environ={"CONSUL_LOCAL_CONFIG": ' {"datacenter": "x"}'})
     folder = words.index("-config-dir=/consul/config")
     assert words[folder + 1] == "-config-file=/dev/shm/pyconsul-local.json"
     assert "-config-file=/dev/shm/pyconsul-local.hcl" in command(environ={"CONSUL_LOCAL_CONFIG": 'datacenter = "x"'})
 
 
-def test_whoever_names_a_recursor_has_no_other():
+def test_explicit_recursor_replaces_defaults():
     def named(**facts):
         return [word for word in command(*facts.pop("words", ()), **facts) if "recursor" in word]
 
@@ -144,7 +144,7 @@ def test_whoever_names_a_recursor_has_no_other():
     assert named(words=("-config-file=/etc/c/y.hcl",), configs=elsewhere) == ["-recursor=8.8.8.8"]
 
 
-def test_root_becomes_the_agents_user_and_keeps_port_53():
+def test_root_drops_privileges_and_keeps_port_53():
     made = start.command_of(["-server"], Host(uid=0, capabilities=ALL_CAPABILITIES, is_init=True, docker=998))
     assert made.command[:6] == [
         "setpriv", "--reuid=850", "--regid=850", "--groups=850,998", "--inh-caps=-all,+net_bind_service",
@@ -154,7 +154,7 @@ def test_root_becomes_the_agents_user_and_keeps_port_53():
     assert (made.owned, made.owner, made.warning) == (("/data", "/config"), (850, 850), "")
 
 
-def test_missing_capabilities_are_left_out_or_named():
+def test_missing_capabilities_are_skipped_or_reported():
     few = start.SETUID | start.SETGID
     assert not [word for word in command(uid=0, capabilities=few) if "caps" in word]
     made = start.command_of([], Host(uid=0, capabilities=start.SETUID))
@@ -162,31 +162,31 @@ def test_missing_capabilities_are_left_out_or_named():
     assert made.warning.startswith("not permitted to become pyconsul, running as root: use --user 850")
 
 
-def test_root_stays_root_where_asked():
+def test_privilege_drop_can_be_disabled():
     made = start.command_of(["-server"], Host({"PYCONSUL_RUN_AS": "root"}, uid=0, capabilities=ALL_CAPABILITIES))
     assert made.command[0] == "pyconsul"
     assert not made.warning
 
 
-def test_owners_stay_where_asked():
+def test_chown_can_be_disabled():
     environ = {"CONSUL_DISABLE_PERM_MGMT": "true"}
     assert start.command_of([], Host(environ, uid=0, capabilities=ALL_CAPABILITIES)).owned == ()
 
 
-def test_every_command_of_the_program_is_a_command_of_the_image():
+def test_image_exposes_every_cli_command():
     assert {name.split()[0] for name in COMMANDS} - {"agent"} == start.COMMANDS
     assert command("kv", "get", "a b") == ["pyconsul", "kv", "get", "a b"]
     assert command("-version") == ["pyconsul", "version"]
     assert command("-help") == ["pyconsul", "agent", "-help"]
 
 
-def test_other_programs_run_as_they_are_and_unknown_ones_are_named():
+def test_other_programs_run_directly_and_unknown_ones_fail():
     assert command("sh", "-c", "echo $PATH") == ["sh", "-c", "echo $PATH"]
     with pytest.raises(start.Refused, match="serve is neither a pyconsul command nor a program in this image"):
         command("serve")
 
 
-def test_generated_line():
+def test_run_command_line_is_generated():
     ports = " ".join(
         f"-p 10.0.1.1:{port}"
         for port in ["8300:8300", "8301:8301", "8301:8301/udp", "8302:8302", "8302:8302/udp", "8400:8400", "8500:8500"]
@@ -208,7 +208,7 @@ def test_generated_line():
         start.line_for_run([], host)
 
 
-def test_a_folder_that_the_user_cannot_write_is_refused_by_name(tmp_path):
+def test_unwritable_directory_is_rejected(tmp_path):
     tmp_path.chmod(0o755)
     owner = os.stat(tmp_path).st_uid
     with pytest.raises(start.Refused, match=rf"{tmp_path} belongs to uid {owner} and is not writable for uid 4321"):
@@ -219,7 +219,7 @@ def test_a_folder_that_the_user_cannot_write_is_refused_by_name(tmp_path):
         start.examine(str(tmp_path / "none"), 4321, [4321], may_all=True)
 
 
-def test_a_directory_that_a_supplementary_group_may_write_is_accepted(tmp_path):
+def test_group_writable_directory_is_accepted(tmp_path):
     group = tmp_path.stat().st_gid
     tmp_path.chmod(0o775)
     start.examine(str(tmp_path), 4321, [4321, group], may_all=False)
@@ -228,7 +228,7 @@ def test_a_directory_that_a_supplementary_group_may_write_is_accepted(tmp_path):
         start.examine(str(tmp_path), 4321, [4321, group], may_all=False)
 
 
-def test_the_agent_keeps_the_containers_groups_except_root():
+def test_agent_keeps_supplementary_groups_except_root():
     host = Host(uid=0, capabilities=ALL_CAPABILITIES)
     host.groups = {0, 2000}
     plan = start.command_of(["-server"], host)
@@ -236,13 +236,13 @@ def test_the_agent_keeps_the_containers_groups_except_root():
     assert plan.groups == [850, 2000]
 
 
-def test_a_read_only_folder_is_refused(tmp_path, monkeypatch):
+def test_read_only_directory_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(start.os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
     with pytest.raises(start.Refused, match=f"{tmp_path} is read-only: mount it without :ro"):
         start.examine(str(tmp_path), 0, [0], may_all=True)
 
 
-def test_secret_configuration_is_for_the_agent_alone(tmp_path):
+def test_secret_config_is_readable_only_by_agent(tmp_path):
     path = tmp_path / "local.json"
     path.write_text("old")
     path.chmod(0o644)
@@ -252,7 +252,7 @@ def test_secret_configuration_is_for_the_agent_alone(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root writes for another user")
-def test_configuration_of_the_environment_needs_no_right_to_change_owners(monkeypatch):
+def test_environment_config_needs_no_chown(monkeypatch):
     def refused(*_):
         raise PermissionError
 
@@ -265,7 +265,7 @@ def test_configuration_of_the_environment_needs_no_right_to_change_owners(monkey
 
 
 @needs_proc
-def test_a_refusal_is_one_line_and_exit_code_1():
+def test_error_is_one_line_with_exit_code_1():
     done = subprocess.run(
         [sys.executable, "-IS", str(ROOT / "docker" / "start"), "no-such-program"], capture_output=True, text=True
     )
@@ -278,7 +278,7 @@ def test_no_command_runs_as_pid_1(before):
     assert command(*before, "monitor", is_init=True) == ["pyconsul-init", "pyconsul", "monitor"]
 
 
-def test_an_agent_that_is_started_by_the_programs_name_reads_the_configuration_in_the_environment():
+def test_agent_started_by_program_name_reads_environment_config():
     host = Host({"CONSUL_LOCAL_CONFIG": '{"acl": {"enabled": true}}'})
     made = start.command_of(["consul", "agent", "-config-dir=/consul/config"], host)
     assert made.local == "/dev/shm/pyconsul-local.json"
@@ -299,17 +299,17 @@ def test_an_agent_that_is_started_by_the_programs_name_reads_the_configuration_i
         ("-server --data-dir=/srv", False),
     ],
 )
-def test_the_volume_must_be_writable_only_for_an_agent_that_uses_it(line, is_used):
+def test_volume_must_be_writable_only_when_used(line, is_used):
     assert start.command_of(line.split(), Host()).uses_data == is_used
 
 
-def test_a_start_without_a_command_is_told_how_to_get_a_development_agent():
+def test_missing_command_hints_at_dev_mode():
     assert "agent -dev -client=0.0.0.0" in start.command_of([], Host()).warning
     assert start.command_of(["-server"], Host()).warning == ""
     assert start.command_of([], Host(configs={"/config": {"mine.json": "{}"}})).warning == ""
 
 
-def test_bitnamis_variables_are_named_with_their_flags_and_without_their_values():
+def test_bitnami_variables_get_flag_hints_without_values():
     host = Host({"CONSUL_BOOTSTRAP_EXPECT": "3", "CONSUL_GOSSIP_ENCRYPTION_KEY": "HUSH"})
     with pytest.raises(
         start.Refused, match=r"^CONSUL_BOOTSTRAP_EXPECT, CONSUL_GOSSIP\w+: .* -bootstrap-expect, -encrypt$"

@@ -261,7 +261,7 @@ def imports_of(path):
     return found
 
 
-def test_imports_go_down_only():
+def test_layers_import_only_lower_layers():
     wrong = []
     for module, path in modules():
         package = package_of(module)
@@ -283,7 +283,7 @@ def folder_of(module):
     return ".".join((path if path.is_dir() else path.parent).relative_to(PACKAGE).parts)
 
 
-def test_folders_are_those_of_the_table_and_import_as_it_says():
+def test_subpackages_follow_layer_table():
     wrong, found = [], set()
     for module, path in modules():
         folder = folder_of(module)
@@ -333,7 +333,7 @@ def test_clock_randomness_and_sockets_are_reached_through_env():
     assert not wrong, "\n".join(wrong)
 
 
-def test_timeouts_are_those_of_env():
+def test_timeouts_come_from_env():
     """Those of asyncio fail where Debian 12's Python runs us, see env/timeouts.py."""
     wrong = []
     for module, path in modules():
@@ -400,7 +400,7 @@ def circles(graph):
         left = {name: targets - ends for name, targets in left.items() if name not in ends}
 
 
-def test_modules_do_not_import_one_another_in_circles():
+def test_modules_have_no_import_cycles():
     files = dict(sources())
     known = set(files)
     assert {"tests.support.processes", "scripts.cluster", "pyconsul_agent"} <= known
@@ -415,13 +415,13 @@ def test_no_file_imports_a_test_file():
     assert {name: found for name, found in imported.items() if found} == {}
 
 
-def test_every_subject_of_the_bench_can_be_imported():
+def test_every_benchmark_module_imports():
     """Nothing else runs them in CI."""
     names = [f"scripts.lib.bench.{path.stem}" for path in (ROOT / "scripts/lib/bench").glob("*.py")]
     subprocess.run([sys.executable, "-c", f"import {', '.join(names)}"], cwd=ROOT, check=True)
 
 
-def test_tests_programs_and_scripts_do_not_import_one_another_in_circles():
+def test_tests_and_scripts_have_no_import_cycles():
     files = dict(sources())
     known = set(files)
 
@@ -436,7 +436,7 @@ def test_tests_programs_and_scripts_do_not_import_one_another_in_circles():
     assert graph["support"] <= {"support", "pyconsul_agent"}
 
 
-def test_the_package_has_no_circle_even_with_imports_in_functions_and_for_types():
+def test_no_cycles_including_lazy_and_type_imports():
     files = {name: path for name, path in sources() if name.startswith("pyconsul_agent")}
     graph = {
         name: set(loaded_by(tree_of(path), set(files), deferred=True, typing=True)) for name, path in files.items()
@@ -444,16 +444,16 @@ def test_the_package_has_no_circle_even_with_imports_in_functions_and_for_types(
     assert circles(graph) == {}
 
 
-def test_circles_are_found():
+def test_cycle_detector_finds_cycles():
     assert circles({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": {"a"}}) == {"b": {"c"}, "c": {"b"}}
 
 
-def test_the_agent_sleeps_where_no_mock_of_asyncio_reaches():
+def test_agent_sleep_is_unaffected_by_asyncio_mocks():
     outside = {"api", "cli", "proxy", "sim"}  # these run in the program's own time, or never inside another program
     files = (path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in outside)
     assert not [path for path in files if "asyncio.sleep(" in path.read_text()], "use env.timeouts.sleep"
 
 
-def test_commands_spell_no_route_of_their_own():
+def test_commands_contain_no_literal_routes():
     commands = Path(__file__).resolve().parents[3] / "pyconsul_agent" / "cli"
     assert [path.name for path in commands.rglob("*.py") if '"/v1/' in path.read_text()] == []

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_mutant_changes_one_place_of_a_program_that_still_compiles(mutant):
+def test_mutant_changes_one_location_and_compiles(mutant):
     text = (ROOT / "pyconsul_agent" / mutant.file).read_text(encoding="utf-8")
     assert text.count(mutant.old) == 1
     compile(text.replace(mutant.old, mutant.new), mutant.file, "exec")
@@ -94,13 +94,13 @@ def by_tier(values, tried, name):
 
 
 @pytest.mark.parametrize("suite", by_tier(SUITES, [mutant.suite for mutant in TRIED], str))
-def test_a_suite_passes_without_a_mutant(suite, tmp_path):
+def test_suite_passes_without_mutant(suite, tmp_path):
     """Else its failure would prove nothing."""
     code, output = run_suite(suite, tmp_path)
     assert code == 0, output
 
 
 @pytest.mark.parametrize("mutant", by_tier(MUTANTS, TRIED, lambda mutant: mutant.name))
-def test_a_mutant_is_noticed(mutant, tmp_path):
+def test_mutant_is_killed(mutant, tmp_path):
     code, output = run_suite(mutant.suite, tmp_path, mutant)
     assert code in (pytest.ExitCode.TESTS_FAILED, -signal.SIGXCPU), output

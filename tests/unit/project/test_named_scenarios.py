@@ -18,7 +18,7 @@ def functions(path):
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row[0])
-def test_scenario_is_where_the_table_says(row):
+def test_scenario_location_matches_table(row):
     name, _, places, mutants = row
     assert places
     for place in places.split(", "):
@@ -30,7 +30,7 @@ def test_scenario_is_where_the_table_says(row):
     assert all(mutant in known for mutant in mutants.split(", ") if mutant)
 
 
-def test_table_names_every_scenario_that_there_is_once():
+def test_table_lists_every_scenario_once():
     names = [row[0] for row in ROWS]
     assert len(set(names)) == len(names) >= 53
     there = {path.stem for folder in FOLDERS for path in (TESTS / "scenarios" / folder).glob("t_*.txt")}

@@ -30,7 +30,7 @@ def test_assigning_to_a_row_raises():
     assert (replace(row, key=b"b").key, row.key) == (b"b", b"a")
 
 
-def test_a_mutable_record_is_assigned_to_and_has_no_hash():
+def test_mutable_record_is_assignable_and_unhashable():
     counter = Counter()
     counter.count += 1
     assert counter == Counter(1)
@@ -38,7 +38,7 @@ def test_a_mutable_record_is_assigned_to_and_has_no_hash():
         hash(counter)
 
 
-def test_a_subclass_inherits_fields_and_keywords():
+def test_subclass_inherits_fields_and_keywords():
     assert [(each.name, each.metadata) for each in fields(Visit)] == [
         ("user", {"wire": "User"}), ("password", {}), ("token", {}), ("pages", {}),
     ]  # fmt: skip
@@ -55,7 +55,7 @@ def test_instances_share_no_mutable_default():
             pages: list[str] = field(default=["/"])
 
 
-def test_a_badly_ordered_class_is_refused_at_its_definition():
+def test_invalid_field_order_fails_at_definition():
     with pytest.raises(TypeError, match="cannot follow optional"):
 
         class Unordered(Record):
@@ -67,7 +67,7 @@ def test_secrets_are_hidden_by_declaration_and_by_name():
     assert repr(Login(user="ann", password="p", token="t")) == "Login(user='ann', password=<hidden>, token=<hidden>)"
 
 
-def test_a_traceback_shows_the_source_of_a_generated_function():
+def test_traceback_shows_generated_source():
     with pytest.raises(ZeroDivisionError) as raised:
         compile_function("Sample to nothing", ["return 1 / value"], {})(0)
     assert "return 1 / value" in "".join(traceback.format_exception(raised.value))

@@ -35,12 +35,12 @@ def test_every_key_has_a_description_and_every_description_a_key():
     assert {find_description(key.name) for key in all_keys()} == set(descriptions())
 
 
-def test_exactly_the_keys_without_effect_say_so():
+def test_exactly_the_ignored_keys_are_documented_as_ignored():
     said = {key.name for key in all_keys() if descriptions()[find_description(key.name)][1].startswith("No effect")}
     assert said == {*WITHOUT_EFFECT, *VALUES_WITHOUT_EFFECT}
 
 
-def test_every_field_of_a_definition_has_a_description_and_no_other(reference):
+def test_definition_fields_match_descriptions(reference):
     wanted = {
         form.__name__: {each.name for each in fields(form) if not each.metadata.get("imported_only")}
         for form, _ in reference["DEFINITIONS"].values()
@@ -48,7 +48,7 @@ def test_every_field_of_a_definition_has_a_description_and_no_other(reference):
     assert {name: set(texts) for name, texts in reference["FIELDS"].items()} == wanted
 
 
-def test_parameters_and_rights_belong_to_routes_that_exist(reference):
+def test_documented_parameters_and_permissions_refer_to_existing_routes(reference):
     routes = {f"{method} {each.pattern[4:]}" for each in reference["routes"]() for method, _ in each.methods}
     assert {*reference["ROUTES"]["parameters"], *reference["ROUTES"]["rights"]} <= routes
 
@@ -64,7 +64,7 @@ def test_every_query_parameter_that_a_handler_reads_is_described(reference):
     assert read - own - set(reference["ROUTES"]["shared"]) == set()
 
 
-def test_a_token_with_only_the_listed_right_is_not_refused_a_read():
+def test_documented_permission_suffices_for_read():
     page = (ROOT / "docs/reference/http.md").read_text()
     rows = re.findall(
         r"^\| `GET (\S+)` \|.* \| (\w+:\w+(?: and \w+:\w+)?)(?: on [^|,]*|; [^|]*)? \| \w* \|$", page, re.M
@@ -96,7 +96,7 @@ def rule_for(resource, level):
     )
 
 
-def test_a_public_method_without_a_docstring_is_refused():
+def test_public_method_requires_docstring():
     class Thing:
         """Described."""
 
@@ -134,6 +134,6 @@ def test_explain_suggests_the_nearest_key(word, meant):
     assert text.startswith(f'There is no configuration key "{word}". Did you mean {meant}')
 
 
-def test_explain_wants_one_key():
+def test_explain_requires_one_key():
     assert explain()[0] == explain("server", "bootstrap")[0] == 1
     assert explain("zzzz") == (1, 'There is no configuration key "zzzz".\n')

@@ -42,14 +42,14 @@ def stand_in(cases, ending):
         (None, "kill -9 $$", 0, 1),
     ],
 )
-def test_the_counts_are_true_however_pytest_ends(cases, ending, passed, failed, runner):
+def test_counts_are_correct_for_any_pytest_exit(cases, ending, passed, failed, runner):
     counts = Counter()
     runner["run"]([stand_in(cases, ending)], counts)
     assert counts == Counter(passed=passed, failed=failed)
 
 
 @pytest.mark.parametrize("order", [list, reversed])
-def test_the_runs_of_a_stage_overlap_and_neither_hides_the_failure_of_the_other(order, runner, tmp_path):
+def test_parallel_runs_report_all_failures(order, runner, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     passing = stand_in(PASSED, f"timeout 60 tee {pipe} </dev/null || exit 2")
@@ -61,7 +61,7 @@ def test_the_runs_of_a_stage_overlap_and_neither_hides_the_failure_of_the_other(
 
 
 @pytest.mark.parametrize("lost", ["lib/pytest.py", "pyvenv.cfg", "bin/python"])
-def test_an_environment_that_lost_a_file_is_made_again(lost, tmp_path, monkeypatch):
+def test_damaged_environment_is_rebuilt(lost, tmp_path, monkeypatch):
     venv, made = tmp_path / ".venv", []
 
     def make(python, folder):
@@ -80,7 +80,7 @@ def test_an_environment_that_lost_a_file_is_made_again(lost, tmp_path, monkeypat
     assert len(made) == 2
 
 
-def test_the_worker_after_a_dead_one_gets_the_tests_that_have_not_begun():
+def test_replacement_worker_gets_unstarted_tests():
     scheduling = Scheduling(Mock(getvalue=lambda name: ["popen"]), Mock())
     dead, second = Mock(shutting_down=False), Mock(shutting_down=False)
     tests = ["passes", "kills", "third", "fourth"]

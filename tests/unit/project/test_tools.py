@@ -34,13 +34,13 @@ def test_types():
 
 
 @pytest.mark.heavy
-def test_the_site_builds_without_a_dead_link():
+def test_site_builds_without_dead_links():
     with online():
         succeeds(sys.executable, "scripts/site")
 
 
 @pytest.mark.long
-def test_a_newer_python_passes_what_depends_on_its_asyncio():
+def test_asyncio_tests_pass_on_newer_python():
     if not (found := newest()):
         pytest.skip("this machine has no newer Python")
     venv = ROOT / f".venv-{found.rpartition('python')[2]}"

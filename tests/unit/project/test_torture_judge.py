@@ -19,13 +19,13 @@ SPOILED_EACH = 20
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("block", range(4))
-def test_nothing_is_found_in_right_histories(block):
+def test_valid_histories_pass(block):
     for seed in GOOD[block::4]:
         assert judge(recorded(seed), CALM) == [], f"seed {seed}"
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_planted_fault_is_found_in_every_history_that_has_a_place_for_it(name):
+def test_injected_fault_is_always_detected(name):
     spoiled = 0
     for seed in range(300):
         operations = planted(name, recorded(seed), random.Random(seed))
@@ -43,21 +43,21 @@ def real():
         return read_lines(file)[0]
 
 
-def test_nothing_is_found_in_a_history_of_real_servers():
+def test_consul_history_passes():
     assert len(real()) > 600
     assert judge(real(), Circumstances()) == []
     assert judge(real(), Circumstances(real="s1")) == []
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_fault_planted_into_a_history_of_real_servers_is_found(name):
+def test_fault_injected_into_consul_history_is_detected(name):
     for seed in range(5):
         operations = planted(name, real(), random.Random(seed))
         assert operations is not None
         assert judge(operations, Circumstances()), f"seed {seed}"
 
 
-def test_a_default_read_may_be_old_where_a_real_consul_leads():
+def test_default_read_may_be_stale_under_consul_leader():
     operations = planted("stale-read", real(), random.Random(1))
     changed = next(each for each, before in zip(operations, real(), strict=True) if each != before)
     changed.mode = "default"

@@ -28,7 +28,7 @@ def operation(f, begin, end, **more):
 # --- the checkers, one rule at a time -------------------------------------------------------------------------------
 
 
-def test_a_write_of_unknown_outcome_may_come_about_late_or_never():
+def test_unknown_write_may_apply_late_or_never():
     put = operation("put", 0, 1, value="a", outcome="info")
     read = {"mode": "consistent"}
     register.check([put, operation("get", 2, 3, **read), operation("get", 4, 5, read="a", index=7, **read)])
@@ -39,7 +39,7 @@ def test_a_write_of_unknown_outcome_may_come_about_late_or_never():
         )
 
 
-def test_a_refused_write_must_have_met_another_index():
+def test_failed_cas_requires_different_index():
     put = operation("put", 0, 1, value="a", index=5)
     refused = operation("cas", 2, 3, value="b", guard=4, outcome="fail", detail="refused")
     register.check([put, refused])
@@ -48,7 +48,7 @@ def test_a_refused_write_must_have_met_another_index():
         register.check([put, refused])
 
 
-def test_two_indexes_of_one_write_are_seen():
+def test_detects_write_with_two_indexes():
     with pytest.raises(Violation, match="two indexes of one write"):
         register.check(
             [
@@ -58,7 +58,7 @@ def test_two_indexes_of_one_write_are_seen():
         )
 
 
-def test_a_stale_read_may_be_old_but_not_invented():
+def test_stale_read_must_return_once_written_value():
     put = operation("put", 0, 1, value="a", index=5)
     later = operation("put", 2, 3, value="b", index=6)
     register.check([put, later, operation("get", 4, 5, mode="stale", read="a", index=5)])
@@ -95,7 +95,7 @@ def held(delay=0, until=None):
         (held(delay=15), 25.5, ""),
     ],
 )
-def test_a_lock_passes_to_another_when_it_may(history, at, found):
+def test_lock_handover_must_be_legal(history, at, found):
     other = operation("acquire", at - 0.2, at, session="T", worker=1)
     if not found:
         holders.check([*history, other])
@@ -104,7 +104,7 @@ def test_a_lock_passes_to_another_when_it_may(history, at, found):
         holders.check([*history, other])
 
 
-def test_a_delay_is_not_judged_across_a_start_nor_at_the_end_of_a_real_consuls_session():
+def test_lock_delay_is_not_checked_across_restart_or_consul_session_end():
     history = [*held(delay=4, until="destroy"), operation("acquire", 5.5, 7, session="T", worker=1)]
     with pytest.raises(Violation, match="lock delay"):
         holders.check(history)
@@ -119,14 +119,14 @@ def refused(begin, end):
     return operation("renew", begin, end, key="", session="S", outcome="fail", detail="unknown session")
 
 
-def test_a_session_that_is_called_unknown_too_early_is_seen():
+def test_detects_early_session_expiry():
     history = [*held(), refused(4, 5)]
     for consul in (None, ()):
         with pytest.raises(Violation, match="P10 session ended early"):
             holders.check(history, consul=consul)
 
 
-def test_a_real_consul_may_call_a_session_unknown_that_shows_up_again():
+def test_consul_session_may_be_temporarily_unknown():
     history = [*held(), refused(4, 5), operation("renew", 6, 7, key="", session="S")]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history)
@@ -134,7 +134,7 @@ def test_a_real_consul_may_call_a_session_unknown_that_shows_up_again():
 
 
 @pytest.mark.parametrize(("start", "excused"), [(4.5, True), (-4, True), (-6, False), (5.5, False)])
-def test_a_real_consul_that_was_just_elected_may_end_sessions(start, excused):
+def test_new_consul_leader_may_end_sessions(start, excused):
     history = [*held(), refused(4, 5)]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history, [start])
@@ -146,7 +146,7 @@ def test_a_real_consul_that_was_just_elected_may_end_sessions(start, excused):
 
 
 @pytest.mark.parametrize(("at", "excused"), [(19.5, True), (18.0, False)])
-def test_a_renewal_that_may_meet_the_end_proves_nothing_of_a_real_consul(at, excused):
+def test_consul_renewal_racing_expiry_is_inconclusive(at, excused):
     history = [*held(), operation("renew", at, at + 1, key="", session="S"), refused(at + 2, at + 3)]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history)
@@ -157,14 +157,14 @@ def test_a_renewal_that_may_meet_the_end_proves_nothing_of_a_real_consul(at, exc
             holders.check(history, consul=())
 
 
-def test_everybody_sees_the_holder():
+def test_readers_must_see_lock_holder():
     seen = operation("get", 4, 5, mode="default", session="S", read="v", index=3, lock_index=1)
     holders.check([*held(), seen])
     with pytest.raises(Violation, match="I12 holder unknown"):
         holders.check([*held(), operation("get", 4, 5, mode="default", read="v", index=3, lock_index=1)])
 
 
-def test_a_watcher_in_calm_is_woken():
+def test_watcher_must_wake_without_faults():
     put = operation("put", 1, 2, value="a", index=7)
     seen = operation("get", 11, 12, mode="default", read="a", index=7, header=7)
     late = operation("get", 0, 10, mode="default", guard=5, header=5, detail="wait 10", worker=2)
@@ -173,7 +173,7 @@ def test_a_watcher_in_calm_is_woken():
         watched.check([put, seen, late], {}, [(0, 20)])
 
 
-def test_a_stale_watcher_may_go_back_only_with_its_server():
+def test_stale_watcher_may_regress_only_with_its_server():
     first = operation("get", 0, 1, mode="stale", guard=0, header=9, detail="wait 10")
     second = operation("get", 2, 3, mode="stale", guard=9, header=8, detail="wait 10")
     watched.check([first, second], {"s1": [1.5]}, [])
@@ -184,7 +184,7 @@ def test_a_stale_watcher_may_go_back_only_with_its_server():
 # --- the rest -------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_recorded_is_read_again(tmp_path):
+def test_history_round_trips(tmp_path):
     recorder, generation = Recorder(tmp_path / "history.jsonl"), Generation(0, ["k"])
     wanted = recorded(1)
     for each in wanted:
@@ -203,14 +203,14 @@ def test_what_is_recorded_is_read_again(tmp_path):
     assert (recorder.operations, recorder.outcomes, generation.under_way) == (1, {"ok": 1}, 0)
 
 
-def test_faults_are_a_function_of_the_seed_and_every_kind_is_dealt():
+def test_faults_are_deterministic_and_cover_all_kinds():
     faults = draw(random.Random(7), DECK, 30)
     assert faults == draw(random.Random(7), DECK, 30)
     assert faults != draw(random.Random(8), DECK, 30)
     assert {fault.kind for fault in faults[: len(DECK)]} == set(DECK)
 
 
-def test_a_lost_or_changed_key_is_seen_at_the_end():
+def test_final_check_detects_lost_or_changed_key():
     rows = [{"Key": "a", "Value": base64.b64encode(b"1").decode(), "ModifyIndex": 5}]
     assert missing(rows, {"a": ("1", 5), "b": (None, 0)}) == ""
     for last in ({"a": ("1", 6)}, {"a": (None, 0)}, {"b": ("2", 7)}):
@@ -233,7 +233,7 @@ def raft(tmp_path):
     connection.close()
 
 
-def test_looking_at_a_log_tells_how_far_it_came_and_changes_nothing(raft):
+def test_log_inspection_is_read_only(raft):
     before = {file.name: file.read_bytes() for file in raft.glob("log.*") if not file.name.endswith("-shm")}
     assert known(raft) == Known(40, 4)
     assert {name: (raft / name).read_bytes() for name in before} == before
@@ -241,7 +241,7 @@ def test_looking_at_a_log_tells_how_far_it_came_and_changes_nothing(raft):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_damage_changes_one_file_and_says_how(raft, way):
+def test_corruption_changes_one_file_and_is_described(raft, way):
     files = [file for file in raft.rglob("*") if file.is_file() and not file.name.endswith("-shm")]
     before = {file: file.read_bytes() for file in files}
     said = damage(raft, way, random.Random(3))
@@ -251,7 +251,7 @@ def test_damage_changes_one_file_and_says_how(raft, way):
     assert changed[0].name == {"log": "log.sqlite", "wal": "log.sqlite-wal", "snapshot": "state.bin"}[way.split("_")[1]]
 
 
-def test_nothing_to_damage_is_said(tmp_path):
+def test_missing_corruption_target_is_reported(tmp_path):
     assert [damage(tmp_path, way, random.Random(3)) for way in WAYS] == [""] * len(WAYS)
 
 
@@ -295,9 +295,7 @@ REFUSAL = "[ERROR] agent: fatal error, stopping: raft storage: it is damaged"
         ("[ERROR] agent: something else", True, False, "exited unexpectedly with 1", ["start"]),
     ],
 )
-def test_a_server_may_end_by_itself_only_when_its_disk_was_damaged_or_full(
-    tmp_path, capsys, line, is_damaged, small, wrong, done
-):
+def test_server_may_exit_only_on_damaged_or_full_disk(tmp_path, capsys, line, is_damaged, small, wrong, done):
     server = Ended(tmp_path, line, has_small_disk=small)
     disks = Disks([server, Other()], random.Random(1), lambda *_, **__: None)
     if is_damaged:
@@ -312,7 +310,7 @@ def test_a_server_may_end_by_itself_only_when_its_disk_was_damaged_or_full(
     assert server.done == done
 
 
-def test_a_machine_without_what_is_needed_is_told_so(monkeypatch):
+def test_missing_prerequisites_are_reported(monkeypatch):
     monkeypatch.delenv(inside.MARK, raising=False)
     monkeypatch.setattr(inside, "why_not", lambda: "no nft")
     with pytest.raises(SystemExit, match="torture: no nft"):
@@ -329,7 +327,7 @@ def test_a_machine_without_what_is_needed_is_told_so(monkeypatch):
         (None, 0, 13, True),  # a deletion did
     ],
 )
-def test_a_watcher_has_seen_the_last_state_or_a_later_one(read, index, header, is_last):
+def test_watcher_must_reach_final_state(read, index, header, is_last):
     generation = Generation(1, ["k"], last={"k": ("b", 9)}, last_header={"k": 9})
     seen = operation("get", 0, 1, mode="stale", read=read, index=index, header=header)
     assert generation.is_last(seen) is is_last
