@@ -77,11 +77,11 @@ def problem(text, form=NodeService):
         ('a matches "\\x5eb"', Match(("a",), "Matches", "^b")),
     ],
 )
-def test_the_tree_of_an_expression(text, tree):
+def test_expression_parses_to_tree(text, tree):
     assert parse_filter(text) == tree
 
 
-def test_and_binds_closer_than_or_and_parentheses_closest():
+def test_operator_precedence():
     a, b, c = (Match((name,), "Is Empty", None) for name in "abc")
     assert parse_filter("a is empty or b is empty and c is empty") == Or((a, And((b, c))))
     assert parse_filter("(a is empty or b is empty) and c is empty") == And((Or((a, b)), c))
@@ -104,7 +104,7 @@ def test_and_binds_closer_than_or_and_parentheses_closest():
         "Connect.Native == false", "(Port == 1 or Port == 8080) and not Service == db",
     ],
 )  # fmt: skip
-def test_a_service_that_passes(text):
+def test_filter_matches_service(text):
     assert passes(text, WEB)
 
 
@@ -116,11 +116,11 @@ def test_a_service_that_passes(text):
         "EnableTagOverride != 1", "Port == 8080 and Service == db",
     ],
 )  # fmt: skip
-def test_a_service_that_does_not_pass(text):
+def test_filter_excludes_service(text):
     assert not passes(text, WEB)
 
 
-def test_what_is_not_there_is_empty_and_equal_to_nothing():
+def test_missing_value_is_empty_and_never_equal():
     assert passes("Tags is empty", BARE)
     assert passes("Meta is empty", BARE)
     assert passes("v1 not in Tags", BARE)
@@ -131,7 +131,7 @@ def test_what_is_not_there_is_empty_and_equal_to_nothing():
     assert not passes("Proxy.Upstreams.DestinationName != x", BARE)
 
 
-def test_any_item_of_a_list_may_pass():
+def test_list_matches_if_any_item_does():
     assert passes("Checks.Status == critical", INSTANCE)
     assert passes("Checks.Status != critical", INSTANCE)
     assert not passes("not Checks.Status != critical", INSTANCE)
@@ -186,11 +186,11 @@ def test_any_item_of_a_list_may_pass():
         ("\udcff", "1:1 (0): invalid encoding"),
     ],
 )  # fmt: skip
-def test_errors_are_in_the_words_of_the_original(text, words):
+def test_errors_match_go_bexpr(text, words):
     assert problem(text) == words
 
 
-def test_expressions_that_a_real_consul_was_asked_have_its_rows_and_errors():
+def test_results_match_consul_recording():
     recorded = json.loads((VECTORS / "filter" / "cases.json").read_text())
     rows = [decode(ServiceNode, row) for row in recorded["rows"]]
 
@@ -205,7 +205,7 @@ def test_expressions_that_a_real_consul_was_asked_have_its_rows_and_errors():
     assert len(recorded["cases"]) > 400
 
 
-def test_indexes_and_what_consul_hides_cannot_be_selected():
+def test_indexes_and_hidden_fields_are_not_selectable():
     hidden = {
         ServiceNode: ["CreateIndex", "ModifyIndex", "ServiceConnect.SidecarService", "ServiceProxy.Config"],
         HealthCheck: ["Definition", "CreateIndex"],
@@ -240,7 +240,7 @@ class Intention(GoStruct):
     of_anything: Mapping[str, Any] | None = wire("OfAnything", default=None)
 
 
-def test_the_fields_of_a_type_follow_from_its_annotations():
+def test_selectors_derive_from_annotations():
     known = fields_of(Intention)
     assert {name: field.kind for name, field in known.items()} == {
         "SourceName": "text", "Precedence": "integer", "Wait": "integer", "OfLists": "map", "OfAnything": "map",
@@ -259,14 +259,14 @@ def test_the_fields_of_a_type_follow_from_its_annotations():
         ('"\\xff"', "\udcff"), ('""', ""),
     ],
 )  # fmt: skip
-def test_quoted_text(quoted, text):
+def test_quoted_strings_are_parsed(quoted, text):
     assert unquote(quoted) == text
 
 
 @pytest.mark.parametrize(
     "quoted", ['"\\q"', '"\\\'"', '"\\400"', '"\\ud800"', '"\\U00110000"', '"\\x4"', '"a\nb"', '"\\"']
 )
-def test_quoted_text_that_is_wrong(quoted):
+def test_invalid_quoted_strings_are_rejected(quoted):
     with pytest.raises(ValueError, match="invalid syntax"):
         unquote(quoted)
 
@@ -285,24 +285,24 @@ def test_length_depth_and_comparisons_are_bounded():
     "piece",
     ["a", "(", " ", "a.", "not ", "a in b and ", '"', "`", "a[`", "1", "-", "(a == 1 or ", "\udc80", "\n", "a in ("],
 )
-def test_long_nonsense_costs_little_to_refuse(piece):
+def test_long_invalid_input_is_rejected_quickly(piece):
     text = (piece * EXPRESSION_CHARACTERS_MAX)[:EXPRESSION_CHARACTERS_MAX]
     began = time.process_time()
     problem(text)
     assert time.process_time() - began < 1.0
 
 
-def test_expressions_that_stall_a_backtracking_engine_are_ordinary():
+def test_regexes_do_not_backtrack_catastrophically():
     assert not passes('Output matches "(a+)+$"', HealthCheck(output="a" * 4096 + "!"))
     assert not passes('Output matches "' + ".?" * 15 + "." * 10 + '#"', HealthCheck(output="fine " * 800))
 
 
-def test_the_regular_expressions_of_a_filter_share_one_size_limit():
+def test_regexes_share_size_limit():
     assert "in total when expanded" in problem(" or ".join(f'ID matches "{n}a{{1000}}"' for n in range(5)))
     assert passes(" or ".join(f'Output matches "^{n}$"' for n in range(150)), HealthCheck(output="149"))
 
 
-def test_all_searches_of_a_filter_together_are_bounded():
+def test_regex_searches_share_budget():
     slow = HealthCheck(output="x" * 4096)
     kept = compile_filter('Output matches "a[ab]{999}c"', HealthCheck)
     with pytest.raises(ValueError, match="could take too long"):
@@ -345,7 +345,7 @@ def test_any_text_is_a_filter_or_a_filter_error(text):
 
 @settings(max_examples=100, deadline=None)
 @given(st.binary(max_size=40))
-def test_any_bytes_have_a_place_for_their_error(data):
+def test_syntax_errors_always_have_position(data):
     text = data.decode("utf-8", "surrogateescape")
     try:
         parse_filter(text)

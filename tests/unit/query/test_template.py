@@ -37,7 +37,7 @@ def query(service="${name.full}", regexp="", name="geo-", **options):
         ('${"a"}$${name.full}', "", "a${name.full}"),
     ],
 )
-def test_expressions_stand_for_parts_of_the_name(service, regexp, wanted):
+def test_expressions_expand_to_name_parts(service, regexp, wanted):
     assert render(query(service, regexp), "geo-db-main", segment="alpha").service.service == wanted
 
 
@@ -83,21 +83,21 @@ def test_repeated_groups_match_the_longest_name_of_dns():
     assert render(query("${match(1)}", "^geo-([[:alpha:]]+-)*$"), name, segment="").service.service == "ab-"
 
 
-def test_what_a_template_gives_is_bounded():
+def test_template_output_is_bounded():
     stored = query("x", tags=("${name.full}" * 20,) * 10)
     assert len(render(stored, "n" * 1000, segment="").service.tags) == 10
     with pytest.raises(BadTemplate, match=r"the rendered template is too long$"):
         render(stored, "n" * 10_000, segment="")
 
 
-def test_another_type_of_template_is_refused():
+def test_unknown_template_type_is_rejected():
     with pytest.raises(BadTemplate, match=r"^Bad Template\.Type 'other'$"):
         check(PreparedQuery(name="q", template=QueryTemplateOptions(type="other")))
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.text(max_size=30), st.text(alphabet="ab()[]{}?*+|\\^$,1z:P<>=", max_size=12), st.text(max_size=20))
-def test_any_template_gives_a_query_or_says_that_it_is_bad(service, regexp, name):
+def test_arbitrary_template_renders_or_is_rejected(service, regexp, name):
     try:
         render(query(service, regexp), name, segment="")
     except BadTemplate:
