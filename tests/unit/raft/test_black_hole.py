@@ -38,7 +38,7 @@ def test_successor_inherits_the_longer_wait():
     assert (round(seconds), request.stalls) == (4 * handover.PATIENCE_S, 3)
 
 
-def test_follower_is_behind_from_the_last_time_that_it_had_everything():
+def test_follower_lag_counts_from_last_catch_up():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2)], commit=2))
     one.ask(append(2, committed=2))

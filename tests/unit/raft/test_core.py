@@ -45,7 +45,7 @@ def test_quorum_is_a_majority(count, size):
     assert quorum_size(count) == size
 
 
-def test_quorum_value_is_what_a_majority_reached():
+def test_quorum_value_is_highest_reached_by_majority():
     assert [quorum_value(v) for v in ([5], [5, 3], [5, 3, 1], [5, 4, 3, 1])] == [5, 3, 3, 3]
 
 
@@ -58,7 +58,7 @@ def test_vote_is_granted_once_per_term():
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_vote_for_a_server_is_not_given_again_to_another_one_at_its_address(restarted):
+def test_vote_is_not_regranted_to_other_server_at_same_address(restarted):
     """Two containers exchanged their addresses; on disk a vote is an address."""
     one = One()
     assert one.ask(vote(2, id=b"n2")).granted
@@ -69,21 +69,21 @@ def test_vote_for_a_server_is_not_given_again_to_another_one_at_its_address(rest
     assert one.ask(vote(2, id=b"n2")).granted is not restarted
 
 
-def test_nobody_gets_no_vote():
+def test_anonymous_candidate_gets_no_vote():
     one = One()
     assert not one.ask(vote(2, candidate=b"")).granted
     assert one.ask(vote(2)).granted
 
 
 @pytest.mark.parametrize(("index", "term", "granted"), [(3, 2, True), (2, 2, False), (9, 1, False), (1, 3, True)])
-def test_vote_needs_a_log_as_new_as_ours(index, term, granted):
+def test_vote_requires_up_to_date_log(index, term, granted):
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)]))
     one.now += 5
     assert one.ask(vote(9, index, term)).granted is granted
 
 
-def test_known_leader_refuses_others_for_one_heartbeat_timeout_without_touching_the_term():
+def test_recent_leader_contact_rejects_votes_without_term_change():
     one = One()
     one.ask(append(2))
     one.now += 0.99
@@ -92,14 +92,14 @@ def test_known_leader_refuses_others_for_one_heartbeat_timeout_without_touching_
     assert one.ask(vote(8, 9, 9, b"10.0.0.3:8300", leadership_transfer=True)).granted
 
 
-def test_known_leader_protects_no_longer_than_a_heartbeat_timeout():
+def test_leader_stickiness_ends_after_heartbeat_timeout():
     one = One()
     one.ask(append(2))
     one.now += 1.01
     assert one.ask(vote(3, 9, 9, b"10.0.0.3:8300")).granted
 
 
-def test_candidate_outside_the_configuration_is_refused_when_it_tells_its_id():
+def test_candidate_outside_configuration_is_rejected():
     assert not One().ask(vote(2, id=b"stranger", addr=b"10.0.0.9:8300", candidate=b"10.0.0.9:8300")).granted
 
 
@@ -112,7 +112,7 @@ def test_pre_vote_changes_nothing():
     assert (one.raft.term, one.disk.hard, one.raft.deadline) == before
 
 
-def test_pre_vote_is_refused_in_a_leaders_name_or_for_an_older_log():
+def test_pre_vote_is_rejected_with_leader_or_older_log():
     one = One()
     assert not one.ask(RequestPreVoteRequest(protocol_version=3, id=b"n3", term=5)).granted
     one.ask(append(2))
@@ -120,7 +120,7 @@ def test_pre_vote_is_refused_in_a_leaders_name_or_for_an_older_log():
     assert not one.ask(ask).granted
 
 
-def test_append_answers_the_last_index_from_before():
+def test_append_response_has_previous_last_index():
     one = One(configuration=None)
     answer = one.ask(append(1, entries=[(1, 1), (2, 1), (3, 1)]))
     assert (answer.success, answer.last_log, one.raft.last_index) == (True, 0, 3)
@@ -147,14 +147,14 @@ def test_append_truncates_only_on_conflict():
     assert (one.raft.last_index, one.raft.last_term, sorted(one.disk.log)) == (3, 3, [1, 2, 3])
 
 
-def test_commit_index_stops_at_what_the_request_vouches_for():
+def test_commit_index_is_capped_at_last_verified_entry():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)]))
     one.ask(append(3, (2, 2), commit=9))
     assert one.raft.commit_index == 2
 
 
-def test_conflict_with_a_committed_entry_is_refused_loudly():
+def test_conflict_with_committed_entry_is_rejected_and_reported():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2)], commit=2))
     answer = one.ask(append(3, (1, 1), [(2, 3)]))
@@ -163,7 +163,7 @@ def test_conflict_with_a_committed_entry_is_refused_loudly():
 
 
 @pytest.mark.parametrize("entries", [[(3, 2)], [(2, 2), (4, 2)], [(2, 9)], [(2, 0)]])
-def test_entries_that_do_not_follow_are_refused(entries):
+def test_noncontiguous_entries_are_rejected(entries):
     assert isinstance(One().ask(append(2, (1, 1), entries)), Reply)
 
 
@@ -183,7 +183,7 @@ def test_unsupported_protocol_version_is_refused_without_an_object(version):
     assert one.sent == [Reply(7, None, "operation not supported with current protocol version")]
 
 
-def test_heartbeat_is_answered_while_the_disk_works():
+def test_heartbeat_is_answered_during_disk_write():
     one = One()
     one.ask(append(2))
     one.raft.receive(1, append(2, (1, 1), [(2, 2)]), one.now)
@@ -195,7 +195,7 @@ def test_heartbeat_is_answered_while_the_disk_works():
     assert [reply.token for reply in storing.after_sync] == [1]
 
 
-def test_follower_without_configuration_never_stands():
+def test_follower_without_configuration_never_campaigns():
     one = One(configuration=None)
     one.now += 10
     one.raft.tick(one.now)
@@ -203,7 +203,7 @@ def test_follower_without_configuration_never_stands():
     assert (one.raft.role, one.raft.term, one.events.count("raft_no_peers")) == (Role.FOLLOWER, 0, 1)
 
 
-def test_votes_split_after_a_silent_leader_cost_fractions_of_a_second():
+def test_split_vote_resolves_within_one_second():
     one = One(config=replace(RaftConfig.scaled(5), pre_vote=False))
     one.ask(append(2))
     while one.raft.role is Role.FOLLOWER:  # the leader is silent: stand
@@ -236,19 +236,19 @@ def test_delayed_timeout_now_of_an_earlier_leader_is_not_obeyed():
     assert one.raft.role is Role.FOLLOWER
 
 
-def test_bootstrap_needs_a_virgin():
+def test_bootstrap_requires_empty_state():
     with pytest.raises(ValueError, match="bootstrap only works on new clusters"):
         One().raft.bootstrap(CONFIGURATION, 60.0)
 
 
 @pytest.mark.parametrize(("ids", "due"), [(("n1", "n2"), 0.0), (("n0", "n1"), 0.3)])
-def test_fresh_bootstrap_lets_the_lowest_id_stand_at_once(ids, due):
+def test_lowest_id_campaigns_immediately_after_bootstrap(ids, due):
     raft = Raft(RaftConfig.scaled(5), SERVERS[0], InitialState(), Disk(), random.Random(1), 50.0)
     raft.bootstrap(Configuration(servers=tuple(Server(id=i, address=i) for i in ids)), 50.0)
     assert due <= raft.deadline - 50.0 <= 2 * due
 
 
-def test_single_server_commits_only_what_its_disk_has():
+def test_single_server_commits_only_durable_entries():
     one = One(Configuration(servers=SERVERS[:1]))
     one.raft.expire(one.now)
     one.raft.tick(one.now)
@@ -263,7 +263,7 @@ def test_single_server_commits_only_what_its_disk_has():
     assert (one.answers[ticket].index, one.answers[ticket].error) == (3, None)
 
 
-def test_proposals_of_one_turn_are_one_transaction_and_one_request():
+def test_concurrent_proposals_share_transaction_and_request():
     one = One().lead().follow_up()
     one.readies.clear()
     for _ in range(64):
@@ -297,7 +297,7 @@ def sizes(one):
     return requests, [len(ready.entries) for ready in one.readies if ready.entries]
 
 
-def test_behind_a_few_uncommitted_entries_new_ones_wait_and_leave_as_one_group():
+def test_proposals_are_batched_behind_uncommitted_entries():
     one = One().lead().follow_up()
     assert propose_one_by_one(one, 14) == ([1] * 4, [1] * 4)
     assert one.raft.deadline > one.now
@@ -322,7 +322,7 @@ def test_waiting_entries_join_a_transaction_that_is_due_anyway():
     assert len(one.raft.ready(one.now).entries) == 8
 
 
-def test_a_group_that_fills_a_request_leaves_without_a_commit():
+def test_full_batch_is_sent_without_waiting_for_commit():
     one = One().lead().follow_up()
     assert propose_one_by_one(one, 4 + 64 + 1) == ([1, 1, 1, 1, 64], [1, 1, 1, 1, 64])
 
@@ -356,7 +356,7 @@ def write(one, count):
     one.pump()
 
 
-def test_under_load_the_voter_that_no_quorum_needs_gets_its_entries_together_after_a_pause():
+def test_spare_voter_gets_delayed_batches_under_load():
     one = followed()
     write(one, 5)
     began = one.now
@@ -371,14 +371,14 @@ def test_under_load_the_voter_that_no_quorum_needs_gets_its_entries_together_aft
     assert accept(one, "n2", "n3") == {"n2": 15}
 
 
-def test_a_lone_writer_s_entries_go_to_every_follower_at_once():
+def test_single_writer_entries_replicate_immediately():
     one = followed()
     for _ in range(5):
         write(one, 1)
         assert accept(one, "n2", "n3") == {"n2": 1, "n3": 1}
 
 
-def test_a_follower_that_falls_silent_under_load_delays_commits_by_one_pause():
+def test_unresponsive_follower_delays_commits_by_one_pause():
     one = followed()
     write(one, 5)
     accept(one, "n2", "n3")
@@ -401,7 +401,7 @@ def test_entries_that_fill_a_request_end_the_pause():
     assert accept(one, "n2", "n3") == {"n2": 64, "n3": 64}
 
 
-def test_concurrent_reads_are_proven_by_a_quorum_and_by_the_others_if_it_is_silent():
+def test_read_verification_asks_quorum_then_falls_back_to_others():
     one = followed()
 
     def read():
@@ -424,7 +424,7 @@ def test_concurrent_reads_are_proven_by_a_quorum_and_by_the_others_if_it_is_sile
     assert tickets <= one.answers.keys()
 
 
-def test_a_change_of_members_does_not_wait_for_a_commit_that_may_need_the_new_member():
+def test_membership_change_does_not_wait_for_pending_commit():
     one = One().lead().follow_up()
     propose_one_by_one(one, 6)
     one.raft.change(Change("add_voter", Server(id="n4", address="10.0.0.4:8300")), one.now)
@@ -433,14 +433,14 @@ def test_a_change_of_members_does_not_wait_for_a_commit_that_may_need_the_new_me
     assert any(effect.to.id == "n4" and effect.message.entries for effect in one.sent)
 
 
-def test_a_new_leader_sends_its_own_entry_however_many_older_ones_are_uncommitted():
+def test_new_leader_sends_own_entry_despite_uncommitted_backlog():
     one = One()
     one.ask(append(2, previous=(1, 1), entries=[(index, 2) for index in range(2, 9)]))
     one.lead().follow_up()
     assert one.raft.commit_index == 9
 
 
-def test_a_restore_does_not_leave_entries_waiting():
+def test_restore_leaves_no_entries_waiting():
     one = One().lead().follow_up()
     propose_one_by_one(one, 6)
     one.raft.begin_restore(one.now)
@@ -455,14 +455,14 @@ def test_proposals_are_bounded():
     assert isinstance(one.answers[tickets[2]].error, EnqueueTimeout)
 
 
-def test_follower_takes_no_proposals():
+def test_follower_rejects_proposals():
     one = One()
     tickets = [one.raft.propose(0, b"x", one.now), one.raft.verify(one.now), one.raft.transfer(one.now)]
     one.pump()
     assert all(isinstance(one.answers[ticket].error, NotLeader) for ticket in tickets)
 
 
-def test_deposed_leader_fails_what_is_in_flight():
+def test_deposed_leader_fails_in_flight_proposals():
     one = One().lead().follow_up()
     ticket = one.raft.propose(0, b"x", one.now)
     one.pump()
@@ -511,7 +511,7 @@ def test_read_lease_counts_from_the_send_of_the_heartbeat():
     assert not one.raft.lease_valid(one.now)
 
 
-def test_the_lease_of_a_lone_voter_ends_when_another_gets_a_vote():
+def test_single_voter_lease_ends_when_voter_is_added():
     one = One(Configuration(servers=SERVERS[:1])).lead_alone()
     assert one.raft.lease_valid(one.now)
     one.raft.change(Change("add_voter", SERVERS[1]), one.now)
@@ -520,7 +520,7 @@ def test_the_lease_of_a_lone_voter_ends_when_another_gets_a_vote():
     assert not one.raft.lease_valid(one.now)
 
 
-def test_verifies_of_one_turn_share_one_round():
+def test_concurrent_verifications_share_round():
     one = One().lead().follow_up()
     tickets = [one.raft.verify(one.now) for _ in range(50)]
     one.pump()
@@ -551,7 +551,7 @@ def test_transfer_refuses_proposals_and_ends_the_lease():
         ("demote_voter", Server(id="n2"), "n1:0:a n2:1:b"),
     ],
 )
-def test_next_configuration(kind, server, expected):
+def test_membership_change_produces_next_configuration(kind, server, expected):
     current = Configuration(servers=(Server(id="n1", address="a"), Server(suffrage=1, id="n2", address="b")))
     changed = next_configuration(current, 4, Change(kind, server))
     assert " ".join(f"{one.id}:{one.suffrage}:{one.address}" for one in changed.servers) == expected
@@ -577,7 +577,7 @@ def test_snapshot_replaces_a_log_that_is_behind():
     assert one.ask(append(3, (9, 2), [(10, 3)])).success
 
 
-def test_snapshot_of_what_we_have_is_acknowledged_but_not_installed():
+def test_redundant_snapshot_is_acknowledged_but_not_installed():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=3))
     assert one.ask(snapshot(2)).success
@@ -598,7 +598,7 @@ def test_snapshot_version_is_checked():
 
 
 @pytest.mark.parametrize("jump", [0, 7])
-def test_user_restore_leaves_a_hole_that_followers_need_a_snapshot_for(jump):
+def test_user_restore_leaves_log_gap_that_forces_snapshot(jump):
     one = One().lead().follow_up()
     waiting = one.raft.propose(0, b"x", one.now)
     place = one.raft.begin_restore(one.now)
@@ -621,7 +621,7 @@ def test_user_restore_leaves_a_hole_that_followers_need_a_snapshot_for(jump):
 
 
 @pytest.mark.parametrize("jump", [0, 100])
-def test_deposed_leader_whose_restored_snapshot_nobody_has_accepts_no_entries_in_its_place(jump):
+def test_unreplicated_restore_blocks_conflicting_entries(jump):
     one = One().lead().follow_up()
     last, place = one.raft.last_index, one.raft.begin_restore(one.now)
     meta = SnapshotMeta(
@@ -639,7 +639,7 @@ def test_deposed_leader_whose_restored_snapshot_nobody_has_accepts_no_entries_in
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_deposed_leader_whose_restored_snapshot_its_successor_has_keeps_it(restarted):
+def test_deposed_leader_keeps_restore_that_successor_has(restarted):
     one = One().lead().follow_up()
     place = one.raft.begin_restore(one.now)
     meta = replace(place, id="r")
@@ -658,7 +658,7 @@ def test_deposed_leader_whose_restored_snapshot_its_successor_has_keeps_it(resta
     assert (one.raft.unproven, one.disk.kept) == (0, None)
 
 
-def test_restored_snapshot_survives_a_restart_as_one_that_may_be_taken_back():
+def test_restore_stays_revertible_across_restart():
     one = One().lead().follow_up()
     last, place = one.raft.last_index, one.raft.begin_restore(one.now)
     meta = replace(place, id="r")
@@ -671,7 +671,7 @@ def test_restored_snapshot_survives_a_restart_as_one_that_may_be_taken_back():
     assert again.events[-1] == "raft_restore_undone"
 
 
-def test_leader_says_that_a_restored_snapshot_is_unproven_and_commits_nothing_in_its_name():
+def test_leader_marks_restore_unproven_and_does_not_commit_it():
     one = One().lead().follow_up()
     place = one.raft.begin_restore(one.now)
     meta = replace(place, id="r")
@@ -700,7 +700,7 @@ def test_second_restore_waits_until_the_first_is_committed():
 
 
 @pytest.mark.parametrize("flagged", [False, True])
-def test_follower_keeps_what_an_unproven_snapshot_replaces(flagged):
+def test_follower_keeps_state_replaced_by_unproven_snapshot(flagged):
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=2))
     assert one.ask(snapshot(9, unproven=flagged)).success
@@ -713,7 +713,7 @@ def test_follower_keeps_what_an_unproven_snapshot_replaces(flagged):
         assert one.raft.last_index == 9
 
 
-def test_request_that_does_not_tell_whether_its_leader_has_the_restored_snapshot_takes_nothing_back():
+def test_ambiguous_request_does_not_revert_restore():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=2))
     assert one.ask(snapshot(9, unproven=True)).success
@@ -723,7 +723,7 @@ def test_request_that_does_not_tell_whether_its_leader_has_the_restored_snapshot
     assert (one.raft.unproven, one.raft.last_index) == (9, 9)
 
 
-def test_restored_snapshot_is_not_called_committed_before_a_quorum_has_it():
+def test_restore_commits_only_with_quorum():
     five = (*SERVERS, *(Server(id=f"n{i}", address=f"10.0.0.{i}:8300") for i in (4, 5)))
     one = One(Configuration(servers=five))
     one.raft.expire(one.now)
@@ -759,7 +759,7 @@ def test_restored_snapshot_is_not_called_committed_before_a_quorum_has_it():
     assert told and max(told) < meta.index
 
 
-def test_snapshot_of_a_leader_without_the_restored_one_takes_it_back():
+def test_snapshot_from_leader_without_restore_reverts_it():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=2))
     assert one.ask(snapshot(9, unproven=True)).success
@@ -777,7 +777,7 @@ def test_user_restore_of_a_deposed_leader_is_thrown_away():
     assert one.raft.last_index == 2
 
 
-def test_restart_continues_from_the_disk():
+def test_restart_resumes_from_disk():
     one = One()
     one.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=3))
     again = One(disk=one.disk)
@@ -785,7 +785,7 @@ def test_restart_continues_from_the_disk():
     assert again.raft.commit_index == 0
 
 
-def test_term_is_never_older_than_the_snapshot_that_was_published_before_a_crash():
+def test_term_is_at_least_snapshot_term_after_crash():
     meta = SnapshotMeta(id="s", index=9, term=5, configuration=CONFIGURATION, configuration_index=1)
     disk = Disk()
     raft = Raft(CONFIG, SERVERS[0], InitialState(HardState(3, 3, L), meta), disk, random.Random(1), 50.0)
@@ -871,7 +871,7 @@ def test_vote_that_names_an_older_term_does_not_count():
     assert one.raft.role is Role.CANDIDATE
 
 
-def test_own_vote_waits_for_its_own_store_not_for_an_earlier_one():
+def test_self_vote_waits_for_its_own_disk_write():
     one = One(Configuration(servers=SERVERS[:1]))
     one.ask(append(5, (1, 1), [(2, 5)]))
     one.raft.receive(8, append(5, (2, 5), [(3, 5)]), one.now)
@@ -905,7 +905,7 @@ def test_back_off_never_outlasts_half_a_heartbeat_timeout(failures):
         assert 0 < replication.backoff(raft._s, failures) <= limit
 
 
-def test_snapshot_older_than_a_compacted_log_is_acknowledged_but_not_installed():
+def test_snapshot_older_than_compacted_log_is_acked_but_not_installed():
     one = One(config=replace(CONFIG, trailing_logs=0))
     one.ask(append(2, (1, 1), [(index, 2) for index in range(2, 9)], commit=8))
     meta = SnapshotMeta(id="s", index=8, term=2, configuration=CONFIGURATION, configuration_index=1)
@@ -917,7 +917,7 @@ def test_snapshot_older_than_a_compacted_log_is_acknowledged_but_not_installed()
     assert (one.raft.last_index, one.raft.commit_index) == (8, 8)
 
 
-def test_restarted_only_voter_stands_as_soon_as_no_lease_can_rest_on_it():
+def test_restarted_single_voter_campaigns_after_lease_expiry():
     alone = Configuration(servers=SERVERS[:1])
     config = replace(CONFIG, fast_bootstrap=True)
     one = One(alone, config).lead_alone()
@@ -929,7 +929,7 @@ def test_restarted_only_voter_stands_as_soon_as_no_lease_can_rest_on_it():
     assert three.raft.deadline >= three.now + config.heartbeat_timeout_s
 
 
-def test_an_entry_that_conflicts_with_a_committed_one_is_refused():
+def test_entry_conflicting_with_committed_one_is_rejected():
     one = One()
     assert one.ask(append(2, (1, 1), [(2, 2)], commit=2)).success
     assert one.ask(append(3, (1, 1), [(2, 3)])).error == "entry conflicts with a committed one"

@@ -43,16 +43,16 @@ def outages(config, *, rounds, count=3, seed=1):
 
 
 @pytest.mark.parametrize(("multiplier", "count"), [(1, 3), (5, 3), (10, 5)])
-def test_writes_go_on_within_200_ms_of_a_kill(multiplier, count):
+def test_writes_resume_within_200ms_of_leader_kill(multiplier, count):
     assert max(outages(RaftConfig.scaled(multiplier), rounds=8, count=count)) < 0.2
 
 
-def test_without_pre_votes_an_older_log_costs_one_turn_more():
+def test_older_log_costs_extra_round_without_pre_vote():
     assert max(outages(replace(RaftConfig.scaled(5), pre_vote=False), rounds=8)) < 0.25
 
 
 @pytest.mark.parametrize("who", ["leader", "followers", "all"])
-def test_a_stall_of_a_second_costs_no_election(who):
+def test_one_second_stall_causes_no_election(who):
     async def scenario(cluster):
         leader = await cluster.boot()
         term = leader.node.term
@@ -70,7 +70,7 @@ def test_a_stall_of_a_second_costs_no_election(who):
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.parametrize("leavers", [(2,), (3,), (2, 3)])
-def test_a_leaving_server_is_elected_only_if_no_other_can_be(fault, leavers):
+def test_leaving_server_is_elected_only_as_last_resort(fault, leavers):
     async def scenario(cluster):
         leader = await cluster.boot()
         assert leader is cluster[1]
@@ -86,7 +86,7 @@ def test_a_leaving_server_is_elected_only_if_no_other_can_be(fault, leavers):
     simulate(scenario, clean=False, count=3)
 
 
-def test_a_lost_syn_does_not_hide_a_death_for_a_second():
+def test_lost_syn_does_not_delay_failure_detection():
     class Deaf(Dying):
         async def open(self, protocol, host, port, *, timeout_s):
             self.dials += 1
@@ -106,7 +106,7 @@ def test_a_lost_syn_does_not_hide_a_death_for_a_second():
     run_sim(1, scene)
 
 
-def test_a_vote_request_does_not_wait_for_the_back_off_of_long_ago():
+def test_vote_request_ignores_old_backoff():
     async def scene(world):
         host = Dying(accepted=0)
         peers = peers_of(host, Events())

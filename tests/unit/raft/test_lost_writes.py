@@ -24,7 +24,7 @@ CONTRADICTIONS = {
 
 
 @pytest.mark.parametrize("evidence", CONTRADICTIONS)
-def test_conflict_with_a_committed_entry_blocks_all_entries_and_snapshots_of_that_leader(evidence):
+def test_committed_entry_conflict_blocks_replication_from_that_leader(evidence):
     one = follower(commit=4)
     assert one.ask(CONTRADICTIONS[evidence]).error == CONFLICT
     assert one.raft.lost_writes.is_own_cluster
@@ -38,7 +38,7 @@ def test_conflict_with_an_uncommitted_entry_is_no_loss():
     assert one.raft.lost_writes is None
 
 
-def test_leader_without_our_log_id_cannot_make_a_server_give_up_its_log():
+def test_leader_with_foreign_log_id_cannot_replace_log():
     one = follower(commit=4)
     assert one.ask(append(3, (2, 2), [(3, 3)])).error == CONFLICT
     assert not one.raft.lost_writes.is_own_cluster

@@ -47,7 +47,7 @@ def answer(one, request, reply):
     return [type(effect.message) for effect in one.sent]
 
 
-def test_a_server_that_nobody_answers_keeps_its_term_and_writes_nothing():
+def test_isolated_server_keeps_term_and_writes_nothing():
     one = One(config=ASKING)
     one.readies.clear()
     for _ in range(30):
@@ -59,7 +59,7 @@ def test_a_server_that_nobody_answers_keeps_its_term_and_writes_nothing():
 
 
 @pytest.mark.parametrize("reply", [GRANT, UNEXPECTED_COMMAND, RequestVoteResponse(term=1)])
-def test_a_quorum_of_pre_votes_begins_an_election_and_wins_none(reply):
+def test_pre_vote_quorum_only_starts_election(reply):
     one = One(config=ASKING)
     first, second = next_round(one)
     assert answer(one, first, reply) == [RequestVoteRequest] * 2
@@ -68,7 +68,7 @@ def test_a_quorum_of_pre_votes_begins_an_election_and_wins_none(reply):
 
 
 @pytest.mark.parametrize("reply", [RequestPreVoteResponse(term=2), None, "raft is already shutdown"])
-def test_refusals_losses_and_errors_are_no_pre_votes(reply):
+def test_rejections_and_errors_do_not_count_as_pre_votes(reply):
     one = One(config=ASKING)
     for request in next_round(one):
         assert answer(one, request, reply) == []
@@ -76,7 +76,7 @@ def test_refusals_losses_and_errors_are_no_pre_votes(reply):
 
 
 @pytest.mark.parametrize("meanwhile", [append(1), vote(1), vote(2)], ids=["leader", "vote", "vote in a later term"])
-def test_a_pre_vote_is_void_once_a_leader_was_heard_or_a_vote_given(meanwhile):
+def test_pre_vote_is_cancelled_by_leader_contact_or_vote(meanwhile):
     one = One(config=ASKING)
     first, _ = next_round(one)
     one.ask(meanwhile)
@@ -84,7 +84,7 @@ def test_a_pre_vote_is_void_once_a_leader_was_heard_or_a_vote_given(meanwhile):
     assert (one.raft.term, one.raft.role) == (meanwhile.term, Role.FOLLOWER)
 
 
-def test_a_late_vote_wins_the_term_while_the_next_is_asked_for():
+def test_late_vote_wins_term_during_next_pre_vote():
     one = One(config=ASKING)
     answer(one, next_round(one)[0], GRANT)
     slow = one.sent[0]
@@ -94,7 +94,7 @@ def test_a_late_vote_wins_the_term_while_the_next_is_asked_for():
     assert (one.raft.term, one.raft.role) == (2, Role.LEADER)
 
 
-def test_a_later_term_is_learned_from_a_refusal_and_asked_beyond_soon():
+def test_rejection_with_higher_term_triggers_early_retry():
     one = One(config=ASKING)
     answer(one, next_round(one)[0], RequestPreVoteResponse(term=7))
     assert one.raft.refusals == {"n2": VoteRejection(2, 7)}
@@ -102,7 +102,7 @@ def test_a_later_term_is_learned_from_a_refusal_and_asked_beyond_soon():
     assert next_round(one)[0].message.term == 8
 
 
-def test_a_transfer_asks_no_pre_votes_and_its_loser_follows_the_winner():
+def test_transfer_skips_pre_vote_and_loser_follows_winner():
     one = One(config=ASKING)
     one.ask(TimeoutNowRequest(protocol_version=3))
     assert one.raft.term == 2
@@ -112,7 +112,7 @@ def test_a_transfer_asks_no_pre_votes_and_its_loser_follows_the_winner():
     assert one.raft.role is Role.FOLLOWER
 
 
-def test_no_pre_vote_is_given_while_a_lease_from_before_a_restart_may_run():
+def test_pre_vote_is_denied_during_lease_from_before_restart():
     one = One(disk=One().disk)
     request = RequestPreVoteRequest(protocol_version=3, id=b"n3", addr=b"x", term=2, last_log_index=1, last_log_term=1)
     assert not one.ask(request).granted
@@ -120,7 +120,7 @@ def test_no_pre_vote_is_given_while_a_lease_from_before_a_restart_may_run():
     assert one.ask(request).granted
 
 
-def test_the_bytes_are_those_of_hashicorp_raft():
+def test_encoding_matches_hashicorp_raft():
     path = Path(__file__).parents[3] / "conformance/vectors/raft/pre_vote.json"
     recorded = {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
     ours, theirs = ({"protocol_version": 3, "id": b"n%d" % n, "addr": b"127.0.0.%d:8300" % n} for n in (1, 2))
@@ -150,7 +150,7 @@ def test_the_bytes_are_those_of_hashicorp_raft():
         ("1.10.11:", True),
     ],
 )
-def test_the_build_tells_who_is_asked_also_after_it_failed(build, knows):
+def test_build_tag_decides_pre_vote_support_even_for_failed_peer(build, knows):
     directory = ServerDirectory("dc1", "me")
     tags = server_tags(ServerTags(datacenter="dc1", node_id="n1", build=build, port=8300))
     member = Member(name="other", address="10.0.0.1", port=8301, tags=tags)
@@ -185,7 +185,7 @@ class Old(Writer):
 
 
 @pytest.mark.parametrize(("by_gossip", "types"), [(False, [1, 1, 1]), (True, [4, 1, 1, 1])])
-def test_an_old_peer_is_not_asked_or_once_if_its_build_misleads(by_gossip, types):
+def test_old_peer_gets_at_most_one_pre_vote_request(by_gossip, types):
     async def scene(world):
         host, events = Old(), Events()
         peers = peers_of(host, events, knows_pre_vote=lambda server_id: by_gossip)
@@ -220,7 +220,7 @@ class Nobody(Old):
 
 @pytest.mark.parametrize("by_gossip", [False, True])
 @pytest.mark.parametrize("host", [Stranger, Closing, Nobody])
-def test_a_voter_that_is_not_there_gives_no_pre_vote_whatever_its_build(host, by_gossip):
+def test_absent_voter_grants_no_pre_vote(host, by_gossip):
     async def scene(world):
         events = Events()
         peers = peers_of(host(), events, knows_pre_vote=lambda server_id: by_gossip)
@@ -232,7 +232,7 @@ def test_a_voter_that_is_not_there_gives_no_pre_vote_whatever_its_build(host, by
     run_sim(1, scene)
 
 
-def test_the_presence_check_changes_nothing_at_its_receiver():
+def test_presence_check_has_no_side_effects():
     one = One(config=ASKING)
     one.readies.clear()
     assert not one.ask(presence_check(Request(1, LEADER, rival(9))).message).granted
@@ -247,7 +247,7 @@ def rival(last_index):
 
 
 @pytest.mark.parametrize(("last_index", "term"), [(1, 2), (2, 1)])
-def test_of_two_who_ask_at_once_the_newer_log_stands_then_the_lower_id(last_index, term):
+def test_tie_is_broken_by_newer_log_then_lower_id(last_index, term):
     one = One(config=ASKING)
     _, to_rival = next_round(one)
     assert one.ask(rival(last_index)).granted
@@ -255,14 +255,14 @@ def test_of_two_who_ask_at_once_the_newer_log_stands_then_the_lower_id(last_inde
     assert one.raft.term == term
 
 
-def test_who_refuses_an_older_log_asks_at_once():
+def test_rejecting_older_log_starts_own_pre_vote():
     one = One(config=ASKING)
     next_round(one)
     assert not one.ask(rival(0)).granted
     assert one.raft.deadline == one.now
 
 
-def test_a_rival_hurries_nobody_whom_a_lease_still_binds():
+def test_rival_does_not_shorten_lease():
     one = One(config=ASKING)
     one.ask(append(1))
     one.raft.peer_refused("n2", one.now)
@@ -271,7 +271,7 @@ def test_a_rival_hurries_nobody_whom_a_lease_still_binds():
     assert one.raft.deadline >= one.now + ASKING.read_lease_s
 
 
-def test_a_candidate_that_an_older_log_outranks_asks_again_soon():
+def test_candidate_outranked_by_older_log_retries_soon():
     one = One(config=ASKING)
     answer(one, next_round(one)[0], GRANT)
     assert not one.ask(vote(3, index=0)).granted
@@ -279,7 +279,7 @@ def test_a_candidate_that_an_older_log_outranks_asks_again_soon():
 
 
 @pytest.mark.parametrize("pre_vote", [0, 1])
-def test_two_voters_elect_again_after_one_crashed_while_it_removed_itself(pre_vote):
+def test_two_voters_elect_after_crash_during_self_removal(pre_vote):
     script = Script()
     steps = [f"add-nodes 2 fast_bootstrap=0 pre_vote={pre_vote}", "bootstrap 1 2", "campaign 1", "stabilize"]
     steps += ["change 1 remove_server 1", "crash 1", "drop", "restart 1", *["tick 0.1", "stabilize"] * 300]

@@ -75,7 +75,7 @@ def test_server_votes_while_it_restores():
     simulate(scenario, count=3)
 
 
-def test_leader_does_not_say_that_it_leads_before_it_has_its_state():
+def test_leadership_is_announced_only_after_restore():
     async def scenario(cluster):
         member = await alone(cluster)
         member.events.clear()
@@ -103,7 +103,7 @@ def test_no_snapshot_is_taken_while_one_is_restored():
     simulate(scenario, count=1)
 
 
-def test_no_other_state_is_taken_while_one_is_restored():
+def test_concurrent_restore_is_rejected():
     async def scenario(cluster):
         member = await cluster.boot()
         await with_snapshot(cluster, member)
@@ -118,7 +118,7 @@ def test_no_other_state_is_taken_while_one_is_restored():
 
 
 @pytest.mark.heavy
-def test_snapshot_of_a_leader_is_installed_after_the_own_one_was_restored():
+def test_leader_snapshot_is_installed_after_local_restore():
     async def scenario(cluster):
         leader = await cluster.boot()
         follower = next(m for m in cluster.alive() if m is not leader)
@@ -149,7 +149,7 @@ def test_server_that_is_stopped_while_it_restores_ends_at_once():
     simulate(scenario, count=1)
 
 
-def test_state_that_cannot_be_restored_stops_the_server_and_is_not_shown():
+def test_failed_restore_stops_server_without_exposing_state():
     async def scenario(cluster):
         member = await cluster.boot()
         await with_snapshot(cluster, member)
@@ -165,7 +165,7 @@ def test_state_that_cannot_be_restored_stops_the_server_and_is_not_shown():
     simulate(scenario, count=1)
 
 
-def test_heartbeats_go_on_when_too_much_waits_to_be_applied(monkeypatch):
+def test_heartbeats_continue_under_apply_backlog(monkeypatch):
     monkeypatch.setattr(raft_apply, "BACKLOG_MAX", 3)
 
     async def scenario(cluster):
@@ -190,7 +190,7 @@ class Still:
         return 0.0
 
 
-def test_applier_tells_when_there_is_room_again(monkeypatch):
+def test_applier_signals_free_capacity(monkeypatch):
     monkeypatch.setattr(raft_apply, "BACKLOG_MAX", 3)
     told = []
 

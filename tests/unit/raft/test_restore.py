@@ -35,14 +35,14 @@ def test_restores_with_crashes_at_every_step_leave_one_state(voters):
     assert restores > 10
 
 
-def test_judge_sees_a_server_that_forgets_after_a_crash_that_its_restore_was_not_committed(monkeypatch):
+def test_checker_detects_forgotten_uncommitted_restore(monkeypatch):
     original = snapshotting.load
     monkeypatch.setattr(snapshotting, "load", lambda s, initial: original(s, replace(initial, unproven=False)))
     assert broken_within(60)
 
 
 @pytest.mark.heavy
-def test_judge_sees_followers_that_are_not_told_that_a_restore_may_be_taken_back(monkeypatch):
+def test_checker_detects_missing_unproven_flag(monkeypatch):
     original = messages.install_snapshot
     monkeypatch.setattr(messages, "install_snapshot", lambda s, meta: replace(original(s, meta), unproven=False))
     assert broken_within(1000, first=240)  # about one seed in 140 shows it

@@ -14,12 +14,12 @@ FILES = sorted((Path(__file__).resolve().parents[2] / "scenarios" / "raft").glob
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_scenario_goes_as_written(path):
+def test_scenario_output_matches_file(path):
     text = path.read_text()
     assert Script().run(text) == text
 
 
-def test_there_are_scenarios():
+def test_scenario_files_exist():
     assert len(FILES) >= 15
 
 

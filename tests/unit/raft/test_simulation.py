@@ -38,7 +38,7 @@ def broken_within(seeds, **options):
     return False
 
 
-def test_judge_sees_an_acknowledgement_before_the_disk(monkeypatch):
+def test_checker_detects_ack_before_fsync(monkeypatch):
     def hasty(self, token, message, error="", *, wait=False):
         self._emit(Reply(token, message, error), False)
 
@@ -46,7 +46,7 @@ def test_judge_sees_an_acknowledgement_before_the_disk(monkeypatch):
     assert broken_within(5)
 
 
-def test_judge_sees_commitment_of_an_older_term(monkeypatch):
+def test_checker_detects_commit_of_older_term(monkeypatch):
     original = replication.start
 
     def careless(s, now):
@@ -58,12 +58,12 @@ def test_judge_sees_commitment_of_an_older_term(monkeypatch):
 
 
 @pytest.mark.heavy
-def test_judge_sees_a_log_check_left_out(monkeypatch):
+def test_checker_detects_skipped_log_check(monkeypatch):
     monkeypatch.setattr(follower, "_has", lambda s, index, term: index <= s.log.last)
     assert broken_within(100)
 
 
-def test_judge_sees_a_follower_that_breaks_its_lease_promise(monkeypatch):
+def test_checker_detects_broken_lease_promise(monkeypatch):
     monkeypatch.setattr(election, "has_recent_leader", lambda s, candidate, now: False)
     monkeypatch.setattr(election, "is_bound_by_lease", lambda s, candidate, now: False)
     original = election.on_peer_refused
