@@ -45,7 +45,7 @@ def test_restore_uses_the_ca_key_next_to_a_snapshot(tmp_path):
 
 
 @pytest.mark.heavy
-def test_backup_verify_accepts_only_what_a_restore_would(tmp_path):
+def test_backup_verify_accepts_only_restorable_archives(tmp_path):
     archives = []
 
     async def scenario(site):

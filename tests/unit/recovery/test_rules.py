@@ -88,7 +88,7 @@ VERDICTS = {
 
 
 @pytest.mark.parametrize("case", VERDICTS)
-def test_verdict(case):
+def test_verdict_matches_rule_table(case):
     offered, known, expected = VERDICTS[case]
     assert rules.decide_takeover(offered, known) is expected
 
