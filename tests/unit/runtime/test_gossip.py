@@ -169,7 +169,7 @@ def test_new_tags_reach_all():
     run(scenario)
 
 
-def test_query_is_answered_by_who_is_asked():
+def test_query_is_answered_by_targeted_nodes():
     async def scenario(cluster):
         await three(cluster)
         subscription = cluster.pools["b"].subscribe()
@@ -184,7 +184,7 @@ def test_query_is_answered_by_who_is_asked():
     run(scenario)
 
 
-def test_join_errors_are_worded_as_consul_does():
+def test_join_errors_match_consul():
     async def scenario(cluster):
         pool = await cluster.start("a", 1)
         cluster.world.host("10.0.0.77")
@@ -203,7 +203,7 @@ def test_join_errors_are_worded_as_consul_does():
     run(scenario)
 
 
-def test_a_name_without_an_answer_keeps_nobody_from_joining_the_others():
+def test_hung_dns_lookup_does_not_block_join():
     async def scenario(cluster):
         await cluster.start("a", 1)
         pool = await cluster.start("b", 2)
@@ -234,7 +234,7 @@ def test_agent_of_another_datacenter_is_refused_by_both_sides():
 KEY, OTHER_KEY = bytes(range(16)), bytes(range(32))
 
 
-def test_keys_keep_strangers_out_and_friends_in():
+def test_only_members_with_key_can_join():
     async def scenario(cluster):
         await three(cluster, keyring=Keyring((KEY,)))
         assert cluster.statuses("a") == ALL_ALIVE
@@ -286,7 +286,7 @@ def test_key_operations_reach_every_member_and_count_its_answer():
     run(scenario)
 
 
-def test_key_operation_that_members_refuse_says_why():
+def test_rejected_key_operation_reports_reason():
     async def scenario(cluster):
         await three(cluster, keyring=Keyring((KEY,)))
         outcome = await cluster.pools["a"].key_operation("remove-key", KEY)
@@ -340,7 +340,7 @@ def test_restarted_node_finds_its_peers_by_its_snapshot():
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_two_that_come_back_together_are_soon_alive_for_those_who_stayed(seed):
+def test_two_nodes_restarting_together_rejoin_quickly(seed):
     """Though each may find the other first, which knows nothing of its death."""
 
     async def scenario(cluster):
@@ -362,7 +362,7 @@ def test_two_that_come_back_together_are_soon_alive_for_those_who_stayed(seed):
     run(scenario, seed)
 
 
-def test_the_last_two_may_leave_at_once_without_waiting_for_each_other():
+def test_last_two_members_can_leave_concurrently():
     async def scenario(cluster):
         for number, name in enumerate("ab", 1):
             await cluster.start(name, number)
@@ -393,7 +393,7 @@ def test_node_that_left_does_not_rejoin_by_itself():
     run(scenario)
 
 
-def test_garbage_on_both_sockets_harms_nobody():
+def test_garbage_on_udp_and_tcp_is_harmless():
     async def scenario(cluster):
         await three(cluster)
         env = make_env(cluster.world, cluster.world.host("10.0.0.66"))
@@ -482,7 +482,7 @@ def test_stats_have_the_keys_of_consul_info():
         ("fd00::1", ("", "fd00::1", 8301)),
     ],
 )
-def test_join_addresses(text, target):
+def test_join_addresses_are_parsed(text, target):
     found = parse_join_address(text, 8301)
     assert (found.name, found.host, found.port) == target
 
@@ -509,7 +509,7 @@ def test_slow_subscriber_loses_the_oldest_events():
 
 
 @pytest.mark.parametrize("size", [16, 24, 32])
-def test_cipher_opens_only_what_its_key_sealed(size):
+def test_cipher_decrypts_only_with_matching_key(size):
     cipher, other = AESCipher(bytes(size)), AESCipher(b"x" * size)
     sealed = cipher.seal(bytes(12), b"plain", b"aad")
     assert len(sealed) == 5 + 16
@@ -518,7 +518,7 @@ def test_cipher_opens_only_what_its_key_sealed(size):
     assert other.open(bytes(12), sealed, b"aad") is None
 
 
-def test_plain_packets_are_dropped_unless_the_operator_lets_them_in():
+def test_plaintext_packets_are_dropped_unless_allowed():
     drawn = []
 
     def token(size):
@@ -535,7 +535,7 @@ def test_plain_packets_are_dropped_unless_the_operator_lets_them_in():
     assert drawn == [12]
 
 
-def test_an_error_of_our_own_does_not_end_gossip():
+def test_internal_error_does_not_stop_gossip():
     async def scenario(cluster):
         await three(cluster)
         pool = cluster.pools["a"]
@@ -554,7 +554,7 @@ def test_an_error_of_our_own_does_not_end_gossip():
     run(scenario)
 
 
-def test_a_timer_that_is_due_at_once_can_be_replaced_under_uvloop():
+def test_due_timer_can_be_replaced_under_uvloop():
     # uvloop's call_at gives a Handle without when() when the time has come: a container's gossip died of it.
     uvloop = pytest.importorskip("uvloop")
 
@@ -574,7 +574,7 @@ def test_a_timer_that_is_due_at_once_can_be_replaced_under_uvloop():
 
 
 @pytest.mark.parametrize("stall_s", [0.9, 3.0, 20.0])
-def test_a_stalled_loop_blames_itself_and_not_its_peers(stall_s):
+def test_stalled_loop_does_not_suspect_peers(stall_s):
     with World(seed=3) as world:
         logs = {name: Recorder() for name in "abcd"}
         processes = []
@@ -646,7 +646,7 @@ def test_silent_addresses_of_the_snapshot_delay_a_rejoin_by_a_second_each():
     assert contacted[-1][1] <= 4.0
 
 
-def test_rejoin_goes_on_until_somebody_answers():
+def test_rejoin_retries_until_peer_responds():
     tries = []
 
     class Slowly(dict):

@@ -17,7 +17,7 @@ NONCE = bytes(server_search.NONCE_BYTES)
 
 
 @pytest.mark.parametrize("advertised", ["10.0.0.1", "192.168.7.7"], ids=["its own", "its host's"])
-def test_a_server_answers_with_the_address_that_it_advertises(advertised):
+def test_server_responds_with_advertised_address(advertised):
     """A container may advertise an address of its host, which it cannot bind."""
     answers = []
 
@@ -47,7 +47,7 @@ def test_a_server_answers_with_the_address_that_it_advertises(advertised):
     assert [server_search.verify_response(data, [b"id-a"], NONCE) for data in answers] == [(advertised, 8301)]
 
 
-def test_an_agent_that_stops_before_it_has_started_leaves_its_list_of_servers_alone():
+def test_stop_before_start_keeps_server_list():
     async def scenario(world):
         env, path = make_env(world, world.host("10.0.0.1")), "/data/serf/servers.json"
         env.files.make_dirs("/data/serf")

@@ -94,7 +94,7 @@ def conversation(scenario):
     return run(whole())
 
 
-def test_what_a_stream_writes_leaves_in_the_same_turn():
+def test_write_is_sent_in_same_iteration():
     async def scenario(client, opened, pipes):
         client.open(b"first")
         stream = await opened.get()
@@ -107,7 +107,7 @@ def test_what_a_stream_writes_leaves_in_the_same_turn():
     assert conversation(scenario) == (1, 1)
 
 
-def test_what_many_streams_write_in_one_turn_leaves_in_two_pieces():
+def test_concurrent_writes_are_coalesced_into_two_sends():
     async def scenario(client, opened, pipes):
         streams = []
         for _ in range(20):
@@ -124,7 +124,7 @@ def test_what_many_streams_write_in_one_turn_leaves_in_two_pieces():
     assert conversation(scenario) == (2, [True] * 20)
 
 
-def test_bytes_reach_their_stream_in_the_turn_in_which_they_come():
+def test_data_is_delivered_in_same_iteration():
     async def scenario(client, opened, pipes):
         client.open(b"first")
         stream = await opened.get()
@@ -137,7 +137,7 @@ def test_bytes_reach_their_stream_in_the_turn_in_which_they_come():
     assert conversation(scenario) == (False, b"more")
 
 
-def test_a_connection_that_takes_nothing_stops_the_writing_and_then_everything_comes_in_order():
+def test_backpressure_pauses_writes_and_keeps_order():
     async def scenario(client, opened, pipes):
         sender = client.open(b"start ")
         receiver = await opened.get()
@@ -157,7 +157,7 @@ def test_a_connection_that_takes_nothing_stops_the_writing_and_then_everything_c
     assert 0 < held <= 200 * 1024 and same
 
 
-def test_the_end_of_the_connection_ends_both_sides():
+def test_connection_close_ends_both_sides():
     async def whole():
         (client, server), pipes = ends(on_stream=lambda stream: None)
         runs = [asyncio.create_task(each.run()) for each in (client, server)]
@@ -171,7 +171,7 @@ def test_the_end_of_the_connection_ends_both_sides():
     assert all(reasons) and broken
 
 
-def test_what_came_before_the_session_ran_is_not_lost():
+def test_data_received_before_session_start_is_kept():
     async def whole():
         opened = asyncio.Queue()
         (client, server), _ = ends(on_stream=lambda stream: (server.accept(stream), opened.put_nowait(stream)))

@@ -28,7 +28,7 @@ from tests.support.loops import run_async, run_sim
 from tests.support.raft_cluster import ListMachine, Member, Recorder, configuration, simulate, small, until
 
 
-def test_three_servers_elect_one_and_replicate():
+def test_three_servers_elect_leader_and_replicate():
     async def scenario(cluster):
         leader = await cluster.boot()
         results = [await leader.do(lambda node, n=n: node.apply(7, b"%d" % n)) for n in range(5)]
@@ -43,7 +43,7 @@ def test_three_servers_elect_one_and_replicate():
     simulate(scenario, count=3)
 
 
-def test_proposals_of_one_turn_share_transactions():
+def test_concurrent_proposals_share_transactions():
     async def scenario(cluster):
         leader = await cluster.boot()
         await cluster.level()
@@ -58,7 +58,7 @@ def test_proposals_of_one_turn_share_transactions():
     simulate(scenario, count=1)
 
 
-def test_writers_that_began_apart_come_to_share_transactions_and_hear_only_of_stored_entries():
+def test_staggered_writers_are_batched_and_acked_when_durable():
     async def scenario(cluster):
         leader = await cluster.boot()
         await asyncio.sleep(1)  # the entry of its election is stored
@@ -86,7 +86,7 @@ def test_writers_that_began_apart_come_to_share_transactions_and_hear_only_of_st
     simulate(scenario, count=1)
 
 
-def test_a_follower_stores_new_entries_before_it_applies_the_commit_that_came_with_them():
+def test_follower_stores_entries_before_applying_commit():
     async def scenario(cluster):
         leader = await cluster.boot()
         await cluster.level()
@@ -107,7 +107,7 @@ def test_a_follower_stores_new_entries_before_it_applies_the_commit_that_came_wi
     simulate(scenario, count=3)
 
 
-def test_leader_killed_is_replaced_and_comes_back_with_everything():
+def test_killed_leader_is_replaced_and_catches_up():
     async def scenario(cluster):
         old = await cluster.boot()
         for n in range(20):
@@ -269,7 +269,7 @@ def test_leader_without_quorum_acknowledges_nothing():
     simulate(scenario, count=3)
 
 
-def test_long_kvs_command_travels_in_pieces_of_one_operation():
+def test_large_kv_command_is_chunked():
     async def scenario(cluster):
         leader = await cluster.boot()
         await leader.do(lambda node: node.apply(CommandType.KVS, b"v" * (512 * 1024)))
@@ -368,7 +368,7 @@ async def one_state(cluster, *, new):
 
 @pytest.mark.parametrize("operation", range(6))
 @pytest.mark.parametrize("power", [False, True])
-def test_leader_whose_disk_fails_in_a_restore_leaves_the_old_state_or_the_new_one(operation, power):
+def test_disk_failure_during_restore_leaves_old_or_new_state(operation, power):
     async def scenario(cluster):
         leader, saved = await about_to_restore(cluster)
         leader.disk.fail_in = operation
@@ -388,7 +388,7 @@ def test_leader_whose_disk_fails_in_a_restore_leaves_the_old_state_or_the_new_on
 
 
 @pytest.mark.parametrize("delay_ms", [0, 1, 2, 3, 5, 8, 13, 21, 34])
-def test_leader_killed_in_a_restore_comes_back_to_what_the_others_have(delay_ms):
+def test_leader_killed_during_restore_converges(delay_ms):
     async def scenario(cluster):
         leader, saved = await about_to_restore(cluster)
         restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*saved)))
@@ -404,7 +404,7 @@ def test_leader_killed_in_a_restore_comes_back_to_what_the_others_have(delay_ms)
     simulate(scenario, count=3, clean=False)
 
 
-def test_restore_that_only_the_leader_has_is_undone_when_others_go_on():
+def test_unreplicated_restore_is_reverted():
     async def scenario(cluster):
         leader, saved = await about_to_restore(cluster)
         others = [member for member in cluster.alive() if member is not leader]
@@ -447,7 +447,7 @@ def test_restore_that_one_follower_got_survives_the_leader():
     simulate(scenario, count=3, clean=False)
 
 
-def test_a_server_that_cannot_write_a_snapshot_goes_on_and_tries_again(monkeypatch):
+def test_failed_snapshot_write_is_retried(monkeypatch):
     create, failed = SimRaftStorage.create_snapshot, []
 
     async def create_later(storage, meta, chunks):
@@ -593,7 +593,7 @@ async def keep_writing(cluster, acknowledged, stop):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(4))
-def test_acknowledged_writes_survive_kills_pauses_and_cuts(seed):
+def test_acknowledged_writes_survive_kills_pauses_and_partitions(seed):
     async def scenario(cluster):
         await cluster.boot()
         acknowledged, stop = [], asyncio.Event()
@@ -651,7 +651,7 @@ def test_snapshot_that_the_state_machine_refuses_is_answered_with_its_reason():
     simulate(scenario, count=3)
 
 
-def test_last_survivor_goes_on_after_recovery():
+def test_last_survivor_resumes_after_recovery():
     async def at_once(work):
         return work()
 

@@ -71,7 +71,7 @@ def flipped(wal):
 
 
 @pytest.mark.parametrize("damage", [truncated, flipped, os.unlink])
-def test_a_damaged_tail_of_the_write_ahead_log_is_refused_in_one_line(tmp_path, damage):
+def test_damaged_wal_tail_gives_one_line_error(tmp_path, damage):
     folder = killed(tmp_path, {"entries": entries(1, 5)}, {"entries": entries(6, 6)}, {"entries": entries(7, 7)})
     damage(folder / "log.sqlite-wal")
     with pytest.raises(
@@ -81,7 +81,7 @@ def test_a_damaged_tail_of_the_write_ahead_log_is_refused_in_one_line(tmp_path, 
     assert "\n" not in str(refused.value)
 
 
-def test_a_lost_vote_is_refused(tmp_path):
+def test_lost_vote_is_detected(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 2)}, {"hard_state": HardState(3, 3, b"10.0.0.1:8300")})
     truncated(folder / "log.sqlite-wal")
     with pytest.raises(StorageError, match="had already reached index 2, term 3, vote in term 3"):
@@ -95,21 +95,21 @@ def changed(folder, statement, *values):
     connection.close()
 
 
-def test_another_vote_in_the_same_term_is_refused(tmp_path):
+def test_changed_vote_in_same_term_is_detected(tmp_path):
     folder = killed(tmp_path, {"hard_state": HardState(3, 3, b"10.0.0.1:8300")})
     changed(folder, "UPDATE hard_state SET voted_for = ?", b"10.0.0.3:8300")
     with pytest.raises(StorageError, match="this server has lost"):
         opened(folder)
 
 
-def test_a_changed_term_of_the_last_entry_is_noticed_at_the_start(tmp_path):
+def test_changed_last_entry_term_is_detected(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 5)})
     changed(folder, "UPDATE log SET term = 4 WHERE idx = 5")
     with pytest.raises(StorageError, match="log entry 5 is damaged"):
         opened(folder)
 
 
-def test_without_the_mark_what_is_left_is_taken(tmp_path):
+def test_remaining_log_is_accepted_without_mark(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 5)}, {"entries": entries(6, 7)})
     truncated(folder / "log.sqlite-wal")
     (folder / MARK_FILE).unlink()
@@ -117,7 +117,7 @@ def test_without_the_mark_what_is_left_is_taken(tmp_path):
     assert opened(folder).last_index == 5
 
 
-def test_a_mark_that_cannot_be_read_is_said_and_made_anew(tmp_path):
+def test_unreadable_mark_is_logged_and_recreated(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 5)})
     (folder / MARK_FILE).write_bytes(b"x" * SIZE)
     log = Recorder()
@@ -128,12 +128,12 @@ def test_a_mark_that_cannot_be_read_is_said_and_made_anew(tmp_path):
     assert "cannot read the raft mark" not in str(log.lines)
 
 
-def test_a_log_that_was_cut_for_another_leaders_entries_is_whole(tmp_path):
+def test_conflict_truncation_is_not_data_loss(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 9)}, {"truncate_from": 4, "entries": entries(4, 5, term=2)})
     assert opened(folder).last_index == 5
 
 
-def test_the_mark_falls_before_the_log_is_cut(tmp_path):
+def test_mark_is_lowered_before_truncation(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 9)})
     mark = HighWaterFile(str(folder / MARK_FILE))
     mark.lower_to(3)  # and then the machine died before the transaction
@@ -141,7 +141,7 @@ def test_the_mark_falls_before_the_log_is_cut(tmp_path):
     assert opened(folder).last_index == 9
 
 
-def test_an_installed_snapshot_stands_for_the_log_that_it_replaced(tmp_path):
+def test_installed_snapshot_satisfies_mark(tmp_path):
     async def work():
         storage = storage_in(tmp_path / "raft")
         await storage.load()
@@ -156,7 +156,7 @@ def test_an_installed_snapshot_stands_for_the_log_that_it_replaced(tmp_path):
     assert (state.last_index, state.snapshot.index) == (0, 5)
 
 
-def test_a_log_that_the_newest_snapshot_replaces_may_be_dropped_at_the_start(tmp_path):
+def test_log_superseded_by_snapshot_may_be_dropped(tmp_path):
     async def work():
         storage = storage_in(tmp_path / "raft")
         await storage.load()
@@ -169,7 +169,7 @@ def test_a_log_that_the_newest_snapshot_replaces_may_be_dropped_at_the_start(tmp
     assert opened(tmp_path / "raft").last_index == 0
 
 
-def test_a_lost_tail_behind_a_snapshot_is_not_taken_for_a_log_that_the_snapshot_replaced(tmp_path):
+def test_lost_tail_after_snapshot_is_detected(tmp_path):
     async def work():
         storage = storage_in(tmp_path / "raft")
         await storage.load()
@@ -190,7 +190,7 @@ def test_a_lost_tail_behind_a_snapshot_is_not_taken_for_a_log_that_the_snapshot_
             opened(tmp_path / "killed")
 
 
-def test_a_reverted_restore_is_no_loss(tmp_path):
+def test_reverted_restore_is_not_data_loss(tmp_path):
     async def work():
         storage = storage_in(tmp_path / "raft")
         await storage.load()
@@ -208,7 +208,7 @@ def test_a_reverted_restore_is_no_loss(tmp_path):
     assert opened(tmp_path / "raft").last_index == 9
 
 
-def test_the_mark_only_rises_and_falls_as_told(tmp_path):
+def test_mark_is_lowered_only_explicitly(tmp_path):
     path = str(tmp_path / "mark")
     mark = HighWaterFile(path)
     mark.raise_to(HighWater(7, 3))

@@ -34,7 +34,7 @@ class Silent(Dying):
         await asyncio.Event().wait()
 
 
-def test_a_dial_that_a_dying_host_accepts_does_not_hide_its_death():
+def test_dial_accepted_by_dying_host_does_not_hide_failure():
     async def scene(world):
         host, events = Dying(accepted=2), Events()
         peers = peers_of(host, events)
@@ -48,7 +48,7 @@ def test_a_dial_that_a_dying_host_accepts_does_not_hide_its_death():
     run_sim(1, scene)
 
 
-def test_a_dial_that_stays_open_is_a_sign_of_life():
+def test_open_connection_counts_as_liveness():
     async def scene(world):
         host, events = Alive(accepted=0), Events()
         peers = peers_of(host, events)
@@ -62,7 +62,7 @@ def test_a_dial_that_stays_open_is_a_sign_of_life():
     run_sim(1, scene)
 
 
-def test_requests_to_a_server_that_is_removed_are_told_as_lost():
+def test_requests_to_removed_server_are_reported_lost():
     async def scene(world):
         events = Events()
         peers = peers_of(Silent(accepted=0), events)
@@ -78,7 +78,7 @@ def test_requests_to_a_server_that_is_removed_are_told_as_lost():
     run_sim(1, scene)
 
 
-def test_last_failure_of_a_dial_is_known_until_a_dial_succeeds():
+def test_dial_error_is_kept_until_success():
     class Rising(Dying):
         async def open(self, protocol, host, port, *, timeout_s):
             self.dials += 1
@@ -98,7 +98,7 @@ def test_last_failure_of_a_dial_is_known_until_a_dial_succeeds():
     run_sim(1, scene)
 
 
-def test_a_server_that_is_removed_leaves_no_dial_error():
+def test_removing_server_clears_dial_error():
     async def scene(world):
         peers = peers_of(Dying(accepted=0), Events())
         with pytest.raises(DialRefused):
@@ -110,7 +110,7 @@ def test_a_server_that_is_removed_leaves_no_dial_error():
     run_sim(1, scene)
 
 
-def test_answers_belong_to_the_requests_in_their_order():
+def test_responses_match_requests_in_order():
     class Answering(Dying):
         def __init__(self):
             self.reader = asyncio.StreamReader()
@@ -171,7 +171,7 @@ class Talking(Writer):
     [(b"n1", False, True), (b"n9", True, False), (b"", True, True), (b"", False, False)],
     ids=["the right one", "another one", "silent, seen by gossip", "silent, never seen there"],
 )
-def test_a_vote_counts_only_for_the_server_that_gave_it(id_, seen, counts):
+def test_vote_counts_only_for_responding_server(id_, seen, counts):
     """Somebody else may have a peer's address by now. Raft before 1.7 does not say who answers."""
 
     async def scene(world):
@@ -189,7 +189,7 @@ def test_a_vote_counts_only_for_the_server_that_gave_it(id_, seen, counts):
     run_sim(1, scene)
 
 
-def test_a_lane_that_failed_tells_what_it_loses_and_is_started_anew():
+def test_failed_lane_reports_lost_requests_and_restarts():
     class Failing(Dying):
         async def open(self, protocol, host, port, *, timeout_s):
             self.dials += 1
@@ -227,5 +227,5 @@ def test_a_lane_that_failed_tells_what_it_loses_and_is_started_anew():
         (TimeoutNowRequest(), ""),
     ],
 )
-def test_a_request_is_measured_by_the_name_that_the_reference_has(request_, kind):
+def test_request_metric_names_match_consul(request_, kind):
     assert request_kind(request_) == kind

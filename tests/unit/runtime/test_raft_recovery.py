@@ -38,7 +38,7 @@ def peers_json(*rows):
     return json.dumps(rows).encode()
 
 
-def test_file_found_before_the_first_start_is_removed(tmp_path):
+def test_peers_file_is_removed_before_first_start(tmp_path):
     files, directory = RealFiles(), str(tmp_path)
     (tmp_path / "peers.json").write_bytes(peers_json("10.0.0.1:8300"))
     assert raft_recovery.requested_configuration(files, directory) is None
@@ -46,7 +46,7 @@ def test_file_found_before_the_first_start_is_removed(tmp_path):
     assert (tmp_path / "peers.info").exists()
 
 
-def test_file_found_later_is_the_request_until_finished(tmp_path):
+def test_peers_file_stays_until_recovery_finishes(tmp_path):
     files, directory = RealFiles(), str(tmp_path)
     assert raft_recovery.requested_configuration(files, directory) is None
     (tmp_path / "peers.json").write_bytes(peers_json({"id": "a", "address": "10.0.0.1:8300", "non_voter": False}))
@@ -56,7 +56,7 @@ def test_file_found_later_is_the_request_until_finished(tmp_path):
     assert raft_recovery.requested_configuration(files, directory) is None
 
 
-def test_both_forms_are_read():
+def test_both_peers_file_formats_are_read():
     rows = peers_json({"id": "a", "address": "x:1"}, {"id": "b", "address": "y:1", "non_voter": True})
     assert [s.suffrage for s in raft_recovery.parse_peers(rows).servers] == [Suffrage.VOTER, Suffrage.NONVOTER]
     assert raft_recovery.parse_peers(peers_json("x:1")).servers == (Server(id="x:1", address="x:1"),)
@@ -81,7 +81,7 @@ def test_unusable_file_is_refused(data):
         raft_recovery.parse_peers(data)
 
 
-def test_snapshot_and_whole_log_become_one_snapshot_with_the_new_configuration():
+def test_recovery_compacts_log_into_snapshot_with_new_configuration():
     disk = RaftDisk(hard_state=HardState(4))
     old = replace(ONE, servers=(Server(id="z", address="10.0.0.9:8300"),))
 
@@ -167,7 +167,7 @@ def test_server_start_recovers_a_real_data_directory_and_removes_the_request(tmp
     run_async(scenario())
 
 
-def test_server_start_says_that_there_is_nothing_to_recover(tmp_path):
+def test_startup_reports_nothing_to_recover(tmp_path):
     directory = str(tmp_path)
 
     async def scenario():
@@ -212,7 +212,7 @@ def test_last_server_of_three_leads_again_with_every_write_after_peers_json():
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("never_committed", [1, 12, 60])
-def test_survivor_that_led_before_gives_up_what_it_alone_held_and_takes_the_best_ones_state(never_committed):
+def test_former_leader_adopts_best_survivor_state(never_committed):
     """Its log ends before, near and far behind the other one's, in an older term."""
 
     def put(node, key):

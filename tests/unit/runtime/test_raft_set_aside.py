@@ -84,13 +84,13 @@ DAMAGES = {
 }
 
 
-def test_the_standing_survives_a_restart(tmp_path):
+def test_hard_state_survives_restart(tmp_path):
     use(tmp_path, fill)
     assert use(tmp_path, load).hard_state == HARD_STATE
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_damage_leaves_an_empty_log_that_knows_of_its_loss(tmp_path, damage):
+def test_damage_leaves_empty_log_marked_incomplete(tmp_path, damage):
     use(tmp_path, fill)
     DAMAGES[damage](tmp_path)
     assert use(tmp_path, rebuild) == AFTER_LOSS
@@ -154,7 +154,7 @@ def test_recovery_keeps_the_good_prefix_of_a_damaged_log(tmp_path, damage, is_se
     assert (tmp_path / "snapshots" / state.snapshot.id / "state.bin").read_bytes() == b"state+%d" % (last - 20)
 
 
-def test_recovery_prefers_what_a_leader_has_sent_since_the_damage(tmp_path):
+def test_recovery_prefers_entries_received_after_damage(tmp_path):
     async def catch_up_partly(storage):
         await rebuild(storage)
         await storage.commit(entries=[LogEntry(index=index, term=7, data=b"x") for index in range(1, 36)])
@@ -195,7 +195,7 @@ def test_diverged_log_is_kept_but_is_no_source_for_a_recovery(tmp_path):
     assert use(tmp_path, recoverable_data.inspect_stopped_server).best.index == 0
 
 
-def test_damaged_entries_that_a_snapshot_covers_cost_nothing_else(tmp_path):
+def test_damage_covered_by_snapshot_loses_nothing(tmp_path):
     use(tmp_path, fill)
     execute(tmp_path, "UPDATE log SET data = x'79' WHERE idx = 15")
     state = use(tmp_path, load)
@@ -203,7 +203,7 @@ def test_damaged_entries_that_a_snapshot_covers_cost_nothing_else(tmp_path):
 
 
 @pytest.mark.parametrize("syncs", range(7))
-def test_a_kill_at_any_step_ends_the_same_way(tmp_path, monkeypatch, syncs):
+def test_crash_at_any_step_gives_same_result(tmp_path, monkeypatch, syncs):
     use(tmp_path, fill)
     DAMAGES["an entry's data"](tmp_path)
     allowed = iter(range(syncs))
@@ -224,7 +224,7 @@ def test_a_kill_at_any_step_ends_the_same_way(tmp_path, monkeypatch, syncs):
         use(tmp_path / "damaged-1", load)
 
 
-def test_a_disk_that_keeps_damaging_logs_needs_an_operator(tmp_path):
+def test_repeated_damage_requires_operator(tmp_path):
     use(tmp_path, fill)
     for _ in range(set_aside.DIRECTORIES_MAX):
         DAMAGES["the file's header"](tmp_path)

@@ -74,7 +74,7 @@ def run(coroutine):
 
 
 @pytest.mark.parametrize("name", ["raft.db", "wal"])
-def test_a_directory_of_consul_is_refused_untouched_unless_it_has_our_log_too(tmp_path, name):
+def test_consul_directory_without_pyconsul_log_is_rejected_untouched(tmp_path, name):
     async def load():
         storage = sqlite_storage(tmp_path)()
         try:
@@ -104,7 +104,7 @@ def test_empty_storage_is_the_initial_state(opened):
     run(scenario())
 
 
-def test_committed_transactions_are_found_again(opened):
+def test_committed_transactions_survive_reopen(opened):
     hard = HardState(7, 6, b"10.0.0.1:8300")
     first = entry(1, data=msgpack.encode(CONFIGURATION), type=EntryType.CONFIGURATION)
     odd = [first, entry(2, data=None), entry(3, data=b"", extensions=b"e"), entry(4, 2)]
@@ -160,7 +160,7 @@ def test_failed_transaction_leaves_nothing(opened):
 
 
 @pytest.mark.parametrize("count", [1, 2, ROWS_PER_STATEMENT, ROWS_PER_STATEMENT + 1, 3 * ROWS_PER_STATEMENT])
-def test_a_batch_of_any_size_is_stored_whole(opened, count):
+def test_batch_of_any_size_is_stored_completely(opened, count):
     batch = [entry(index, data=b"%d" % index, extensions=None if index % 2 else b"e") for index in range(1, count + 1)]
 
     async def scenario():
@@ -174,7 +174,7 @@ def test_a_batch_of_any_size_is_stored_whole(opened, count):
 
 
 @pytest.mark.parametrize("count", [2, ROWS_PER_STATEMENT + 5])
-def test_a_batch_of_entries_alone_that_fails_leaves_none_of_them(opened, count):
+def test_failed_entry_batch_is_atomic(opened, count):
     async def scenario():
         async with opened() as (storage, _):
             await storage.commit(entries=entries(1, 3))
@@ -186,7 +186,7 @@ def test_a_batch_of_entries_alone_that_fails_leaves_none_of_them(opened, count):
     run(scenario())
 
 
-def test_a_statement_by_itself_ends_its_transaction(tmp_path):
+def test_single_statement_autocommits(tmp_path):
     async def scenario():
         storage = sqlite_storage(tmp_path)()
         await storage.load()
@@ -213,7 +213,7 @@ def test_old_peer_list_entries_are_configurations(opened):
     run(scenario())
 
 
-def test_snapshot_is_found_again_and_two_are_kept(opened):
+def test_snapshots_persist_and_two_are_retained(opened):
     async def scenario():
         async with opened() as (storage, _):
             metas = [
@@ -379,7 +379,7 @@ def test_damaged_log_is_refused_with_one_clear_line(tmp_path, damage):
     run(scenario())
 
 
-def test_number_beyond_sqlite_is_a_storage_error_not_a_crash(tmp_path):
+def test_integer_overflow_raises_storage_error(tmp_path):
     async def scenario():
         storage = sqlite_storage(tmp_path)()
         await storage.load()
@@ -456,7 +456,7 @@ async def restored(storage, index=8):
     return sink.meta
 
 
-def test_restored_snapshot_is_known_as_such_after_a_restart(opened):
+def test_restore_marker_survives_restart(opened):
     async def main():
         async with opened() as (storage, _):
             meta = await restored(storage)
@@ -508,7 +508,7 @@ def test_revert_leaves_a_snapshot_alone_that_is_being_received(opened):
     run(main())
 
 
-def test_restore_that_was_marked_but_not_published_never_happened(opened):
+def test_unpublished_restore_is_discarded(opened):
     async def main():
         async with opened() as (storage, _):
             await storage.commit(entries=entries(1, 5))
@@ -522,7 +522,7 @@ def test_restore_that_was_marked_but_not_published_never_happened(opened):
     run(main())
 
 
-def test_leader_s_snapshot_installed_over_a_restore_is_not_unproven(opened):
+def test_leader_snapshot_clears_unproven_restore(opened):
     async def main():
         async with opened() as (storage, _):
             await restored(storage)
@@ -539,7 +539,7 @@ def test_leader_s_snapshot_installed_over_a_restore_is_not_unproven(opened):
     run(main())
 
 
-def test_file_of_the_version_before_gets_the_table_for_restores(tmp_path):
+def test_older_schema_gains_restore_table(tmp_path):
     make = sqlite_storage(tmp_path)
 
     async def main():
@@ -587,7 +587,7 @@ def test_damaged_snapshot_that_the_log_does_not_cover_is_refused_in_one_line(tmp
     run(main())
 
 
-def test_damaged_snapshot_that_the_log_covers_is_passed_over(tmp_path):
+def test_damaged_snapshot_covered_by_log_is_skipped(tmp_path):
     make = sqlite_storage(tmp_path)
 
     async def main():
@@ -606,7 +606,7 @@ def test_damaged_snapshot_that_the_log_covers_is_passed_over(tmp_path):
     run(main())
 
 
-def test_damaged_restored_snapshot_is_not_taken_for_one_that_never_was(tmp_path):
+def test_damaged_restored_snapshot_is_not_treated_as_unpublished(tmp_path):
     make = sqlite_storage(tmp_path)
 
     async def main():
@@ -621,7 +621,7 @@ def test_damaged_restored_snapshot_is_not_taken_for_one_that_never_was(tmp_path)
     run(main())
 
 
-def test_new_folder_of_raft_is_durable_in_its_parent(tmp_path, monkeypatch):
+def test_new_raft_directory_is_synced_in_parent(tmp_path, monkeypatch):
     synced = []
     original = raft_storage.sync_directory
     monkeypatch.setattr(raft_storage, "sync_directory", lambda path: (synced.append(path), original(path)))
@@ -636,7 +636,7 @@ def test_new_folder_of_raft_is_durable_in_its_parent(tmp_path, monkeypatch):
     assert str(tmp_path / "raft") in synced
 
 
-def test_every_commit_of_the_log_waits_for_the_medium(tmp_path):
+def test_every_log_commit_is_synced(tmp_path):
     """SQLite returns from COMMIT after fsync only with synchronous = FULL (2); WAL alone does not do that."""
 
     async def scene():
@@ -778,13 +778,13 @@ def test_t_snapshot_vanishes(tmp_path, monkeypatch):
     ("data", "extensions", "crc"),
     [(None, None, 2137128483), (b"", b"", 1740154197), (b"data", None, 3869909154), (None, b"more", 1558579883)],
 )
-def test_the_checksums_of_format_1_stay(data, extensions, crc):
+def test_format_1_checksums_are_stable(data, extensions, crc):
     assert row_to_entry((7, 2, 0, data, extensions, b"", crc)) == LogEntry(
         index=7, term=2, data=data, extensions=extensions
     )
 
 
-async def test_a_cancelled_commit_ends_only_after_its_work_and_one_that_waited_never_runs(tmp_path):
+async def test_cancellation_finishes_running_commit_and_skips_queued_one(tmp_path):
     worker, loop = RealWorker("log", queue_max=4), asyncio.get_running_loop()
     storage = SqliteRaftStorage(str(tmp_path), blocking=worker, wall_ns=lambda: 0, log=Recorder())
     begun, go_on, done = asyncio.Event(), threading.Event(), []

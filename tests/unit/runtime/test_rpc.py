@@ -55,7 +55,7 @@ async def test_unknown_first_byte_is_logged_with_the_peer(world):
 
 
 @in_world()
-async def test_connection_101_of_one_client_is_closed_and_the_others_work(world):
+async def test_connections_are_limited_to_100_per_client(world):
     open_ones = [await world.dial() for _ in range(100)]
     reader, writer = await world.dial()
     with pytest.raises(ConnectionResetError):
@@ -104,7 +104,7 @@ def test_bytes_without_a_handler_are_closed_at_once(first):
 
 
 @in_world(RPCLimits(request_timeout_s=30.0))
-async def test_a_request_must_be_complete_in_time(world):
+async def test_incomplete_request_times_out(world):
     reader, writer = await world.dial()
     writer.write(b"\x00\x82\xa3Seq")
     started = world.clock.monotonic()
@@ -114,7 +114,7 @@ async def test_a_request_must_be_complete_in_time(world):
 
 
 @in_world(RPCLimits(body_bytes_max=1000))
-async def test_a_body_too_large_ends_its_stream_only(world):
+async def test_oversized_body_closes_only_its_stream(world):
     with pytest.raises(RPCError, match="EOF"):
         await world.pool.call_raw(SERVER, "Test.Echo", msgpack.encode(bytes(2000)))
     assert "malformed RPC message" in world.log.messages("error")
@@ -145,7 +145,7 @@ async def test_handler_on_a_single_connection_is_cancelled_when_it_is_lost(world
 
 
 @in_world()
-async def test_typed_call(world):
+async def test_typed_call_returns_decoded_reply(world):
     assert await world.pool.call(SERVER, STATUS_LEADER, DCSpecificRequest(datacenter="dc1")) == "127.0.0.1:8300"
     assert world.service.peers[0][0] == "127.0.0.2"
 
@@ -160,7 +160,7 @@ async def test_calls_share_one_connection_and_reuse_streams(world):
 
 
 @in_world()
-async def test_calls_that_come_together_share_the_dial(world):
+async def test_concurrent_calls_share_dial(world):
     bodies = [msgpack.encode(i) for i in range(50)]
     answers = await asyncio.gather(*(world.pool.call_raw(SERVER, "Test.Slow", body) for body in bodies))
     assert answers == bodies
@@ -169,7 +169,7 @@ async def test_calls_that_come_together_share_the_dial(world):
 
 
 @in_world()
-async def test_a_blocking_call_does_not_hold_up_others(world):
+async def test_blocking_call_does_not_block_others(world):
     blocking = asyncio.create_task(world.pool.call_raw(SERVER, "Test.Block", b"\x80"))
     await asyncio.sleep(1)
     assert await world.pool.call(SERVER, STATUS_PING, Empty()) == Empty()
@@ -204,7 +204,7 @@ async def test_handlers_are_cancelled_when_the_connection_is_lost(world):
 
 
 @in_world()
-async def test_errors_are_worded_and_close_their_stream_only(world):
+async def test_errors_have_messages_and_close_only_their_stream(world):
     for method, text in [
         ("KVS.Nope", "rpc: can't find method KVS.Nope"),
         ("FooBar", "rpc: service/method request ill-formed: FooBar"),
@@ -230,7 +230,7 @@ async def test_bodies_larger_than_the_window_pass_both_ways(world):
 
 
 @in_world()
-async def test_refused_dial_is_worded(world):
+async def test_refused_dial_has_expected_message(world):
     with pytest.raises(RPCError) as caught:
         await world.pool.call(SERVER._replace(port=9), STATUS_PING, Empty())
     assert str(caught.value) == (
@@ -286,7 +286,7 @@ def test_closing_the_pool_while_it_dials_fails_the_calls(turns):
 
 
 @in_world()
-async def test_a_dial_that_fails_after_its_caller_was_cancelled_is_not_reported_as_unhandled(world):
+async def test_dial_failure_after_cancellation_is_not_unhandled(world):
     reported = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     call = asyncio.create_task(world.pool.call(SERVER._replace(port=9), STATUS_PING, Empty()))
@@ -319,7 +319,7 @@ async def test_streams_of_all_sessions_together_are_bounded(world):
 
 
 @in_world(RPCLimits(reply_stall_s=60.0))
-async def test_a_caller_that_does_not_read_loses_its_stream(world):
+async def test_stalled_reader_loses_its_stream(world):
     reader, writer = await world.dial()
     body = msgpack.encode(bytes(400_000))
     request = netrpc.encode_request(1, "Test.Echo", body)

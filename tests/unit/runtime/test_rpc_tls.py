@@ -55,7 +55,7 @@ ANSWERS = {
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("server", SERVERS)
-def test_agents_with_different_settings_work_or_say_why_not(server, client):
+def test_tls_setting_combinations_connect_or_report_reason(server, client):
     async def main():
         async with world(SERVERS[server]) as there:
             return await leader_of(there, CLIENTS[client])
@@ -76,7 +76,7 @@ def test_agents_with_different_settings_work_or_say_why_not(server, client):
         ("stranger", "x509: certificate signed by unknown authority"),
     ],
 )
-def test_a_client_says_what_is_wrong_with_a_servers_certificate(certificate, text):
+def test_client_reports_invalid_server_certificate(certificate, text):
     async def main():
         async with world(tls(certificate)) as there:
             return await leader_of(there, CLIENTS["verify_server_hostname"])
@@ -94,7 +94,7 @@ def test_a_client_says_what_is_wrong_with_a_servers_certificate(certificate, tex
         ("", "tls: client didn't provide a certificate"),
     ],
 )
-def test_a_server_logs_what_is_wrong_with_a_clients_certificate(certificate, text):
+def test_server_logs_invalid_client_certificate(certificate, text):
     async def main():
         async with world(VERIFIED) as there:
             answer = await leader_of(there, tls(certificate, verify_outgoing=True))
@@ -107,7 +107,7 @@ def test_a_server_logs_what_is_wrong_with_a_clients_certificate(certificate, tex
     assert pairs["peer"].startswith("127.0.0.2:")
 
 
-def test_servers_of_another_datacenter_are_called_by_their_own_name():
+def test_remote_servers_are_verified_by_their_datacenter_name():
     async def main():
         async with world(tls("dc2")) as there:
             client = CLIENTS["verify_server_hostname"]
@@ -174,7 +174,7 @@ CLIENT = calling("client")
         "native without certificate",
     ],
 )  # fmt: skip
-def test_the_first_bytes_decide_when_everything_is_verified(outer, context, inner, answer, logged):
+def test_protocol_bytes_are_enforced_with_full_verification(outer, context, inner, answer, logged):
     async def main():
         async with world(VERIFIED) as there:
             return await said(there, outer, context, inner), there.log.messages("error")
@@ -191,7 +191,7 @@ def test_the_first_bytes_decide_when_everything_is_verified(outer, context, inne
         ("AutoConfig.InitialConfiguration", b"Auto Config is disabled"),
     ],
 )
-def test_who_has_no_certificate_yet_can_only_ask_for_one(method, text):
+def test_client_without_certificate_can_only_request_one(method, text):
     async def main():
         async with world(VERIFIED) as there:
             answer = await said(there, b"\x07", calling(), b"", method)
@@ -214,7 +214,7 @@ def test_who_has_no_certificate_yet_can_only_ask_for_one(method, text):
         ("client", False, True),
     ],
 )
-def test_only_servers_of_the_datacenter_speak_raft_when_names_are_verified(certificate, verified, served):
+def test_raft_requires_local_server_certificate(certificate, verified, served):
     """CVE-2021-37219: a client's certificate made a leader."""
     heard = []
 
@@ -240,7 +240,7 @@ def test_only_servers_of_the_datacenter_speak_raft_when_names_are_verified(certi
     assert errors == ([] if served else [refusal])
 
 
-def test_every_protocol_of_the_port_goes_through_tls():
+def test_all_rpc_port_protocols_use_tls():
     async def echo(reader, writer, peer):
         writer.write(await reader.read())
         await writer.drain()
@@ -262,7 +262,7 @@ def test_every_protocol_of_the_port_goes_through_tls():
 
 
 @pytest.mark.parametrize("begun", [b"", b"\x03", b"\x03\x16\x03\x01", b"\x07", b"\x16"], ids=bytes.hex)
-def test_who_does_not_finish_the_handshake_in_time_is_cut(begun):
+def test_incomplete_handshake_times_out(begun):
     async def main():
         async with world(VERIFIED, limits=RPCLimits(handshake_timeout_s=5.0)) as there:
             reader, writer = await there.dial()
@@ -280,7 +280,7 @@ def test_who_does_not_finish_the_handshake_in_time_is_cut(begun):
     assert begun == b"" or errors[0] == "TLS handshake timed out"
 
 
-def test_bytes_that_are_no_tls_are_logged_with_their_sender():
+def test_non_tls_bytes_are_logged_with_sender():
     async def main():
         async with world(VERIFIED) as there:
             reader, writer = await there.dial()
@@ -295,7 +295,7 @@ def test_bytes_that_are_no_tls_are_logged_with_their_sender():
     assert pairs["peer"].startswith("127.0.0.2:")
 
 
-def test_a_server_that_never_answers_the_greeting_is_given_up():
+def test_unresponsive_server_handshake_times_out():
     async def main():
         async with world(NOTHING) as there:
             await there.server.close()
@@ -305,7 +305,7 @@ def test_a_server_that_never_answers_the_greeting_is_given_up():
     assert run(main()).endswith("dial tcp 127.0.0.1:8300: i/o timeout")
 
 
-def test_hosts_that_verify_incoming_would_cut_off_are_named_once_an_hour():
+def test_hosts_failing_verify_incoming_are_logged_hourly():
     """So that the last step of switching TLS on is safe to take."""
 
     async def main():
@@ -323,7 +323,7 @@ def test_hosts_that_verify_incoming_would_cut_off_are_named_once_an_hour():
     assert len(late) == 2
 
 
-def test_who_makes_many_handshakes_fail_does_not_fill_the_log():
+def test_handshake_failure_logs_are_rate_limited():
     async def main():
         async with world(VERIFIED) as there:
             for _ in range(150):
@@ -336,7 +336,7 @@ def test_who_makes_many_handshakes_fail_does_not_fill_the_log():
 # --- reload ---------------------------------------------------------------------------------------------------------
 
 
-def test_new_contexts_hold_for_new_connections_and_leave_the_others_alone():
+def test_new_contexts_apply_only_to_new_connections():
     async def main():
         mine, theirs = tls("server"), tls("client", verify_outgoing=True)
         async with world(mine) as there:
