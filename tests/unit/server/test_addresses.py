@@ -29,11 +29,11 @@ def configured(**places):
         "where one was that is down", "a chain to one that is down", "two at one place", "a stranger where one was",
     ],
 )  # fmt: skip
-def test_moves(alive, changes):
+def test_address_changes_are_planned(alive, changes):
     assert changed_addresses(configured(a="1", b="2", c="3"), alive) == changes
 
 
-def test_whatever_gossip_says_addresses_stay_unique_and_those_seen_are_right():
+def test_addresses_stay_unique_and_match_gossip():
     draw = random.Random(5)
     for _ in range(500):
         names = "abcde"[: draw.randint(1, 5)]

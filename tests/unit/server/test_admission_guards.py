@@ -130,7 +130,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_admission(case):
+def test_admission_matches_rule_table(case):
     rows, trust, asked, expected = CASES[case]
     assert expected in admit(Leader(*rows, **trust), asked)
 
@@ -186,7 +186,7 @@ def test_returning_machine_yields_only_to_a_holder_in_the_restored_cluster(gener
         (replace(EPHEMERAL_TOKEN, uses_max=1), False),
     ],
 )
-def test_last_use_of_a_token_publishes_a_generation_so_that_no_restore_revives_it(token, is_published):
+def test_last_token_use_publishes_generation(token, is_published):
     leader = Leader(token)
     assert admit(leader, JOIN) == OK
     assert leader.machine_list.publish.called == is_published
@@ -202,7 +202,7 @@ def test_machine_is_reported_as_retired_only_behind_the_barrier():
     assert admit(leader, EPHEMERAL_RETURN) == OK
 
 
-def test_running_holder_keeps_its_name_against_a_join_token_in_any_generation():
+def test_running_holder_keeps_name_against_any_join_token():
     leader = Leader(EPHEMERAL_TOKEN, PREDECESSOR, **RESTORED)
     leader.presence.is_alive.return_value, leader.presence.generation.return_value = True, 5
     with pytest.raises(LivenessUnknown):

@@ -90,7 +90,7 @@ def test_server_that_does_not_keep_up_is_not_healthy():
     assert healthy(server_states(stats=with_b(edge))) == "abc"
 
 
-def test_only_what_gossip_takes_for_alive_is_healthy():
+def test_health_requires_alive_gossip_status():
     for status, well in ((ALIVE, True), (LEAVING, True), (FAILED, False), (LEFT, False)):
         known = {"a": info("a"), "b": info("b", status), "c": info("c")}
         assert ("b" in healthy(server_states(known=known))) is well
@@ -98,7 +98,7 @@ def test_only_what_gossip_takes_for_alive_is_healthy():
     assert (unknown.healthy, unknown.node_status, unknown.name) == (False, "left", "")
 
 
-def test_server_that_misses_one_question_is_not_healthy():
+def test_server_missing_one_stats_poll_is_unhealthy():
     before = server_states()
     after = server_states(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
     assert healthy(after) == "ac"
@@ -118,7 +118,7 @@ def test_stable_since_moves_with_each_change_of_health():
 
 
 @given(st.text())
-def test_any_contact_text_gives_a_number(text):
+def test_any_last_contact_string_parses(text):
     assert parse_last_contact(text) == -1 or parse_last_contact(text) >= 0 or text.lstrip().startswith("-")
 
 
@@ -133,13 +133,13 @@ def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
 # --- votes ------------------------------------------------------------------------------------------------------
 
 
-def test_newcomer_gets_its_vote_when_it_was_stable_for_long_enough():
+def test_new_server_is_promoted_after_stabilization():
     found = server_states("a", "de", stats={"a": GOOD, "d": GOOD})
     assert promotable_servers(found.values(), DEFAULTS, now=109.9, running_since=0.0) == []
     assert promotable_servers(found.values(), DEFAULTS, now=110.0, running_since=0.0) == ["d"]
 
 
-def test_young_autopilot_waits_for_nobody():
+def test_new_autopilot_skips_stabilization_wait():
     found = server_states("a", "d")
     assert promotable_servers(found.values(), DEFAULTS, now=100.0, running_since=95.0) == ["d"]
 
@@ -157,7 +157,7 @@ def test_failed_voter_leaves_while_a_majority_remains():
     )
 
 
-def test_less_than_half_of_the_voters_go_at_once():
+def test_only_minority_of_voters_is_removed_at_once():
     dead = known(a=ALIVE, b=FAILED, c=FAILED)
     assert removable_servers(configuration(*"abc"), dead, DEFAULTS).failed_names == ("node-b",)
     assert removable_servers(configuration(*"ab"), known(a=ALIVE, b=FAILED), DEFAULTS) == Removals()
@@ -165,18 +165,18 @@ def test_less_than_half_of_the_voters_go_at_once():
     assert removable_servers(configuration(*"abcde"), five, DEFAULTS).failed_names == ("node-c", "node-d")
 
 
-def test_no_voter_goes_below_the_minimum():
+def test_cleanup_respects_min_quorum():
     config = AutopilotConfig(cleanup_dead_servers=True, min_quorum=3)
     assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), config) == Removals()
     assert removable_servers(configuration(*"abcd"), known(a=ALIVE, b=FAILED, c=ALIVE, d=ALIVE), config).failed_names
 
 
-def test_servers_that_gossip_does_not_know_go_before_failed_ones():
+def test_stale_servers_are_removed_before_failed_ones():
     dead = known(a=ALIVE, b=FAILED)
     assert removable_servers(configuration(*"abc"), dead, DEFAULTS) == Removals(("c",), ())
 
 
-def test_servers_without_a_vote_always_go():
+def test_dead_nonvoters_are_always_removed():
     dead = known(a=ALIVE, d=FAILED)
     assert removable_servers(configuration("a", nonvoters="de"), dead, DEFAULTS) == Removals(("e",), ("node-d",))
 
@@ -193,7 +193,7 @@ def test_nothing_is_removed_when_cleanup_is_off():
 # --- what is shown ----------------------------------------------------------------------------------------------
 
 
-def test_before_the_first_judgment_nothing_is_healthy():
+def test_nothing_is_healthy_before_first_evaluation():
     assert health_reply({}).healthy is False
     assert (state_reply({}).healthy, state_reply({}).servers, state_reply({}).voters) == (False, None, None)
 
@@ -212,7 +212,7 @@ def shown(value):
     return json.loads(gojson.encode(value))
 
 
-def test_health_shows_whole_seconds_and_words():
+def test_health_uses_whole_seconds_and_status_names():
     stats = {"a": RaftStats(last_contact="0", last_term=3, last_index=1000)}
     body = shown(health_json(health_reply(server_states("a", stats=stats))))
     assert body == {
@@ -320,7 +320,7 @@ def test_driver_removes_every_ten_seconds():
     assert (left, membership.removed, membership.promoted) == (["node-c"], ["x"], [])
 
 
-def test_driver_promotes_at_its_first_judgment_and_removes_right_after():
+def test_driver_promotes_then_removes_on_first_evaluation():
     membership = Membership(configuration(*"abc", nonvoters="dmx"))
     members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
     left, seen, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)
@@ -331,7 +331,7 @@ def test_driver_promotes_at_its_first_judgment_and_removes_right_after():
     assert pilot.server_states == {}  # not leading any more
 
 
-def test_a_server_with_another_log_or_an_incomplete_one_gets_no_vote():
+def test_foreign_or_incomplete_log_blocks_promotion():
     membership = Membership(configuration("a", "b", "c", nonvoters="fw"))
     _, seen, _ = driven(membership, [member(name) for name in "abcfw"], 15)
     assert membership.promoted == []
@@ -342,14 +342,14 @@ def test_a_server_with_another_log_or_an_incomplete_one_gets_no_vote():
     ("voters", "dead", "removed"),
     [("abc", "c", ""), ("abcd", "d", "d"), ("abcde", "e", ""), ("abcde", "de", "de"), ("abcdef", "ef", "e")],
 )
-def test_an_enrolled_cluster_removes_dead_voters_only_if_the_quorum_shrinks(voters, dead, removed):
+def test_enrolled_cluster_removes_dead_voters_only_if_quorum_shrinks(voters, dead, removed):
     found = configuration(*voters, nonvoters="n")
     servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
     removals = worth_removing(removable_servers(found, servers, DEFAULTS), found, servers)
     assert removals == Removals(failed_names=tuple(f"node-{name}" for name in f"n{removed}"))
 
 
-def test_a_server_that_falls_silent_between_its_judgment_and_its_promotion_gets_no_vote(monkeypatch):
+def test_server_failing_before_promotion_is_not_promoted(monkeypatch):
     asked = []
 
     async def call(self, server, method, request):
@@ -364,7 +364,7 @@ def test_a_server_that_falls_silent_between_its_judgment_and_its_promotion_gets_
     assert membership.promoted == [("e", "e:8300")]
 
 
-def test_a_dead_voter_stays_while_the_others_are_no_quorum():
+def test_dead_voter_stays_without_remaining_quorum():
     """It may return before the silent one does, and is then needed."""
     membership = Membership(configuration(*"acs"))
     members = [member("a"), member("c", FAILED), member("s")]
@@ -372,14 +372,14 @@ def test_a_dead_voter_stays_while_the_others_are_no_quorum():
     assert (left, membership.removed) == ([], [])
 
 
-def test_a_server_that_does_not_tell_its_health_is_named_with_the_reason():
+def test_failed_stats_fetch_is_reported_with_reason():
     log = Recorder()
     driven(Membership(configuration(*"ams")), [member("a"), member("m"), member("s")], 5, log)
     told = {(pairs["server"], pairs["error"]) for level, _, pairs in log.lines if level == "warn"}
     assert told == {("node-m", "rpc error: refused"), ("node-s", "context deadline exceeded")}
 
 
-def test_no_configuration_loses_half_of_its_voters_or_a_living_one():
+def test_cleanup_never_removes_live_voter_or_half_of_voters():
     draw = random.Random(7)
     for _ in range(500):
         size = draw.randint(1, 9)
@@ -390,5 +390,5 @@ def test_no_configuration_loses_half_of_its_voters_or_a_living_one():
         assert not {name for name, status in statuses.items() if status is ALIVE} & set(gone.stale_ids)
 
 
-def test_durations_of_the_defaults():
+def test_default_durations():
     assert (DEFAULTS.last_contact_threshold, DEFAULTS.server_stabilization_time) == (duration(0.2), duration(10))

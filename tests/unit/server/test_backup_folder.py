@@ -34,7 +34,7 @@ class SmallDisk(RealFiles):
     ],
     ids=["the oldest", "those after rotations", "those of a clock that was ahead", "for room", "never the last two"],
 )
-def test_what_is_removed_first(tmp_path, times, room, kept):
+def test_pruning_order(tmp_path, times, room, kept):
     files = SmallDisk(room)
     folder = BackupFolder(files, str(tmp_path), "n1-0.backup")
     for time in times:
@@ -57,7 +57,7 @@ def two_months():
     return after_saving(range(WEDNESDAY_NOON - 60 * DAY_S, WEDNESDAY_NOON + 1, HOUR_S))
 
 
-def test_the_default_keeps_24_hourly_7_daily_and_4_weekly_backups(two_months):
+def test_default_keeps_24_hourly_7_daily_and_4_weekly(two_months):
     last_night = WEDNESDAY_NOON - 13 * HOUR_S
     hourly = {WEDNESDAY_NOON - hours * HOUR_S for hours in range(24)}
     daily = {last_night - days * DAY_S for days in range(7)}
@@ -66,12 +66,12 @@ def test_the_default_keeps_24_hourly_7_daily_and_4_weekly_backups(two_months):
 
 
 @pytest.mark.parametrize("error_s", [-3650 * DAY_S, -3 * DAY_S, 30 * DAY_S, 3650 * DAY_S])
-def test_a_backup_with_a_wrong_clock_displaces_at_most_one_of_each_kind(two_months, error_s):
+def test_misdated_backup_displaces_at_most_one_per_tier(two_months, error_s):
     kept = after_saving([WEDNESDAY_NOON + error_s + 1], two_months)
     assert len(set(two_months) - set(kept)) <= 3
     assert set(two_months[-23:]) <= set(kept)
 
 
-def test_a_clock_that_stays_behind_deletes_none_of_the_later_backups(two_months):
+def test_slow_clock_does_not_delete_newer_backups(two_months):
     year_ago = WEDNESDAY_NOON - 365 * DAY_S
     assert set(two_months) <= set(after_saving(range(year_ago, year_ago + 3 * DAY_S, HOUR_S), two_months))

@@ -68,12 +68,12 @@ def later(delay, call, *arguments):
     asyncio.get_running_loop().call_later(delay, call, *arguments)
 
 
-def test_a_plain_read_answers_at_once_with_an_index_of_at_least_one():
+def test_nonblocking_read_returns_index_of_at_least_one():
     reply = run(Bench().get())
     assert (reply.index, reply.known_leader, reply.entries) == (1, True, None)
 
 
-def test_a_write_to_the_key_wakes_the_read():
+def test_write_to_key_wakes_read():
     async def scenario():
         bench = Bench()
         bench.put(5)
@@ -84,7 +84,7 @@ def test_a_write_to_the_key_wakes_the_read():
     assert run(scenario()) == (6, 3.0, 0)
 
 
-def test_a_write_to_another_key_does_not_run_the_query_again():
+def test_unrelated_write_does_not_rerun_query():
     async def scenario():
         bench = Bench()
         bench.put(5)
@@ -97,7 +97,7 @@ def test_a_write_to_another_key_does_not_run_the_query_again():
     assert run(scenario()) == (5, [1], 2), "once at first, once more when the time is over"
 
 
-def test_a_wait_ends_with_its_time_and_at_most_a_sixteenth_more():
+def test_wait_jitter_is_at_most_one_sixteenth():
     async def scenario():
         await Bench().get(min_query_index=9, max_query_time=duration(16.0))
         return asyncio.get_running_loop().time()
@@ -106,13 +106,13 @@ def test_a_wait_ends_with_its_time_and_at_most_a_sixteenth_more():
 
 
 @pytest.mark.parametrize(("asked", "least", "most"), [(0.0, 300.0, 318.75), (900.0, 600.0, 637.5), (1.0, 1.0, 1.0625)])
-def test_the_wait_is_bounded(asked, least, most):
+def test_wait_time_is_capped(asked, least, most):
     draw = random.Random(3)
     waits = [wait_s(QueryOptions(max_query_time=duration(asked)), draw) for _ in range(50)]
     assert least <= min(waits) < max(waits) <= most
 
 
-def test_a_restore_wakes_every_read():
+def test_restore_wakes_all_reads():
     async def scenario():
         bench = Bench()
         bench.put(5)
@@ -128,7 +128,7 @@ def test_a_restore_wakes_every_read():
     [(True, 9, True), (True, 5, False), (True, 13, False), (False, 9, False)],
     ids=["taken back", "restored", "not yet applied", "at the start"],
 )
-def test_a_read_that_comes_just_after_a_restore_does_not_wait_on_an_index_that_is_gone(had_state, index, soon):
+def test_read_after_restore_does_not_block_on_reverted_index(had_state, index, soon):
     async def scenario():
         bench, saved, loop = Bench(applied=lambda: 12), Bench(), asyncio.get_running_loop()
         saved.put(5)
@@ -144,7 +144,7 @@ def test_a_read_that_comes_just_after_a_restore_does_not_wait_on_an_index_that_i
     assert run(scenario()) == (soon, True)
 
 
-def test_a_cancelled_read_leaves_no_watch_behind():
+def test_cancelled_read_removes_watch():
     async def scenario():
         bench = Bench()
         task = asyncio.create_task(bench.get(min_query_index=5))
@@ -157,7 +157,7 @@ def test_a_cancelled_read_leaves_no_watch_behind():
     assert run(scenario()) == (1, 0)
 
 
-def test_an_absent_row_raises_the_bar_once_the_read_has_waited():
+def test_missing_row_raises_min_index_after_wait():
     threshold = IndexThreshold(5)
     assert not threshold.passed(5, found=False)
     assert not threshold.passed(9, found=False)
@@ -165,14 +165,14 @@ def test_an_absent_row_raises_the_bar_once_the_read_has_waited():
     assert threshold.passed(10, found=True)
 
 
-def test_the_first_answer_about_an_absent_row_returns_if_its_index_has_passed():
+def test_first_not_found_result_returns_if_index_advanced():
     assert IndexThreshold(5).passed(6, found=False)
 
 
 # --- the leader's timers --------------------------------------------------------------------------------------
 
 
-def test_a_session_ends_after_twice_its_ttl_unless_touched():
+def test_session_expires_after_twice_ttl_unless_renewed():
     timers, session = SessionTimers(), Session(id="s", ttl="10s")
     timers.touch(session, 0.0)
     timers.touch(session, 15.0)
@@ -180,7 +180,7 @@ def test_a_session_ends_after_twice_its_ttl_unless_touched():
     assert timers.next_deadline() is None
 
 
-def test_a_session_without_ttl_or_that_was_cleared_never_ends():
+def test_session_without_ttl_timer_never_expires():
     timers = SessionTimers()
     timers.touch(Session(id="eternal"), 0.0)
     timers.touch(Session(id="gone", ttl="10s"), 0.0)
@@ -188,7 +188,7 @@ def test_a_session_without_ttl_or_that_was_cleared_never_ends():
     assert timers.pop_expired(1e9) == []
 
 
-def test_tombstones_go_in_bins_after_their_time():
+def test_tombstones_expire_in_buckets():
     timer = TombstoneTimer(ttl_s=900.0, granularity_s=30.0)
     timer.hint(7, 1.0)
     timer.hint(9, 29.0)
@@ -223,7 +223,7 @@ async def cancelled(task):
 
 
 @pytest.mark.parametrize(("count", "commands"), [(1, 1), (10, 3)])
-def test_the_reaper_removes_tombstones_in_bounded_commands_and_then_rests(count, commands, monkeypatch):
+def test_reaper_removes_tombstones_in_bounded_batches(count, commands, monkeypatch):
     monkeypatch.setattr("pyconsul_agent.server.leader.tombstones.PER_COMMAND", 4)
 
     async def scenario():
@@ -241,7 +241,7 @@ def test_the_reaper_removes_tombstones_in_bounded_commands_and_then_rests(count,
     assert run(scenario()) == (0, [5] * commands, 0)
 
 
-def test_an_expired_session_is_destroyed_through_the_log():
+def test_expired_session_is_destroyed_through_raft():
     async def scenario():
         loop, store = asyncio.get_running_loop(), Store()
         with store.begin(1) as txn:
@@ -259,7 +259,7 @@ def test_an_expired_session_is_destroyed_through_the_log():
     assert run(scenario()) == (1, 0, [3])
 
 
-def test_waits_of_the_configuration_take_the_place_of_consuls():
+def test_configured_wait_times_override_defaults():
     waits, draw = QueryTimeLimits(default_s=20.0, max_s=40.0), random.Random(1)
     for asked, least in ((0, 20), (10, 10), (39, 39), (600, 40)):
         got = wait_s(QueryOptions(max_query_time=duration(asked)), draw, waits)
@@ -277,7 +277,7 @@ def test_blocking_read_without_a_wait_ends_after_the_configured_default():
     run(scenario())
 
 
-def test_a_write_in_the_turn_after_the_query_wakes_it():
+def test_write_right_after_query_wakes_it():
     async def scenario():
         bench, loop = Bench(), asyncio.get_running_loop()
         bench.put(5)
@@ -299,7 +299,7 @@ class Reply(IndexedDirEntries, weakref=True):
     """Takes weak references, so that a test can see it go."""
 
 
-def test_a_sleeping_read_keeps_nothing_of_what_it_read():
+def test_waiting_read_does_not_retain_result():
     async def scenario():
         bench, seen = Bench(), []
         bench.put(5)

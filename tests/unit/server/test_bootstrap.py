@@ -23,7 +23,7 @@ def member(name):
 
 
 @pytest.mark.parametrize(("term_meanwhile", "voters"), [(0, ["me", "other"]), (2, None)])
-def test_a_server_that_another_reaches_while_it_asks_for_peers_logs_no_error(term_meanwhile, voters):
+def test_concurrent_bootstrap_logs_no_error(term_meanwhile, voters):
     raft, log, members = Raft(), Recorder(), [member("me"), member("other")]
 
     class Pool:

@@ -77,7 +77,7 @@ def test_chains_compile_and_changes_are_refused_as_recorded():
     assert (compared, refused) == (9, 9)
 
 
-def test_a_stored_entry_is_shown_as_recorded():
+def test_stored_entry_matches_recording():
     store, shown = Store(), 0
     for index, (step, recorded) in enumerate(steps(), 10):
         method, path = step["do"].split(" ", 1)
@@ -103,7 +103,7 @@ def splitters(count):
     return entries
 
 
-def test_splitters_without_end_are_refused_before_they_exhaust_the_stack():
+def test_deep_splitter_chain_is_rejected_before_stack_overflow():
     store, texts = Store(), set()
     for index, body in enumerate(splitters(150), 1):
         texts.add(write(store, index, "PUT", "", body))
@@ -112,7 +112,7 @@ def test_splitters_without_end_are_refused_before_they_exhaust_the_stack():
 
 
 @pytest.mark.heavy
-def test_splits_that_multiply_are_refused():
+def test_exponential_splits_are_rejected():
     store = Store()
     assert write(store, 1, "PUT", "", splitters(0)[0]) == ""
     texts = []
@@ -150,7 +150,7 @@ def test_splits_that_multiply_are_refused():
          f'1 error occurred:\n\t* Meta key "{"k" * 129}" exceeds maximum length 128\n\n'),
     ],
 )  # fmt: skip
-def test_an_entry_that_makes_no_sense_is_refused_in_consuls_words(body, text):
+def test_invalid_entry_errors_match_consul(body, text):
     with pytest.raises(RPCError) as refusal:
         validate_entry(decode_entry(body))
     assert str(refusal.value) == text

@@ -62,7 +62,7 @@ class Site:
         return done, self.proposer.index - before
 
 
-def test_unchanged_entry_is_not_written_again_whatever_index_it_names():
+def test_unchanged_entry_is_not_rewritten():
     site = Site()
     assert site.write(WEB) == (True, 1)
     assert site.write(WEB) == (True, 0)
@@ -78,7 +78,7 @@ def test_changed_entry_is_written_and_its_index_counts():
     assert site.write(WEB) == (True, 1)
 
 
-def test_deposed_leader_does_not_say_that_an_entry_is_stored():
+def test_deposed_leader_does_not_acknowledge_entry():
     site = Site()
     site.write(WEB)
     site.leadership.deposed = True

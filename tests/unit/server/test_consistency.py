@@ -84,20 +84,20 @@ KEY = KeyRequest(datacenter="dc1", key=b"a")
         (False, {"allow_stale": True}, 0),
     ],
 )
-def test_a_read_costs_one_round_at_most(method, request_, lease, options, rounds):
+def test_read_needs_at_most_one_verification_round(method, request_, lease, options, rounds):
     server = Server(lease)
     run(server.dispatcher.call(method, replace(request_, **options)))
     assert server.leadership.rounds == rounds
 
 
-def test_what_only_leaders_know_costs_one_round():
+def test_leader_only_read_needs_one_round():
     server = Server()
     run(server.dispatcher.call(OPERATOR_SERVER_HEALTH, DCSpecificRequest(datacenter="dc1")))
     assert server.leadership.rounds == 1
 
 
 @pytest.mark.parametrize(("options", "rounds"), [({}, 0), ({"require_consistent": True}, 2)])
-def test_a_read_that_has_waited_is_proven_anew(options, rounds):
+def test_blocking_read_is_reverified_after_wait(options, rounds):
     async def main():
         server = Server()
         asyncio.get_running_loop().call_later(1.0, server.put, 6)
@@ -107,7 +107,7 @@ def test_a_read_that_has_waited_is_proven_anew(options, rounds):
     assert run(main()) == (6, rounds)
 
 
-def test_no_read_waits_at_a_server_that_cannot_prove_that_it_leads():
+def test_unverified_leader_does_not_block_reads():
     async def main():
         server = Server(lease=False)
         server.leadership.error = LeadershipLost()

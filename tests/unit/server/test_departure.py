@@ -74,7 +74,7 @@ def leave(consensus, log=None, pools=lambda steps: (Pool(steps, "wan"), Pool(ste
     return steps, run_sim(1, main)
 
 
-def test_pools_are_left_after_the_handing_over_and_before_the_wait_for_the_removal():
+def test_leave_order_is_transfer_then_gossip_then_removal():
     consensus = Consensus([1, 2, 3])
     steps, seconds = leave(consensus)
     assert consensus.asked == ["transfer"]
@@ -83,7 +83,7 @@ def test_pools_are_left_after_the_handing_over_and_before_the_wait_for_the_remov
 
 
 @pytest.mark.parametrize("failure", [RaftError("leadership transfer timeout"), LeadershipLost(), NotLeader()])
-def test_a_leader_that_cannot_hand_over_removes_itself(failure):
+def test_leader_removes_itself_if_transfer_fails(failure):
     consensus = Consensus([1, 2], transfer=failure, reigns_on=True)
     _, seconds = leave(consensus)
     assert consensus.asked == ["transfer", "remove id-1"]
@@ -91,7 +91,7 @@ def test_a_leader_that_cannot_hand_over_removes_itself(failure):
 
 
 @pytest.mark.parametrize("failure", [RaftError("no"), NotLeader()])
-def test_a_leader_deposed_while_it_leaves_goes_all_the_same(failure):
+def test_leave_completes_when_deposed(failure):
     consensus = Consensus([1, 2], transfer=LeadershipLost(), removal=failure)
     log = Recorder()
     steps, _ = leave(consensus, log)
@@ -99,7 +99,7 @@ def test_a_leader_deposed_while_it_leaves_goes_all_the_same(failure):
     assert any(str(failure) in str(line) for line in log.lines), "the operator reads why"
 
 
-def test_a_leave_ends_before_docker_kills():
+def test_leave_finishes_within_docker_stop_timeout():
     """Nobody hears that we go and nobody removes us: the word in each pool takes its whole time."""
     _, seconds = leave(
         Consensus([1, 2, 3]), pools=lambda steps: [Pool(steps, name, takes_s=5.0) for name in ("wan", "lan")]
@@ -107,14 +107,14 @@ def test_a_leave_ends_before_docker_kills():
     assert seconds <= 8.1
 
 
-def test_a_leader_whose_successors_all_leave_keeps_the_cluster():
+def test_leader_keeps_cluster_when_all_successors_leave():
     consensus = Consensus([1, 2], transfer=NoSuccessor("leaving"), reigns_on=True)
     leave(consensus)
     assert consensus.leaving
     assert consensus.asked == ["transfer"]
 
 
-def test_a_server_that_is_elected_while_it_leaves_hands_on():
+def test_server_elected_while_leaving_transfers_leadership():
     consensus = Consensus([1, 2, 3], is_leader=False)
 
     def pools(steps):
@@ -125,13 +125,13 @@ def test_a_server_that_is_elected_while_it_leaves_hands_on():
     assert consensus.asked == ["transfer"]
 
 
-def test_a_lone_server_has_nobody_to_hand_over_to():
+def test_single_server_skips_transfer():
     consensus = Consensus([1])
     _, seconds = leave(consensus)
     assert consensus.asked == []
     assert seconds == DRAIN_S
 
 
-def test_a_pool_that_was_left_before_is_not_waited_for():
+def test_already_left_pool_is_skipped():
     steps, _ = leave(Consensus([1]), pools=lambda steps: (Pool(steps, "lan", alone=True),))
     assert steps == ["begin lan", "left"]

@@ -40,12 +40,12 @@ def reason(*arguments, **more):
     return diagnose(facts(*arguments, **more), 12.0).reason
 
 
-def test_with_a_leader_there_is_nothing_to_explain():
+def test_no_diagnosis_with_leader():
     found = diagnose(facts(raft_of("1"), [info("1")], leader="10.0.0.1:8300", role="Leader"), 99.0)
     assert (found.leader, found.reason, found.leaderless_s) == ("10.0.0.1:8300", "", 0.0)
 
 
-def test_a_recovery_names_the_survivor_that_it_waits_for_although_a_majority_runs():
+def test_recovery_reports_awaited_survivor_despite_majority():
     text = reason(raft_of("1", "2", "3"), [info("1"), info("2")], recovering=True)
     assert text.startswith("the recovery is waiting for every surviving server")
     assert "missing: 10.0.0.3:8300 (unknown)." in text
@@ -54,30 +54,30 @@ def test_a_recovery_names_the_survivor_that_it_waits_for_although_a_majority_run
 # --- before the first configuration -----------------------------------------------------------------------------
 
 
-def test_expected_servers_that_are_not_there_are_counted_and_the_known_ones_named():
+def test_missing_expected_servers_are_counted_and_listed():
     text = reason(found=[info("1", expect=3), info("2", expect=3), info("3", FAILED, expect=3)], expect=3)
     assert text == "-bootstrap-expect is waiting for 3 servers, 2 known: 1, 2"
 
 
-def test_server_that_expects_another_number_is_named():
+def test_bootstrap_expect_mismatch_is_reported():
     text = reason(found=[info("1", expect=3), info("2", expect=5)], expect=3)
     assert text == "-bootstrap-expect is 3 here, but has a different value on 2"
 
 
-def test_server_in_bootstrap_mode_is_named():
+def test_bootstrap_mode_server_is_reported():
     assert reason(found=[info("1", expect=3), info("2", bootstrap=True)], expect=3) == (
         "-bootstrap-expect is set here, but 2 runs in bootstrap mode"
     )
 
 
-def test_server_that_waits_for_nothing_says_what_it_lacks():
+def test_missing_bootstrap_setting_is_reported():
     assert reason(found=[info("1")]).startswith("this server has no raft configuration: it was started without")
 
 
 # --- afterwards -------------------------------------------------------------------------------------------------
 
 
-def test_those_that_gossip_has_not_seen_yet_are_named_from_memory():
+def test_unseen_servers_are_listed_from_saved_state():
     """All left, and the last one, which has everything, is not back."""
     names = {"id-3": "server3"}
     assert reason(raft_of("3"), [info("1")], remembered=names) == (
@@ -96,19 +96,19 @@ def test_lost_quorum_names_the_missing_voters_and_why():
     )
 
 
-def test_voters_that_gossip_does_not_know_are_missing_though_nobody_dialed_them():
+def test_voters_unknown_to_gossip_count_as_missing():
     assert reason(raft_of("1", "2", "3", "4"), [info("1"), info("2")]) == (
         "no quorum: 3 of 4 voters are needed, 2 can be reached; missing: 10.0.0.3:8300 (unknown), "
         "10.0.0.4:8300 (unknown)"
     )
 
 
-def test_one_absent_voter_of_three_is_no_reason():
+def test_one_absent_voter_of_three_is_not_cause():
     found = [info("1"), info("2"), info("3", FAILED)]
     assert reason(raft_of("1", "2", "3"), found) == "a quorum of voters can be reached: an election should start soon"
 
 
-def test_refused_votes_are_told_with_their_terms():
+def test_rejected_votes_are_reported_with_terms():
     found = [info("1"), info("2"), info("3")]
     refusals = {"id-2": VoteRejection(5, 5), "id-3": VoteRejection(5, 8)}
     text = reason(raft_of("1", "2", "3"), found, refusals=refusals)
@@ -116,7 +116,7 @@ def test_refused_votes_are_told_with_their_terms():
     assert text.endswith("3 (refused: the voter is in term 8, but the request was for term 5)")
 
 
-def test_server_without_vote_says_who_has_one():
+def test_nonvoter_lists_voters():
     text = reason(raft_of("2", "3", nonvoters=("1",)), [info("1"), info("2"), info("3")])
     assert text == "this server is not a voter; the voters are 2, 3"
 
@@ -144,7 +144,7 @@ class World:
 
 
 @pytest.mark.parametrize(("seconds", "lines"), [(9.9, 0), (10.5, 1), (35.0, 3)])
-def test_every_ten_seconds_without_leader_one_line_says_why(seconds, lines):
+def test_missing_leader_is_logged_every_10s_with_reason(seconds, lines):
     log = Recorder()
 
     async def main():

@@ -145,7 +145,7 @@ def serve(server, name, body):
     return run(server.timed(server.dispatcher.serve(name, body, PEER)))
 
 
-def test_leader_answers_itself():
+def test_leader_handles_request_locally():
     server = Server(leading())
     reply, waited = call(server, KVS_GET, GET)
     assert reply == IndexedDirEntries(index=42, known_leader=True)
@@ -154,11 +154,11 @@ def test_leader_answers_itself():
     assert server.runs == [("KVS.Get", GET)]
 
 
-def test_request_without_datacenter_is_ours():
+def test_datacenter_defaults_to_local():
     assert call(Server(leading()), KVS_GET, replace(GET, datacenter=""))[0].index == 42
 
 
-def test_follower_passes_the_very_bytes_to_the_leader():
+def test_follower_forwards_raw_bytes_to_leader():
     server = Server(following(), ENTRIES)
     body = msgpack.encode({"Datacenter": "dc1", "Key": "a", "FromTheFuture": 1})
     assert serve(server, "KVS.Get", body)[0] == ENTRIES
@@ -172,18 +172,18 @@ def test_follower_passes_a_local_call_to_the_leader_and_decodes_its_reply():
     assert server.forwards.sent == [("leader", "KVS.Get", msgpack.encode(GET))]
 
 
-def test_reply_of_the_leader_that_does_not_fit_is_an_error():
+def test_malformed_leader_reply_is_error():
     assert "codec.decoder: " in str(call(Server(following(), b"\x01"), KVS_GET, GET)[0])
 
 
-def test_other_datacenter_comes_before_everything():
+def test_datacenter_forwarding_takes_precedence():
     server = Server(leading(), ENTRIES)
     call(server, KVS_GET, replace(GET, datacenter="dc2", allow_stale=True))
     assert server.forwards.sent[0][:2] == ("dc2", "KVS.Get")
     assert server.runs == []
 
 
-def test_unknown_datacenter():
+def test_unknown_datacenter_is_error():
     error, _ = call(Server(leading(), NoPathToDatacenter()), STATUS_LEADER, DCSpecificRequest(datacenter="dc9"))
     assert str(error) == "No path to datacenter"
 
@@ -200,13 +200,13 @@ def test_local_methods_need_no_leader():
 # --- stale reads ----------------------------------------------------------------------------------------------
 
 
-def test_follower_answers_stale_reads_and_says_how_stale():
+def test_follower_serves_stale_reads_with_last_contact():
     reply, waited = call(Server(following(contact=0.025)), KVS_GET, replace(GET, allow_stale=True))
     assert reply == IndexedDirEntries(index=42, known_leader=True, last_contact=duration(0.025))
     assert waited == 0
 
 
-def test_stale_reads_go_on_without_a_leader():
+def test_stale_reads_work_without_leader():
     reply, _ = call(Server(following(address="", contact=9.0)), KVS_GET, replace(GET, allow_stale=True))
     assert (reply.known_leader, reply.last_contact) == (False, duration(9.0))
 
@@ -217,7 +217,7 @@ def test_server_that_never_heard_a_leader_does_not_answer_stale_reads():
     assert waited >= 7
 
 
-def test_stale_is_no_excuse_for_writes():
+def test_stale_flag_does_not_apply_to_writes():
     server = Server(following(), b"\xc3")
     call(server, KVS_APPLY, PUT)
     assert server.forwards.sent[0][0] == "leader"
@@ -233,7 +233,7 @@ def test_without_leader_a_call_is_held_and_fails(method, request_):
     assert 7.0 <= waited <= 7.0 + 7.0 / 16 + 0.01
 
 
-def test_a_leader_that_appears_ends_the_wait():
+def test_new_leader_ends_wait():
     server = Server(Leadership(), NoLeader(), NoLeader(), ENTRIES)
     reply, waited = call(server, KVS_GET, GET)
     assert reply.index == 7
@@ -253,7 +253,7 @@ def test_becoming_leader_ends_the_wait():
     assert 2.0 <= waited < 2.5
 
 
-def test_news_of_a_leader_end_the_wait_at_once():
+def test_leader_notification_ends_wait_immediately():
     leadership = Leadership()
     server = Server(leadership, NoLeader())
 
@@ -270,7 +270,7 @@ def test_news_of_a_leader_end_the_wait_at_once():
         assert 2.0 <= waited < 2.001
 
 
-def test_news_of_a_leader_that_come_while_the_old_one_is_asked_are_not_lost():
+def test_leader_change_during_forwarding_is_not_missed():
     leadership = following()
     server = Server(leadership)
 
@@ -284,7 +284,7 @@ def test_news_of_a_leader_that_come_while_the_old_one_is_asked_are_not_lost():
     assert (reply.index, waited) == (42, 0)
 
 
-def test_a_blocking_query_leaves_a_silent_leader_as_soon_as_another_one_is_known():
+def test_blocking_query_moves_to_new_leader():
     leadership = following()
     server = Server(leadership)
 
@@ -305,13 +305,13 @@ def test_a_blocking_query_leaves_a_silent_leader_as_soon_as_another_one_is_known
     assert (reply.index, round(waited), server.wait.forwarded) == (42, 20, {})
 
 
-def test_leader_that_gossip_does_not_know_is_waited_for_and_named():
+def test_leader_unknown_to_gossip_is_awaited_and_reported():
     error, waited = call(Server(following(), LeaderNotTracked()), KVS_GET, GET)
     assert str(error) == "Raft leader not found in server lookup mapping"
     assert waited >= 7
 
 
-def test_leaving_server_holds_nothing():
+def test_leaving_server_does_not_hold_calls():
     error, waited = call(Server(leading(), is_leaving=lambda: True), KVS_APPLY, PUT)
     assert str(error) == "No cluster leader"
     assert waited == 0
@@ -343,7 +343,7 @@ def test_leaving_during_the_wait_ends_it():
         ("rpc error making call: leadership lost while committing log", KVS_APPLY, PUT, 1),
     ],
 )
-def test_only_harmless_failures_at_the_leader_are_repeated(text, method, request_, tries):
+def test_only_safe_forwarding_failures_are_retried(text, method, request_, tries):
     good = ENTRIES if method is KVS_GET else b"\xc3"
     server = Server(following(), RPCError(text), good)
     outcome, _ = call(server, method, request_)
@@ -490,7 +490,7 @@ def test_server_health_is_always_asked_of_a_verified_leader():
 # --- replies and texts ----------------------------------------------------------------------------------------
 
 
-def test_session_renew_says_nothing_of_the_leader():
+def test_session_renew_omits_leader_metadata():
     reply, _ = call(Server(leading()), SESSION_RENEW, SessionSpecificRequest())
     assert (reply.index, reply.known_leader) == (1, False)
 
@@ -512,7 +512,7 @@ def test_served_reply_is_encoded():
         ("KVS.Get", msgpack.encode({"Key": 1}), "codec.decoder: "),
     ],
 )
-def test_calls_that_cannot_be_understood(name, body, text):
+def test_malformed_calls_are_rejected(name, body, text):
     error, _ = serve(Server(leading()), name, body)
     assert str(error).startswith(text)
 
@@ -564,7 +564,7 @@ def test_forwarder_asks_the_server_that_gossip_names():
     ("address", "text"),
     [("", "No cluster leader"), ("10.0.0.9:8300", "Raft leader not found in server lookup mapping")],
 )
-def test_forwarder_without_a_leader(address, text):
+def test_forwarder_fails_without_leader(address, text):
     with pytest.raises(RPCError) as caught:
         run(Forwarder(Pool(), following(address=address), Lookup()).to_leader("KVS.Get", b""))
     assert str(caught.value) == text
@@ -574,7 +574,7 @@ def test_forwarder_without_a_leader(address, text):
     ("datacenter", "text"),
     [("dc3", "Remote DC has no server currently reachable"), ("dc9", "No path to datacenter")],
 )
-def test_forwarder_without_a_way(datacenter, text):
+def test_forwarder_fails_without_route(datacenter, text):
     with pytest.raises(RPCError) as caught:
         run(Forwarder(Pool(), following(), Lookup()).to_datacenter(datacenter, "KVS.Get", b""))
     assert str(caught.value) == text

@@ -305,7 +305,7 @@ async def replay():
     return same, differences
 
 
-def test_replies_to_recorded_requests_are_those_of_a_real_server():
+def test_replies_match_consul_recording():
     same, differences = asyncio.run(replay())
     assert differences == []
     assert len(same) >= 130

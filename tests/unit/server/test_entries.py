@@ -50,7 +50,7 @@ class Leader:
         return config_entry.get(self.store, WatchSet(), "service-defaults", "web")[1].protocol
 
 
-def test_an_absent_entry_is_written_where_nothing_is():
+def test_missing_bootstrap_entry_is_created():
     leader = Leader()
     leader.begin(web("http"))
     ((kind, request),) = leader.written
@@ -59,7 +59,7 @@ def test_an_absent_entry_is_written_where_nothing_is():
     assert leader.protocol() == "http"
 
 
-def test_an_entry_that_is_there_stays_as_it_is():
+def test_existing_entry_is_not_overwritten():
     leader = Leader()
     leader.begin(web("http"))
     leader.begin(web("grpc"))
@@ -70,7 +70,7 @@ def test_an_entry_that_is_there_stays_as_it_is():
     ("connect_enabled", "reason"),
     [(False, "because Connect must be enabled"), (True, "because intentions are still being migrated")],
 )
-def test_intentions_that_cannot_be_written_are_named_and_the_others_are_written(connect_enabled, reason):
+def test_failed_intentions_are_logged_and_others_written(connect_enabled, reason):
     leader = Leader()
     leader.begin(INTENTIONS, web("http"), connect_enabled=connect_enabled)
     (text,) = leader.log.messages("error")
@@ -78,7 +78,7 @@ def test_intentions_that_cannot_be_written_are_named_and_the_others_are_written(
     assert leader.protocol() == "http"
 
 
-def test_a_leader_that_was_deposed_says_so_and_one_that_was_refused_goes_on():
+def test_leadership_loss_aborts_but_rejection_continues():
     leader = Leader()
     leader.fails = LeadershipLost()
     leader.begin(web("http"))

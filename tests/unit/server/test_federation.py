@@ -107,7 +107,7 @@ def test_leader_of_an_empty_datacenter_writes_its_state_once():
     assert state.updated_at.offset_minutes == -1 and not state.updated_at.is_zero
 
 
-def test_new_leader_does_not_repeat_a_state_that_is_right():
+def test_new_leader_does_not_rewrite_current_state():
     world = World()
     world.register(port=443)
     world.live(world.duties.publish_state, 10)
@@ -115,7 +115,7 @@ def test_new_leader_does_not_repeat_a_state_that_is_right():
     assert len(world.written) == 1
 
 
-def test_mesh_gateways_are_told_when_they_come_change_and_go():
+def test_mesh_gateway_changes_are_published():
     world = World()
 
     def gone():
@@ -130,7 +130,7 @@ def test_mesh_gateways_are_told_when_they_come_change_and_go():
     assert world.written_at == pytest.approx([0, 10, 20, 30], abs=0.1)
 
 
-def test_writes_of_other_services_do_not_wake_the_duty(monkeypatch):
+def test_unrelated_writes_do_not_wake_sync(monkeypatch):
     world, looks = World(), []
     dump = federation.health.service_dump
     monkeypatch.setattr(federation.health, "service_dump", lambda *more: looks.append(1) or dump(*more))
@@ -145,7 +145,7 @@ def test_writes_of_other_services_do_not_wake_the_duty(monkeypatch):
     assert looks == []
 
 
-def test_flapping_gateways_are_told_at_most_every_few_seconds():
+def test_flapping_gateway_updates_are_throttled():
     world = World()
     steps = [(10 + number / 10, lambda port=number: world.register(port=port + 1)) for number in range(100)]
     world.live(world.duties.publish_state, 60, *steps)
@@ -153,13 +153,13 @@ def test_flapping_gateways_are_told_at_most_every_few_seconds():
     assert world.states()["dc1"].mesh_gateways[0].service.port == 100
 
 
-def test_nothing_is_written_beside_servers_that_do_not_know_federation_states():
+def test_older_servers_block_federation_state_writes():
     world = World(features={})
     world.live(world.duties.publish_state, 60, (30, lambda: world.features.update(fs=1)))
     assert world.written_at == pytest.approx([30], abs=federation.PAUSE_S)
 
 
-def test_secondary_tells_the_primary_and_goes_on_when_it_cannot():
+def test_secondary_publishes_to_primary_and_survives_errors():
     world = World(own="dc2", primary="dc1")
 
     async def unreachable(method, request):
@@ -172,7 +172,7 @@ def test_secondary_tells_the_primary_and_goes_on_when_it_cannot():
     assert len(world.log.messages("error")) == 10
 
 
-def test_secondary_copies_what_the_primary_has():
+def test_secondary_replicates_primary_states():
     world = World(own="dc2", primary="dc1")
     row = FederationState(datacenter="dc1", updated_at=GoTime(1, 0), modify_index=6, create_index=6)
     there = [IndexedFederationStates(index=6, states=(row,))]
@@ -202,12 +202,12 @@ def test_primary_forgets_datacenters_of_which_no_server_is_known():
 
 
 @pytest.mark.parametrize(("own", "names"), [("dc1", {"publish_state", "prune"}), ("dc2", {"publish_state", "copy"})])
-def test_duties_differ_between_the_primary_and_the_others(own, names):
+def test_primary_and_secondary_run_different_tasks(own, names):
     world = World(own=own, primary="dc1")
     assert {duty.__name__ for _, duty in world.duties.duties()} == names
 
 
-def test_query_goes_to_the_target_datacenter_and_asks_for_the_other_name():
+def test_query_separates_target_and_requested_datacenter():
     query = FederationStateQuery(datacenter="dc1", target_datacenter="dc9")
     assert msgpack.encode(query).count(b"\xaaDatacenter\xa3dc9") == 1
     assert msgpack.encode(query).count(b"\xb0TargetDatacenter\xa3dc1") == 1

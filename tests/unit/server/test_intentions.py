@@ -66,7 +66,7 @@ class World:
 ROWS = (row(1, "a", "web", meta={"k": "v"}), row(2, "*", "web"), row(3, "a", "db", action="deny"), row(4, "*", "*"))
 
 
-def test_every_intention_is_there_afterwards_with_its_id_times_and_order():
+def test_migration_keeps_ids_timestamps_and_order():
     world = World(*ROWS)
     before = world.shown()
     run(world.migration().run())
@@ -76,7 +76,7 @@ def test_every_intention_is_there_afterwards_with_its_id_times_and_order():
 
 
 @pytest.mark.parametrize("fail_at", [0, 1, 2, 3])
-def test_a_leader_that_ends_on_the_way_changes_nothing_for_readers_and_the_next_one_ends_it(fail_at):
+def test_interrupted_migration_is_invisible_and_resumed(fail_at):
     world = World(*ROWS)
     before, world.fail_at = world.shown(), fail_at
     with pytest.raises(AssertionError):
@@ -87,7 +87,7 @@ def test_a_leader_that_ends_on_the_way_changes_nothing_for_readers_and_the_next_
     assert world.shown() == before and intention.in_config_entries(world.store.tables)
 
 
-def test_nothing_is_moved_while_a_server_reads_only_the_table():
+def test_legacy_server_blocks_migration():
     world = World(*ROWS)
     world.features.clear()
 
@@ -102,7 +102,7 @@ def test_nothing_is_moved_while_a_server_reads_only_the_table():
     assert intention.in_config_entries(world.store.tables)
 
 
-def test_rows_that_no_config_entry_can_hold_stay_and_are_named():
+def test_unconvertible_rows_are_kept_and_logged():
     world = World(*ROWS, row(5, "b", "web", created_at=GoTime()))
     before = world.shown()
     run(world.migration().run())
@@ -111,13 +111,13 @@ def test_rows_that_no_config_entry_can_hold_stay_and_are_named():
 
 
 @pytest.mark.parametrize("how", [{"connect_enabled": False}, {"is_primary": False}])
-def test_without_connect_and_outside_the_primary_rows_stay(how):
+def test_migration_requires_connect_and_primary(how):
     world = World(*ROWS)
     run(world.migration(**how).run())
     assert world.kinds == []
 
 
-def test_a_state_without_rows_is_told_at_once_and_one_with_rows_is_not():
+def test_only_empty_table_is_marked_migrated_immediately():
     empty, full = World(), World(*ROWS)
     for world in (empty, full):
         run(intentions.establish_intentions(world.store, world, world.log, world.servers()))
@@ -126,7 +126,7 @@ def test_a_state_without_rows_is_told_at_once_and_one_with_rows_is_not():
 
 
 @pytest.mark.parametrize("is_primary", [True, False])
-def test_a_state_without_rows_is_told_only_when_no_server_is_older_than_1_9(is_primary):
+def test_empty_table_migration_waits_for_1_9_servers(is_primary):
     world = World()
     world.features = {}
     run(intentions.establish_intentions(world.store, world, world.log, world.servers()))

@@ -138,7 +138,7 @@ def test_after_a_power_failure_replay_neither_repeats_nor_loses_a_row(seed, monk
     simulated(scenario, seed)
 
 
-def test_a_replay_longer_than_the_limit_of_memory_costs_the_journal_nothing(monkeypatch):
+def test_replay_beyond_memory_limit_loses_nothing(monkeypatch):
     async def scenario(disk):
         server = await Server(SimFiles(disk)).start()
         server.write(200)
@@ -154,7 +154,7 @@ def test_a_replay_longer_than_the_limit_of_memory_costs_the_journal_nothing(monk
 
 
 @pytest.mark.parametrize(("last_index", "snapshot", "since"), [(5, 0, 0), (20, 15, 15)])
-def test_a_journal_that_does_not_meet_the_log_begins_anew(last_index, snapshot, since):
+def test_journal_resets_on_gap_to_log(last_index, snapshot, since):
     async def scenario(disk):
         server = await Server(SimFiles(disk)).start()
         server.write(10, b"of another history")
@@ -168,7 +168,7 @@ def test_a_journal_that_does_not_meet_the_log_begins_anew(last_index, snapshot, 
     simulated(scenario)
 
 
-def test_with_a_full_disk_memory_is_bounded_and_readers_are_told_of_the_gap(monkeypatch):
+def test_full_disk_bounds_memory_and_reports_gap(monkeypatch):
     monkeypatch.setattr(module, "UNWRITTEN_BYTES_MAX", 20_000)
     monkeypatch.setattr(module, "WRITE_AFTER_BYTES", 10_000)
 
@@ -191,7 +191,7 @@ def test_with_a_full_disk_memory_is_bounded_and_readers_are_told_of_the_gap(monk
     simulated(scenario)
 
 
-def test_a_defect_of_the_journal_costs_its_rows_and_not_the_commit(monkeypatch):
+def test_journal_bug_does_not_fail_commit(monkeypatch):
     async def scenario(disk):
         server = await Server(SimFiles(disk)).start()
         server.write(2)
@@ -207,7 +207,7 @@ def test_a_defect_of_the_journal_costs_its_rows_and_not_the_commit(monkeypatch):
     simulated(scenario)
 
 
-def test_a_missing_segment_takes_all_before_it_along():
+def test_missing_segment_drops_earlier_segments():
     async def scenario(disk):
         files = SimFiles(disk)
         server = await Server(files, max_bytes=2**16).start()
@@ -226,7 +226,7 @@ def test_a_missing_segment_takes_all_before_it_along():
     simulated(scenario)
 
 
-def test_an_entry_without_a_time_gets_the_servers_own():
+def test_entry_without_timestamp_uses_server_time():
     async def scenario(disk):
         server = await Server(SimFiles(disk)).start()
         for at in (GoTime(1_700_000_000, 5), GoTime(), GoTime(2**40)):
@@ -246,7 +246,7 @@ async def test_only_the_owner_can_read_the_files(tmp_path):
     assert folder == 0o700 and len(files) > 1 and set(files) == {0o600}
 
 
-def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_values():
+def test_large_delete_transaction_records_bounded_net_effect():
     store, found = Store(), []
     for number in range(3000):
         kv.set_value(store, 1, b"t/%04d" % number, b"v" * 100)
@@ -273,14 +273,14 @@ def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_
     assert versions[2] == (1, 0, b"v" * 100) and 500 < len(versions) < 1000
 
 
-def test_a_write_that_is_torn_anywhere_does_not_count():
+def test_torn_write_is_discarded():
     row = (1, 0, KEYS_DELETED, [b"k"] * 6000, (), "")
     first, second = written([], 0, 0), written([row, row], 10**6, 1)
     assert {len(blocks.decode(first + second[:end])) for end in range(0, len(second), 97)} == {1}
     assert len(blocks.decode(first + second + bytes(100))) == 3
 
 
-async def test_a_journal_of_the_first_format_opens_whole(tmp_path):
+async def test_format_1_journal_loads_completely(tmp_path):
     with tarfile.open(Path(__file__).parents[3] / "conformance/released/0.2.0/g.tar.gz") as archive:
         files = {Path(each.name).name: archive.extractfile(each).read() for each in archive if "history/" in each.name}
     (tmp_path / "history").mkdir()
@@ -301,7 +301,7 @@ async def test_a_journal_of_the_first_format_opens_whole(tmp_path):
     assert (tmp_path / "history" / f"{segment}.index").exists()
 
 
-async def test_values_from_before_an_upgrade_are_not_taken_from_the_log_when_the_files_are_lost(tmp_path):
+async def test_pre_upgrade_values_are_not_rebuilt_from_log(tmp_path):
     (tmp_path / "prefixes").write_bytes(b"\n")  # all keys, since nobody knows when
     (tmp_path / f"{0:020d}-{NOW_NS}.v1").write_bytes(written([], 0, 2))
     await (await Server(RealFiles(), str(tmp_path)).start()).journal.stop()
@@ -329,9 +329,7 @@ def rights_of(*rules):
         ([("key_prefix", "", "read")], {"since_ns": 1_700_000_000 * 10**9 + 10**10}, []),
     ],
 )
-def test_a_narrow_read_unpacks_about_what_it_returns_also_after_its_indexes_were_lost(
-    rules, asked, indexes, monkeypatch
-):
+def test_narrow_read_decodes_few_rows_even_after_index_loss(rules, asked, indexes, monkeypatch):
     monkeypatch.setattr(module, "SEGMENT_BYTES", 20_000)
     unpacked, rows_of = [], blocks.Block.rows
     monkeypatch.setattr(blocks.Block, "rows", lambda block: unpacked.append(block) or rows_of(block))

@@ -66,7 +66,7 @@ class Reconciler:
 @pytest.mark.parametrize(
     ("barriers", "errors"), [((TimeoutError(),), ()), ((), (KeyError("tag"),))], ids=["barrier", "reconcile"]
 )
-def test_leader_duties_go_on_after_a_failure_of_any_kind(barriers, errors):
+def test_leader_tasks_survive_any_failure(barriers, errors):
     async def main():
         loop = LeaderLoop(
             Proposer(*barriers),
@@ -86,7 +86,7 @@ def test_leader_duties_go_on_after_a_failure_of_any_kind(barriers, errors):
     assert run(main()) == (True, False)
 
 
-def test_a_duty_that_fails_is_begun_again():
+def test_failed_leader_task_restarts():
     began = []
 
     async def duty():
@@ -108,7 +108,7 @@ def test_a_duty_that_fails_is_begun_again():
     assert len(began) == 2
 
 
-def test_later_duties_begin_after_the_members_were_reconciled_and_anew_after_a_restore():
+def test_deferred_tasks_start_after_reconcile_and_restart_on_restore():
     order = []
 
     class Reconciling:
@@ -206,7 +206,7 @@ def test_peer_without_port_cannot_be_dialed_but_harms_no_other():
 
 
 @pytest.mark.parametrize("members", [(OLD_NAME, NEW_NAME), (NEW_NAME, OLD_NAME)])
-def test_autopilot_judges_a_renamed_server_by_its_new_name(members):
+def test_autopilot_tracks_renamed_server_by_new_name(members):
     assert servers_by_id(members, "dc1")["id-2"].name == "new"
 
 
@@ -227,7 +227,7 @@ KNOWN = member("server2", MemberStatus.ALIVE)
 
 
 @pytest.mark.parametrize("members", [(KNOWN, TWIN), (TWIN, KNOWN)])
-def test_a_second_living_server_of_one_id_gets_no_place_and_no_entries(members):
+def test_duplicate_server_id_is_not_added_or_replicated_to(members):
     """A copied data directory: what one of the two stores the other has not promised."""
     membership = Membership(LEADER, Server(id="id-2", address="10.0.0.2:8300"))
     run(reconciler(membership).reconcile_all(members))
@@ -245,9 +245,7 @@ def test_a_second_living_server_of_one_id_gets_no_place_and_no_entries(members):
         (MemberEventKind.LEAVE, MemberStatus.LEFT, [("remove", "id-2"), ("add", "id-2")]),
     ],
 )
-def test_a_server_that_comes_back_under_another_name_and_address_is_taken_when_the_old_one_is_gone(
-    kind, status, changes
-):
+def test_renamed_and_moved_server_is_added_once_old_one_is_gone(kind, status, changes):
     membership = Membership(LEADER, Server(id="id-2", address="10.0.0.2:8300"))
     duty = reconciler(membership, Autopilot())
 
@@ -260,7 +258,7 @@ def test_a_server_that_comes_back_under_another_name_and_address_is_taken_when_t
     assert membership.changes == changes
 
 
-def test_a_server_that_left_and_could_not_be_spared_is_removed_when_another_comes():
+def test_left_server_needed_for_quorum_is_removed_when_replaced():
     """Of three voters one is down when another leaves: its removal would wait for the one that is down."""
     left = member("server2", MemberStatus.LEFT)
     third = replace(member("server3", MemberStatus.FAILED, "id-3"), address="10.0.0.3")
@@ -284,7 +282,7 @@ async def refused(server_id):
 
 
 @pytest.mark.parametrize("kind", ["kvs", "txn"])
-def test_new_leader_knows_the_lock_delays_of_before_when_it_decides_on_a_lock(kind):
+def test_new_leader_honors_earlier_lock_delays(kind):
     session = "1" * 8 + "-1111-1111-1111-" + "1" * 12
     entry = DirEntry(key=b"k", session=session)
 
@@ -310,7 +308,7 @@ def test_new_leader_knows_the_lock_delays_of_before_when_it_decides_on_a_lock(ki
     assert run(main()) == []
 
 
-def test_read_only_transaction_does_not_pretend_to_write():
+def test_read_only_transaction_is_not_treated_as_write():
     class Blocking:
         async def check(self, options):
             pass
@@ -329,7 +327,7 @@ def test_read_only_transaction_does_not_pretend_to_write():
     assert reply.results is None
 
 
-def test_session_renewed_while_others_are_destroyed_lives_on():
+def test_session_renewed_during_batch_expiry_survives():
     ids = [f"{number}" * 8 + "-1111-1111-1111-" + "1" * 12 for number in (1, 2)]
 
     async def main():
@@ -356,7 +354,7 @@ def test_session_renewed_while_others_are_destroyed_lives_on():
     assert run(main()) == ids[:1]
 
 
-def test_session_whose_end_is_being_written_is_not_renewed():
+def test_session_being_destroyed_cannot_be_renewed():
     session_id = "1" * 8 + "-1111-1111-1111-" + "1" * 12
 
     async def main():

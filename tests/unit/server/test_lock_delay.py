@@ -76,7 +76,7 @@ def scene(test):
     asyncio.run(body())
 
 
-def test_an_acquisition_behind_the_end_of_the_session_is_delayed():
+def test_acquire_after_pending_session_destroy_is_delayed():
     async def test(leader, endpoint):
         leader.put(CommandType.SESSION, SessionRequest(op="destroy", session=Session(id=HOLDER)))
         assert await endpoint.apply(lock(OTHER)) is False
@@ -88,7 +88,7 @@ def test_an_acquisition_behind_the_end_of_the_session_is_delayed():
     scene(test)
 
 
-def test_an_acquisition_behind_a_release_gets_the_lock():
+def test_acquire_after_pending_release_succeeds():
     async def test(leader, endpoint):
         leader.put(CommandType.KVS, lock(HOLDER, "unlock"))
         assert await endpoint.apply(lock(OTHER)) is True
@@ -96,7 +96,7 @@ def test_an_acquisition_behind_a_release_gets_the_lock():
     scene(test)
 
 
-def test_an_acquisition_of_a_held_lock_is_refused_by_one_entry():
+def test_acquire_of_held_lock_fails_with_one_log_entry():
     async def test(leader, endpoint):
         assert await endpoint.apply(lock(OTHER)) is False
         assert leader.barriers == 1
@@ -104,7 +104,7 @@ def test_an_acquisition_of_a_held_lock_is_refused_by_one_entry():
     scene(test)
 
 
-def test_a_holder_may_acquire_again_and_a_free_lock_needs_no_barrier():
+def test_reacquire_and_free_lock_need_no_barrier():
     async def test(leader, endpoint):
         assert await endpoint.apply(lock(HOLDER)) is True
         assert await endpoint.apply(replace(lock(OTHER), dir_ent=DirEntry(key=b"free", session=OTHER))) is True
@@ -114,7 +114,7 @@ def test_a_holder_may_acquire_again_and_a_free_lock_needs_no_barrier():
 
 
 @pytest.mark.parametrize("session", ["33333333-3333-3333-3333-333333333333", "short"])
-def test_an_unknown_session_has_its_error_though_the_lock_is_held(session):
+def test_unknown_session_error_precedes_held_lock(session):
     async def test(leader, endpoint):
         with pytest.raises(RPCError, match=r"raft apply failed: .*session"):
             await endpoint.apply(lock(session))
@@ -122,7 +122,7 @@ def test_an_unknown_session_has_its_error_though_the_lock_is_held(session):
     scene(test)
 
 
-def test_a_transaction_behind_the_end_of_the_session_is_delayed_too():
+def test_transaction_after_pending_session_destroy_is_delayed():
     async def test(leader, _):
         endpoint = Txn(leader.store, leader, None, lambda: leader.now, ready=lambda: True)
         ops = (TxnOp(kv=TxnKVOp(verb="lock", dir_ent=DirEntry(key=b"k", value=b"v", session=OTHER))),)
@@ -142,7 +142,7 @@ def kv_op(verb, session="", **entry):
 
 
 @pytest.mark.parametrize("release", [kv_op("unlock", HOLDER), kv_op("delete"), kv_op("delete-tree", key=b"")])
-def test_a_lock_that_the_transaction_itself_releases_is_had(release):
+def test_transaction_can_acquire_lock_it_releases(release):
     async def test(leader, _):
         endpoint = Txn(leader.store, leader, None, lambda: leader.now, ready=lambda: True)
         reply = await endpoint.apply(TxnRequest(ops=(release, kv_op("lock", OTHER))), caller=UNRESTRICTED)
@@ -152,7 +152,7 @@ def test_a_lock_that_the_transaction_itself_releases_is_had(release):
     scene(test)
 
 
-def test_a_refused_lock_is_told_beside_what_else_fails_and_nothing_is_written():
+def test_lock_failure_is_listed_with_other_errors_and_writes_nothing():
     async def test(leader, _):
         endpoint = Txn(leader.store, leader, None, lambda: leader.now, ready=lambda: True)
         ops = (kv_op("set", key=b"new"), kv_op("check-index", modify_index=1), kv_op("lock", OTHER))

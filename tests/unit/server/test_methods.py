@@ -26,11 +26,11 @@ def endpoints(connect_enabled=True):
     return {endpoint.method.name: endpoint.method for endpoint in found}
 
 
-def test_every_method_of_the_table_is_offered_as_it_says_there_and_no_other():
+def test_registered_methods_match_table():
     assert endpoints() == METHODS
 
 
-def test_without_connect_every_server_refuses_reads_of_intentions_by_itself():
+def test_intention_reads_fail_locally_without_connect():
     without = endpoints(connect_enabled=False)
     changed = {name for name, method in without.items() if method != METHODS[name]}
     assert changed == {"Intention.Get", "Intention.List", "Intention.Match", "Intention.Check"}
@@ -47,5 +47,5 @@ def test_without_connect_every_server_refuses_reads_of_intentions_by_itself():
         ("Status.Ping", False),
     ],
 )
-def test_reads_are_counted_as_such_whatever_they_ask_for(name, is_read):
+def test_reads_are_counted_regardless_of_options(name, is_read):
     assert METHODS[name].is_read is is_read

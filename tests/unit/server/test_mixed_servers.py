@@ -78,7 +78,7 @@ async def test_proxy_defaults_of_the_configuration_are_logged_with_their_protoco
 
 
 @pytest.mark.parametrize(("logged", "mode"), [({}, "direct"), ({"Protocol": "http"}, "direct"), ({"Protocol": ""}, "")])
-def test_a_change_of_proxy_defaults_is_validated_by_the_logged_protocol_if_there_is_one(logged, mode):
+def test_proxy_defaults_validation_prefers_logged_protocol(logged, mode):
     state = Follower()
     state.entry("proxy-defaults", "global", Config=HTTP["Config"])
     state.entry("service-router", "web")
@@ -90,7 +90,7 @@ def test_a_change_of_proxy_defaults_is_validated_by_the_logged_protocol_if_there
 @pytest.mark.parametrize(
     "text", ["Service.Meta.v = 2", "ServiceMeta.v == 2", "Service.Port == http", 'Service.ID matches "("']
 )
-async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(presented, text):
+async def test_invalid_subset_filter_is_rejected_in_all_versions(presented, text):
     resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": text}}}
     with pytest.raises(RPCError, match='Filter for subset "new" is not a valid expression'):
         await Leader(presented).write(decode_entry(resolver))
@@ -99,7 +99,7 @@ async def test_a_subset_filter_that_cannot_be_read_is_refused_in_every_version(p
 @pytest.mark.parametrize(
     ("headers", "outer", "inner"), [("RequestHeaders", "Set", "Add"), ("ResponseHeaders", "Add", "Set")]
 )
-async def test_nested_header_changes_at_which_consul_crashes_are_refused_only_beside_it(headers, outer, inner):
+async def test_nested_header_modifiers_are_rejected_only_with_consul_server(headers, outer, inner):
     def splitter(name, verb):
         split = {"Weight": 100, "Service": "api", headers: {verb: {"a": "b"}}}
         return decode_entry({"Kind": "service-splitter", "Name": name, "Splits": [split]}, DEFAULT)
@@ -120,7 +120,7 @@ async def test_two_services_cannot_have_one_host_in_different_letter_case():
         await Leader().write(decode_entry(entry))
 
 
-async def test_a_later_version_refuses_a_check_that_spells_its_instance_otherwise():
+async def test_newer_version_rejects_check_with_service_id_case_mismatch():
     leader = Leader(PRESENTABLE_VERSIONS["1.16.4"])
     leader.register("Web")
     request = RegisterRequest(node="n", skip_node_update=True, check=HealthCheck(name="c", service_id="web"))
@@ -129,14 +129,14 @@ async def test_a_later_version_refuses_a_check_that_spells_its_instance_otherwis
 
 
 @pytest.mark.parametrize(("servers", "logged"), [((CONSUL,), [b"c", b""]), ((), [b""])], ids=["mixed", "ours"])
-async def test_beside_consul_a_misspelled_check_is_deleted_before_its_instance(servers, logged):
+async def test_mixed_cluster_deletes_case_mismatched_check_first(servers, logged):
     leader = with_misspelled_check(Leader(servers=servers))
     await leader.catalog.deregister(DeregisterRequest(node="n", service_id="web"), caller=UNRESTRICTED)
     assert [unpack(body)[b"CheckID"] for body in leader.log] == logged
     assert (len(leader.store.tables.services), findings(leader, servers)) == (0, ())
 
 
-async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_misspelled_check():
+async def test_mixed_cluster_rejects_txn_delete_with_case_mismatched_check():
     leader = with_misspelled_check(Leader())
     op = TxnOp(service=TxnServiceOp(verb="delete", node="n", service=NodeService(service="web")))
     reply = await leader.txn.apply(TxnRequest(ops=(op,)), caller=UNRESTRICTED)
@@ -151,7 +151,7 @@ async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_miss
     [("service-defaults", "Web", {}), ("service-resolver", "db", {"Redirect": {"Service": "Web"}})],
     ids=["same-chain", "redirect"],
 )
-async def test_an_entry_whose_service_is_spelled_otherwise_is_refused_beside_consul_or_else_named(kind, name, fields):
+async def test_case_mismatched_entry_is_rejected_or_reported(kind, name, fields):
     resolver = decode_entry({"Kind": "service-resolver", "Name": "web"})
     mixed, ours = Leader(), Leader(servers=())
     for leader in (mixed, ours):
@@ -190,7 +190,7 @@ class SlowLeader(Leader):
 
 
 @pytest.mark.parametrize("is_canceled", [False, True], ids=["awaited", "canceled"])
-async def test_beside_consul_an_entry_is_judged_with_those_that_are_not_committed_yet(is_canceled):
+async def test_mixed_cluster_validates_against_uncommitted_entries(is_canceled):
     leader = SlowLeader()
     first = await leader.begin("service-defaults", "Web")
     if is_canceled:
@@ -205,7 +205,7 @@ async def test_beside_consul_an_entry_is_judged_with_those_that_are_not_committe
     assert (len(leader.log), leader.store.splits) == (1, {})
 
 
-async def test_among_our_servers_entries_do_not_wait_for_each_other():
+async def test_pyconsul_only_cluster_does_not_serialize_entries():
     leader = SlowLeader(servers=())
     writes = [await leader.begin("service-defaults", name) for name in ("a", "b")]
     assert len(leader.pending) == 2
@@ -232,7 +232,7 @@ SPLITS = {
 
 
 @pytest.mark.parametrize("what", SPLITS)
-def test_a_command_that_consul_applies_otherwise_is_named_beside_it_until_a_restore(what):
+def test_divergent_command_is_reported_until_restore(what):
     state = with_misspelled_check(Follower())
     assert findings(state) == ()
     state.apply(*SPLITS[what])
@@ -244,7 +244,7 @@ def test_a_command_that_consul_applies_otherwise_is_named_beside_it_until_a_rest
 
 
 @pytest.mark.parametrize("looks_again", [True, False], ids=["seen-beside-it", "just-before-it-left"])
-def test_a_split_is_still_named_after_the_last_server_of_consul_has_left(looks_again):
+def test_divergence_is_reported_after_last_consul_server_leaves(looks_again):
     state, servers = with_misspelled_check(Follower()), [CONSUL]
     watch = DivergenceWatch(lambda: servers, lambda: state.store, REFERENCE)
     assert watch.lines() == ()
@@ -261,14 +261,14 @@ def test_a_split_is_still_named_after_the_last_server_of_consul_has_left(looks_a
     assert watch.lines() == ()
 
 
-def test_a_transaction_that_consul_aborts_too_is_not_named():
+def test_transaction_aborted_by_both_is_not_reported():
     state = Follower()
     vague = {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}
     assert state.apply(CommandType.TXN, {"Ops": [vague, {"KV": {"Verb": "get", "DirEnt": {"Key": "k"}}}]}).errors
     assert findings(state) == ()
 
 
-def test_a_check_with_the_former_tags_of_its_instance_stays_through_a_restore_and_is_named():
+def test_check_with_outdated_tags_survives_restore_and_is_reported():
     state = with_misspelled_check(Follower())
     state.register("Web", Tags=["new"])
     restored = Follower(snapshot=written(state.fsm))
@@ -277,7 +277,7 @@ def test_a_check_with_the_former_tags_of_its_instance_stays_through_a_restore_an
     assert line.startswith("check c of node n has the former name or tags of its instance")
 
 
-def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
+def test_node_locality_is_reported_with_consul_server():
     state = Follower()
     state.apply(CommandType.REGISTER, {"Node": "n", "Address": "10.0.0.1", "Locality": {"Region": "r"}})
     [line] = findings(state)
@@ -285,7 +285,7 @@ def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
     assert findings(state, servers=()) == ()
 
 
-def test_a_server_that_joins_and_drops_header_fields_is_named():
+def test_joining_server_that_drops_header_fields_is_reported():
     state = Follower()
     state.entry("service-defaults", "web", Protocol="http")
     denial = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Contains": "admin"}]}}
@@ -295,7 +295,7 @@ def test_a_server_that_joins_and_drops_header_fields_is_named():
         assert sum("drops Contains and IgnoreCase, which the intentions of web use" in line for line in lines) == count
 
 
-def test_the_wildcard_of_an_ingress_gateway_is_named_beside_either_version():
+def test_ingress_wildcard_is_reported_with_either_consul_version():
     state = Follower()
     state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
     for build, covered in (((1, 10, 11), "every service"), ((1, 16, 4), "services depending on write order")):
@@ -303,7 +303,7 @@ def test_the_wildcard_of_an_ingress_gateway_is_named_beside_either_version():
         assert sum(f"the wildcard of gateway in covers {covered}" in line for line in lines) == 1
 
 
-def test_the_wildcard_of_a_terminating_gateway_is_named_once_it_holds_virtual_ips():
+def test_terminating_wildcard_is_reported_once_it_has_virtual_ips():
     for features, count in (((), 0), (FEATURES, 1)):
         state = Follower(*features)
         state.entry("terminating-gateway", "out", Services=[{"Name": "*"}])

@@ -35,22 +35,22 @@ def messages_in(is_bad, duration_s, after_s=30):
     return sent
 
 
-def test_an_outage_fires_after_its_time_and_resolves_after_as_long_again():
+def test_outage_fires_and_resolves_after_delay():
     assert messages_in(lambda now: 10 <= now < 100, 4000) == [(40, "firing"), (130, "resolved")]
 
 
 @pytest.mark.parametrize(("bad_s", "good_s", "most"), [(5, 60, 0), (5, 5, 1), (40, 5, 1), (40, 40, 3), (35, 200, 7)])
-def test_a_check_that_flaps_for_a_day_does_not_flood(bad_s, good_s, most):
+def test_flapping_check_does_not_flood(bad_s, good_s, most):
     assert len(messages_in(lambda now: now % (bad_s + good_s) < bad_s, 86_400)) == most
 
 
-def test_a_quiet_hour_resets_the_damping():
+def test_quiet_hour_resets_damping():
     sent = messages_in(lambda now: now % 5000 < 100, 11_000)
     assert [now % 5000 for now, _ in sent] == [30, 130] * 3
 
 
 @pytest.mark.parametrize(("elected_at", "is_due"), [(50, True), (200, False)])
-def test_a_server_that_is_elected_soon_after_an_unreported_outage_reports_it(elected_at, is_due):
+def test_new_leader_reports_recent_unreported_outage(elected_at, is_due):
     episodes = Episodes(30)
     for now in range(elected_at):
         episodes.update([Detection(WEB)] if now < 40 else [], [], now)
@@ -58,7 +58,7 @@ def test_a_server_that_is_elected_soon_after_an_unreported_outage_reports_it(ele
 
 
 @pytest.mark.parametrize("form", ["slack", "ntfy"])
-def test_names_and_output_cause_no_mention_link_or_header(form):
+def test_names_and_output_cannot_inject_mentions_links_or_headers(form):
     problem = Problem(kind="service", name=HOSTILE, severity="critical", summary=HOSTILE, details=("é\udc80" * 5000,))
     message = render(form, FIRING, Incident(id="1", problem=problem), datacenter="dc1", sender="n1")
     text = json.loads(message.body)["text"] if form == "slack" else message.body.decode()
@@ -96,17 +96,17 @@ def test_names_and_output_cause_no_mention_link_or_header(form):
         ({"url": "https://example.com/", "name": "https://example.com/s3cr3t"}, "name must have"),
     ],
 )
-def test_a_wrong_receiver_is_refused_without_repeating_its_url(block, error):
+def test_invalid_receiver_error_omits_url(block, error):
     with pytest.raises(ConfigError, match=rf"notifications\[0\].*{error}") as raised:
         configured({"notifications": [block]})
     assert "s3cr3t" not in str(raised.value)
 
 
-def test_a_receiver_does_not_show_its_url():
+def test_receiver_hides_url():
     assert "s3cr3t" not in repr(configured({"notifications": [{"url": "https://user:s3cr3t@example.com/s3cr3t"}]}))
 
 
-def test_instances_that_start_one_after_the_other_do_not_add_up():
+def test_staggered_instance_starts_do_not_form_outage():
     episodes = Episodes(30)
     for now in range(200):
         episodes.update([Detection(WEB, instances=(f"web-{now // 20}",))], [], now)
@@ -151,7 +151,7 @@ def waiting_incidents():
 
 
 @pytest.mark.parametrize(("form", "characters_max"), [("slack", 2000), ("ntfy", 4096)])
-def test_waiting_texts_are_combined_within_the_size_limit_with_the_critical_one_first(form, characters_max):
+def test_pending_messages_are_batched_with_critical_first(form, characters_max):
     message, count = render_waiting(form, Outbox().ordered(waiting_incidents()), datacenter="dc1", sender="s1")
     text = json.loads(message.body)["text"] if form == "slack" else message.body.decode()
     assert text.startswith("CRITICAL in dc1: Service web")
@@ -164,7 +164,7 @@ def test_json_receiver_gets_one_incident_in_each_request():
 
 
 @pytest.mark.parametrize(("status", "next_id"), [(429, "200"), (400, "0")])
-def test_refused_message_gives_way_to_others_unless_the_rate_was_limited(status, next_id):
+def test_rejected_message_yields_unless_rate_limited(status, next_id):
     outbox, waiting = Outbox(), waiting_incidents()
     outbox.record_failure(outbox.ordered(waiting)[0], DeliveryError("", status=status))
     assert outbox.ordered(waiting)[0].id == next_id

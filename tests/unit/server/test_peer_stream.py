@@ -28,7 +28,7 @@ def ends():
     return acceptor, dialer
 
 
-def test_the_list_goes_before_services_and_only_the_dialer_gets_addresses(ends):
+def test_service_list_is_sent_first_and_addresses_only_to_dialer(ends):
     for end in ends:
         for key in (DB, LIST, (ADDRESSES, ""), DB):
             end.mark(key)
@@ -36,7 +36,7 @@ def test_the_list_goes_before_services_and_only_the_dialer_gets_addresses(ends):
     assert list(iter(ends[1].next_changed, None)) == [LIST, DB]
 
 
-def test_a_value_is_sent_once_and_the_newest_replaces_a_waiting_one_at_the_end(ends):
+def test_updates_are_deduplicated_and_coalesced(ends):
     sender, receiver = ends
     for key, payload in ((DB, b"1"), (WEB, b"1"), (WEB, b"1"), (LIST, b"l"), (DB, b"2")):
         sender.publish(key, payload)
@@ -46,7 +46,7 @@ def test_a_value_is_sent_once_and_the_newest_replaces_a_waiting_one_at_the_end(e
     assert batches == [[("web", b"1")], [("", b"l")], [("db", b"2")], []]
 
 
-def test_what_the_peer_could_not_store_is_sent_again(ends):
+def test_nacked_update_is_resent(ends):
     sender, receiver = ends
     for error, refused in (("disk full", {DB: "disk full"}), ("", {})):
         sender.publish(DB, b"1")
@@ -59,7 +59,7 @@ def test_what_the_peer_could_not_store_is_sent_again(ends):
         assert sender.next_changed() == (DB if error else None)
 
 
-def test_silence_ends_the_stream_unless_this_end_has_stopped_reading(ends, monkeypatch):
+def test_idle_stream_times_out_unless_reading_is_paused(ends, monkeypatch):
     acceptor, dialer = ends
     acceptor.tick(SILENCE_S - 1)
     with pytest.raises(StreamError, match="no heartbeat"):
@@ -70,7 +70,7 @@ def test_silence_ends_the_stream_unless_this_end_has_stopped_reading(ends, monke
     assert dialer.is_full and dialer.tick(10 * SILENCE_S)
 
 
-def test_an_endless_stream_ends(monkeypatch):
+def test_flooding_stream_is_closed(monkeypatch):
     monkeypatch.setattr(protocol, "MESSAGES_BURST", 100.0)
     stream = PeerStream("", 0.0)
     with pytest.raises(StreamError, match="messages a second"):
@@ -78,7 +78,7 @@ def test_an_endless_stream_ends(monkeypatch):
             stream.receive(HEARTBEAT, 0.0)
 
 
-def test_a_peer_that_never_reads_loses_its_stream(ends, monkeypatch):
+def test_stalled_peer_loses_stream(ends, monkeypatch):
     monkeypatch.setattr(protocol, "UNSENT_MESSAGES_MAX", 10)
     sender, receiver = ends
     with pytest.raises(StreamError, match="not reading"):
@@ -87,7 +87,7 @@ def test_a_peer_that_never_reads_loses_its_stream(ends, monkeypatch):
             deliver(sender, receiver)
 
 
-def test_a_renamed_node_loses_no_service_whatever_the_order_of_updates():
+def test_node_rename_keeps_services_in_any_update_order():
     store = Store()
 
     def arrives(service, node_name):

@@ -57,7 +57,7 @@ def watch(wan, members, scenario):
     run_sim(1, main)
 
 
-def test_server_that_is_not_in_the_wan_pool_is_joined_every_minute_until_it_is():
+def test_wan_join_is_retried_every_minute():
     wan = Wan(failures=2)
 
     async def scenario(watcher):

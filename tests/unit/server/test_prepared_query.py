@@ -62,7 +62,7 @@ def instance(status="passing"):
         ("passing", {"service_meta": {"k": "v"}}, True),
     ],
 )
-def test_an_instance_is_wanted_by_health_tags_and_metadata(status, options, wanted):
+def test_instances_are_filtered_by_health_tags_and_metadata(status, options, wanted):
     assert is_wanted(instance(status), ServiceQuery(service="web", **options)) is wanted
 
 
@@ -93,7 +93,7 @@ def template(service, *, kind="name_prefix_match", name="t-"):
         (template("x", kind="y"), "raft apply failed: failed compiling template: Bad Template.Type 'y'"),
     ],
 )  # fmt: skip
-def test_an_invalid_query_is_refused(query, words):
+def test_invalid_query_is_rejected(query, words):
     with pytest.raises(RPCError) as refusal:
         check_query(query)
     assert str(refusal.value) == words
@@ -148,7 +148,7 @@ def nodes(reply):
     return [row.node.node for row in reply.nodes or ()]
 
 
-def test_a_template_runs_for_names_with_its_prefix_but_not_by_id():
+def test_template_executes_by_name_prefix_but_not_id():
     bench = Bench()
     bench.register("a", "10.0.0.1")
     identity = bench.store_query(template("${name.suffix}"))
@@ -163,13 +163,13 @@ def test_a_template_runs_for_names_with_its_prefix_but_not_by_id():
         bench.execute("unknown")
 
 
-def test_the_log_refuses_a_template_of_another_type():
+def test_fsm_rejects_unknown_template_type():
     store = Store()
     with store.begin(1, 0.0) as txn, pytest.raises(RPCError, match=r"^failed compiling template: Bad Template"):
         prepared_query.put(txn, PreparedQuery(id=ID, name="q", template=QueryTemplateOptions(type="x")))
 
 
-def test_what_is_no_uuid_is_not_looked_for():
+def test_non_uuid_id_is_not_looked_up():
     words = "failed prepared query lookup: index error: UUID must be 36 characters"
     bench = Bench()
     with pytest.raises(RPCError, match=f"^{words}$"):
@@ -189,7 +189,7 @@ def test_what_is_no_uuid_is_not_looked_for():
         ("a", QuerySource(node="c")),
     ],
 )
-def test_the_node_that_asks_comes_first(near, source):
+def test_source_node_sorts_first(near, source):
     bench = Bench()
     for node, address in (("a", "10.0.0.1"), ("b", "10.0.0.2"), ("c", "10.0.0.3")):
         bench.register(node, address)
@@ -204,7 +204,7 @@ def remote_reply(datacenter, *rows):
     return PreparedQueryExecuteResponse(service="web", datacenter=datacenter, nodes=rows or None)
 
 
-def test_without_local_instances_others_are_asked_until_one_has_some():
+def test_failover_stops_at_first_datacenter_with_instances():
     found = remote_reply("dc4", instance())
     bench = Bench(dc2=remote_reply("dc2"), dc3=RPCError("down"), dc4=found, dc5=remote_reply("dc5"))
     failover = QueryDatacenterOptions(nearest_n=1, datacenters=("nowhere", "dc3", "dc2", "dc4", "dc5"))
@@ -225,7 +225,7 @@ def test_with_local_instances_no_other_datacenter_is_asked():
     assert (reply.datacenter, reply.failovers, bench.sent) == ("dc1", 0, [])
 
 
-def test_a_query_from_another_datacenter_is_answered_here_or_not_at_all():
+def test_remote_query_does_not_fail_over():
     bench = Bench(dc2=remote_reply("dc2", instance()))
     request = PreparedQueryExecuteRemoteRequest(query=named(failover=QueryDatacenterOptions(nearest_n=1)), limit=1)
     assert nodes(asyncio.run(bench.endpoint.execute_remote(request))) == []
@@ -257,6 +257,6 @@ def test_rows_are_sorted_by_distance_and_unknown_nodes_come_last():
     assert sort_near(["lost", "far", "near"], source, str, lambda name: at.get(name, {})) == ["near", "far", "lost"]
 
 
-def test_a_negative_adjustment_that_would_give_a_negative_distance_is_not_used():
+def test_adjustment_is_ignored_if_distance_turns_negative():
     coordinate = VivaldiCoordinate(vec=(0.0,), height=0.5, adjustment=-2.0)
     assert distance_s(coordinate, coordinate) == 1.0

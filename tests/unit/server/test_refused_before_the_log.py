@@ -23,7 +23,7 @@ REFUSAL = "Must provide check ID or name"
 
 
 @pytest.mark.parametrize("checks", [{"check": NAMELESS}, {"checks": (NAMELESS,)}])
-def test_a_registration_with_a_nameless_check_is_refused(checks):
+def test_registration_with_unnamed_check_is_rejected(checks):
     with pytest.raises(RPCError, match=REFUSAL):
         validate_registration(RegisterRequest(node="n", address="10.0.0.1", **checks))
 
@@ -35,7 +35,7 @@ META_REFUSAL = (
 )
 
 
-def test_a_check_that_spells_its_node_differently_is_refused():
+def test_check_with_node_case_mismatch_is_rejected():
     with pytest.raises(RPCError, match='check node "N" does not match node "n"'):
         validate_registration(RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c")))
 
@@ -63,15 +63,15 @@ async def registered(service, *stored):
     "stored",
     [(), (NodeService(id="s", service="s", meta={"consul-y": "1"}),), (replace(RESERVED, id="other"),)],
 )
-async def test_a_new_reserved_key_is_refused(stored):
+async def test_new_reserved_meta_key_is_rejected(stored):
     assert await registered(RESERVED, *stored) == (f"failed inserting service: {META_REFUSAL}", 0)
 
 
-async def test_an_instance_stored_with_a_reserved_key_can_be_updated():
+async def test_instance_with_stored_reserved_key_can_be_updated():
     assert await registered(replace(RESERVED, port=2), replace(RESERVED, id="s")) == ("", 1)
 
 
-async def test_a_mesh_gateway_may_have_the_key_of_wan_federation():
+async def test_mesh_gateway_may_use_wan_federation_key():
     gateway = NodeService(kind="mesh-gateway", id="g", service="g", port=1, meta={"consul-wan-federation": "1"})
     assert await registered(gateway) == ("", 1)
 
@@ -115,18 +115,18 @@ def check_op(verb, node, check_id):
         (check_op("cas", "absent", "c"), "Missing node registration"),
     ],
 )
-async def test_a_transaction_that_consul_might_judge_differently_makes_no_entry(op, refusal):
+async def test_potentially_divergent_transaction_is_not_logged(op, refusal):
     assert await applied(op) == ((TxnError(op_index=0, what=refusal),), 0)
 
 
-async def test_a_stale_index_is_left_to_the_log_as_in_consul():
+async def test_stale_index_is_checked_at_apply_like_consul():
     op = TxnOp(node=TxnNodeOp(verb="cas", node=Node(node="n", address="10.0.0.2")))
     assert await applied(op) == ((TxnError(op_index=0, what='failed to set node "n", index is stale'),), 1)
 
 
-async def test_a_stored_check_without_id_can_be_deleted():
+async def test_stored_check_without_id_can_be_deleted():
     assert await applied(check_op("delete", "n", ""), NAMELESS) == (None, 1)
 
 
-async def test_a_comparison_is_judged_behind_the_entries_that_are_on_their_way():
+async def test_cas_is_evaluated_after_in_flight_entries():
     assert await applied(check_op("cas", "new", "c"), at_barrier=lambda store: register(store, "new")) == (None, 1)

@@ -68,7 +68,7 @@ def listing(store, index=0):
     return asyncio.ensure_future(run(request, caller=SimpleNamespace(authorizer=MANAGE)))
 
 
-async def test_a_large_read_lets_the_loop_turn_and_shows_nothing_written_meanwhile():
+async def test_large_read_yields_and_is_snapshot_isolated():
     store = filled(LONG_SCAN)
     read = listing(store)
     await asyncio.sleep(0)
@@ -79,7 +79,7 @@ async def test_a_large_read_lets_the_loop_turn_and_shows_nothing_written_meanwhi
 
 
 @pytest.mark.parametrize(("key", "ends"), [(KEYS[0], True), (b"other", False)])
-async def test_a_write_during_the_slices_of_a_blocking_read_ends_it_if_it_concerns_it(key, ends):
+async def test_relevant_write_during_sliced_read_wakes_it(key, ends):
     store = filled(LONG_SCAN)
     read = listing(store, index=1)
     await asyncio.sleep(0)
@@ -91,7 +91,7 @@ async def test_a_write_during_the_slices_of_a_blocking_read_ends_it_if_it_concer
 
 
 @pytest.mark.parametrize("writes", [False, True])
-async def test_a_large_tree_in_a_transaction_lets_the_loop_turn_and_shows_nothing_written_meanwhile(writes):
+async def test_large_txn_read_yields_and_is_snapshot_isolated(writes):
     store = filled()
 
     async def apply(kind, body):
@@ -110,7 +110,7 @@ async def test_a_large_tree_in_a_transaction_lets_the_loop_turn_and_shows_nothin
     assert [(each.kv.key, each.kv.value) for each in (await call).results] == [(key, b"old") for key in KEYS]
 
 
-def test_a_large_deletion_wakes_exactly_those_who_watch_its_keys():
+def test_large_delete_wakes_only_affected_watchers():
     store, woken = filled(), []
     rows = {"row": KEYS[7], "absent row": b"k/0", "other row": b"other"}
     prefixes = {"above": b"k", "inside": b"k/001", "empty": b"k/9"}
@@ -123,7 +123,7 @@ def test_a_large_deletion_wakes_exactly_those_who_watch_its_keys():
     assert (woken, store.tables.kvs.keys()) == (["row", "above", "inside"], [b"other"])
 
 
-def test_a_large_deletion_is_undone_in_its_place_among_other_writes():
+def test_large_delete_is_rolled_back_in_order():
     store = filled()
     store.commit_key(locked := DirEntry(key=KEYS[2], session="s"))
     before = store.tables.kvs.scan()
@@ -137,7 +137,7 @@ def test_a_large_deletion_is_undone_in_its_place_among_other_writes():
 
 
 @pytest.mark.parametrize("count", [1, FEW_MAX, 3 * FEW_MAX])
-def test_a_frozen_table_keeps_its_secondary_index(count):
+def test_frozen_table_keeps_secondary_index(count):
     table = Table("t", {"all": lambda row: (b"",)})
     for number in reversed(range(count)):
         table.put(KEYS[number], number)
@@ -149,7 +149,7 @@ def test_a_frozen_table_keeps_its_secondary_index(count):
     assert table.lookup("all", b"") == list(range(1, count))
 
 
-async def test_sleepers_are_woken_in_order_and_a_few_in_each_turn():
+async def test_watchers_wake_in_order_across_iterations():
     queue, woken = WakeQueue(), []
     for number in range(3 * WAKES_PER_ITERATION):
         queue.wake(lambda number=number: woken.append(number))
@@ -170,7 +170,7 @@ REPLIES = [
 
 
 @pytest.mark.parametrize("reply", REPLIES, ids=lambda reply: type(reply).__name__)
-def test_msgpack_in_slices_is_the_same(reply, monkeypatch):
+def test_sliced_msgpack_matches_unsliced(reply, monkeypatch):
     monkeypatch.setattr(sliced, "LARGE_BYTES", 0)
     data = msgpack.encode(reply)
     assert len(list(sliced.encode_in_steps(reply))) > 3
@@ -187,14 +187,14 @@ def test_msgpack_in_slices_is_the_same(reply, monkeypatch):
     [ENTRIES.entries, DUMP, REPLIES[2].services, gojson.Ordered(Node=Node(), Services=SERVICES)],
     ids=["rows", "nested", "map", "object"],
 )
-def test_json_in_pieces_is_the_same(shown, pretty):
+def test_sliced_json_matches_unsliced(shown, pretty):
     pieces = list(gojson.encode_chunks(shown, pretty=pretty))
     assert len(pieces) > 3
     assert b"".join(pieces) == gojson.encode(shown, pretty=pretty)
     assert json.loads(b"".join(pieces))
 
 
-def test_the_last_check_of_a_large_reply_hides_the_same_in_slices():
+def test_sliced_acl_filter_matches_unsliced():
     rights = authorizer([parse_rules('key_prefix "k/001" { policy = "read" }')], default_allow=False)
     reply, filtered = run_steps(_filter_in_slices(filter_reply, ENTRIES, rights))
     assert (reply, filtered) == filter_reply(ENTRIES, rights)
@@ -210,7 +210,7 @@ def test_many_policies_are_parsed_in_slices_and_only_once():
     assert authorizers.authorizer_for(texts).keys.level(b"k0") == READ
 
 
-def test_the_watcher_of_a_deleted_node_gets_a_higher_index_before_nodes_have_their_own():
+def test_node_deletion_raises_index_without_per_node_indexes():
     store = Store()
     with store.begin(9) as txn:
         node_index.node_deleted(txn, "n")
@@ -218,7 +218,7 @@ def test_the_watcher_of_a_deleted_node_gets_a_higher_index_before_nodes_have_the
     assert node_index.index_of(store, None, (), seen=5) == 9
 
 
-def test_large_messages_that_come_in_pieces_are_cut_where_they_end():
+def test_fragmented_large_messages_are_framed_correctly():
     body = msgpack.encode(REPLIES[1])
     data, reader, found = netrpc.encode_request(1, "A.B", body) * 2, netrpc.MessageReader(netrpc.RequestHeader), []
     for at in range(0, len(data), 50_000):
@@ -230,7 +230,7 @@ def test_large_messages_that_come_in_pieces_are_cut_where_they_end():
 
 
 @pytest.mark.parametrize("pretty", [False, True])
-def test_few_keys_with_long_values_go_in_slices(pretty):
+def test_few_large_values_are_sliced(pretty):
     rows = tuple(DirEntry(key=b'"%d\\' % number, value=b"v" * 300_000) for number in range(8))
     pieces = list(gojson.encode_chunks(rows, pretty=pretty))
     assert b"".join(pieces) == gojson.encode(rows, pretty=pretty)
@@ -241,7 +241,7 @@ def test_few_keys_with_long_values_go_in_slices(pretty):
 
 
 @pytest.mark.parametrize("pretty", [False, True])
-def test_the_rows_in_an_answer_of_several_members_go_in_slices(pretty):
+def test_rows_in_multi_field_response_are_sliced(pretty):
     results = [gojson.Ordered(KV=DirEntry(key=key)) for key in KEYS]
     shown = gojson.Ordered(Results=results, Errors=None, Index=1, LastContact=0, KnownLeader=True, Level="", Backend=0)
     pieces = list(gojson.encode_chunks(shown, pretty=pretty))
@@ -250,7 +250,7 @@ def test_the_rows_in_an_answer_of_several_members_go_in_slices(pretty):
 
 
 @pytest.mark.parametrize("form", [TxnResponse, TxnReadResponse])
-def test_the_results_of_a_transaction_with_long_values_go_in_slices(form):
+def test_large_transaction_results_are_sliced(form):
     rows = [TxnResult(kv=DirEntry(key=b"%d" % number, value=b"v" * 300_000)) for number in range(8)]
     reply = form(results=(TxnResult(node=Node(node="n")), *rows))
     assert sum(1 for _ in sliced.encode_in_steps(reply)) >= len(rows)
@@ -261,6 +261,6 @@ def test_the_results_of_a_transaction_with_long_values_go_in_slices(form):
     assert [list(result) for result in json.loads(b"".join(pieces))["Results"]] == [["Node"]] + [["KV"]] * len(rows)
 
 
-def test_a_large_object_that_is_rendered_already_keeps_the_order_of_its_members():
+def test_prerendered_object_keeps_field_order():
     shown = gojson.Rendered(Node="n", Checks=[{"Node": "n", "CheckID": "c"}] * MANY)
     assert b"".join(gojson.encode_chunks(shown)) == gojson.encode(shown)

@@ -205,7 +205,7 @@ def test_save_is_answered_before_the_caller_has_half_closed():
 
 
 @pytest.mark.parametrize("head", [b"\xc1", b"\x93\x01\x02\x03", b"\xdf\xff\xff\xff\xff", b"\x81"])
-def test_head_that_is_none_is_closed_without_an_answer(head):
+def test_invalid_header_closes_connection(head):
     async def test(world):
         reader, writer = await world.dial()
         writer.write(b"\x05" + head)
@@ -216,7 +216,7 @@ def test_head_that_is_none_is_closed_without_an_answer(head):
     with_port(port(Raft()), test)
 
 
-def test_both_ends_of_ours_save_and_restore():
+def test_save_and_restore_round_trip():
     raft = Raft()
 
     async def test(world):
@@ -233,7 +233,7 @@ def test_both_ends_of_ours_save_and_restore():
     with_port(port(raft), test)
 
 
-def test_stale_save_proves_nothing_and_tells_how_old_it_may_be():
+def test_stale_save_skips_verification_and_reports_age():
     raft = Raft(is_leader=False)
 
     async def test(world):
@@ -254,7 +254,7 @@ def test_refusal_reaches_a_caller_that_is_still_sending():
     with_port(port(Raft()), test)
 
 
-def test_archive_that_is_cut_off_is_an_error_for_who_reads_it():
+def test_truncated_archive_raises_in_reader():
     async def handler(reader, writer, peer):
         writer.write(msgpack.encode(SnapshotResponse(index=5)) + ARCHIVE[:100])
         await writer.drain()
@@ -279,7 +279,7 @@ def test_server_that_closes_without_an_answer_is_an_error():
     with_port(handler, test)
 
 
-def test_silent_sender_is_given_up_and_leaves_nothing():
+def test_stalled_sender_times_out_and_is_cleaned_up():
     raft = Raft()
 
     async def test(world):
@@ -295,7 +295,7 @@ def test_silent_sender_is_given_up_and_leaves_nothing():
     with_port(port(raft), test)
 
 
-def test_receiver_that_takes_nothing_is_cut_off():
+def test_stalled_receiver_is_disconnected():
     async def endless(request, archive):
         async def pieces():
             while True:
@@ -340,7 +340,7 @@ def refused(raft, request, archive=b"", **more):
     return str(error.value)
 
 
-def test_a_right_that_ends_during_the_transfer_ends_a_save_and_prevents_a_restore():
+def test_revoked_permission_aborts_save_and_restore():
     for request, archive in ((asked(), b""), (asked(RESTORE), ARCHIVE)):
         raft, admitted = Raft(), []
 
@@ -353,7 +353,7 @@ def test_a_right_that_ends_during_the_transfer_ends_a_save_and_prevents_a_restor
         assert "reassert" not in raft.done
 
 
-def test_refusals_in_consul_s_words():
+def test_errors_match_consul():
     leader, follower = Raft(), Raft(is_leader=False)
     assert refused(leader, asked(5)) == "unrecognized snapshot op '\\x05'"
     assert refused(leader, asked(RESTORE, allow_stale=True), ARCHIVE) == "stale not allowed for restore"
@@ -410,7 +410,7 @@ def test_damaged_archive_touches_nothing_and_one_restore_runs_at_a_time():
     assert len(raft.restored) == 1
 
 
-def test_numbers_as_go_quotes_characters():
+def test_character_quoting_matches_go():
     numbers = {0: "'\\x00'", 7: "'\\a'", 10: "'\\n'", 39: "'\\''", 65: "'A'", 127: "'\\x7f'", 173: "'\\u00ad'"}
     assert {number: go_character(number) for number in numbers} == numbers
     assert go_character(-1) == go_character(1 << 40) == "'\ufffd'"

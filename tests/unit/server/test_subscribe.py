@@ -112,7 +112,7 @@ async def test_instances_that_one_commit_touches_come_as_a_batch(world):
 
 
 @in_world
-async def test_instance_in_another_letter_case_is_first_deregistered_under_the_former(world):
+async def test_case_change_deregisters_old_instance_first(world):
     world.write(register("web"))
     async with world.subscribe() as stream:
         await snapshot(stream)
@@ -145,7 +145,7 @@ async def test_connect_topic_has_the_proxies(world):
 
 
 @in_world
-async def test_known_index_resumes_and_an_unknown_one_begins_again(world):
+async def test_known_index_resumes_and_unknown_one_resets(world):
     world.write(register("web"))
     async with world.subscribe() as first:
         await snapshot(first)
@@ -164,7 +164,7 @@ async def test_known_index_resumes_and_an_unknown_one_begins_again(world):
 
 
 @in_world
-async def test_restore_ends_subscriptions_so_that_callers_begin_again(world):
+async def test_restore_resets_subscriptions(world):
     world.write(register("web"))
     async with world.subscribe() as stream, world.subscribe(key="db") as other:
         await snapshot(stream)
@@ -179,7 +179,7 @@ async def test_restore_ends_subscriptions_so_that_callers_begin_again(world):
 
 
 @in_world
-async def test_restored_state_that_may_be_taken_back_is_not_shown(world):
+async def test_unproven_restore_is_not_published(world):
     world.write(register("web"))
     async with world.subscribe() as stream:
         await snapshot(stream)
@@ -207,7 +207,7 @@ async def test_many_instances_arrive_whole_through_small_windows(world):
 
 
 @in_world
-async def test_a_change_during_a_blocked_send_is_sent_without_a_further_change(world):
+async def test_change_during_blocked_send_is_delivered(world):
     async with world.raw(INITIAL_WINDOW_SIZE=100) as client:
         number = client.subscribe()
         assert await client.read()
@@ -228,7 +228,7 @@ async def test_a_change_during_a_blocked_send_is_sent_without_a_further_change(w
 
 
 @in_world
-async def test_wrong_requests_get_their_status(world):
+async def test_invalid_requests_get_error_status(world):
     async def status(**fields):
         with pytest.raises(GRPCError) as error:
             async with world.subscribe(**fields) as stream:
@@ -241,7 +241,7 @@ async def test_wrong_requests_get_their_status(world):
 
 
 @in_world
-async def test_wrong_calls_get_their_status_and_leave_the_others_alone(world):
+async def test_invalid_calls_fail_without_affecting_others(world):
     world.write(register("web"))
     async with world.raw() as client:
         good = client.subscribe()
@@ -276,7 +276,7 @@ async def test_request_that_does_not_end_is_reset(world):
 
 
 @in_world
-async def test_a_subscription_may_name_its_service_in_field_10_and_a_peer_has_no_instances(world):
+async def test_field_10_names_service_and_peer_has_no_instances(world):
     world.write(register("web"), register("db"))
     named = b"\x08\x01\x52\x05\x0a\x03web"
     async with aclosing(events(world.pool.call(SERVER, PATH, named))) as stream:
@@ -313,7 +313,7 @@ def test_calls_above_the_limit_are_refused_and_counted_down():
 
 
 @in_world
-async def test_caller_that_does_not_read_is_reset_and_the_others_go_on(world):
+async def test_stalled_subscriber_is_reset_without_affecting_others(world):
     world.write(*(register("web", number, meta={"k": "v" * 400}) for number in range(300)))
     async with world.raw() as client, world.subscribe("db") as other:
         number = client.subscribe()
@@ -325,7 +325,7 @@ async def test_caller_that_does_not_read_is_reset_and_the_others_go_on(world):
         assert [e.stream_id for e in client.events if isinstance(e, StreamReset)] == [number]
 
 
-def test_reader_that_has_fallen_behind_must_begin_again_and_costs_no_memory():
+def test_lagging_subscriber_is_reset_and_freed():
     async def main():
         store, feeds = Store(), None
         feeds = Feeds(store)
@@ -347,7 +347,7 @@ def test_reader_that_has_fallen_behind_must_begin_again_and_costs_no_memory():
     run(main())
 
 
-def test_bytes_kept_are_bounded(monkeypatch):
+def test_buffered_bytes_are_bounded(monkeypatch):
     async def main():
         monkeypatch.setattr(feed_module, "ALL_BYTES_MAX", 3000)
         store = Store()
@@ -384,7 +384,7 @@ def test_feeds_are_bounded_and_idle_ones_make_room(monkeypatch):
 
 
 @in_world
-async def test_pings_and_settings_without_end_end_the_connection(world):
+async def test_ping_and_settings_flood_closes_connection(world):
     for flood in (b"\0\0\x08\x06\0\0\0\0\0" + bytes(8), b"\0\0\0\x04\0\0\0\0\0", b"\0\0\x04\x08\0\0\0\0\0\0\0\0\x01"):
         async with world.raw() as client:
             await client.read(0.1)
@@ -395,7 +395,7 @@ async def test_pings_and_settings_without_end_end_the_connection(world):
 
 
 @in_world
-async def test_streams_opened_and_reset_without_end_end_the_connection(world):
+async def test_rapid_reset_closes_connection(world):
     async with world.raw() as client:
         for _ in range(3000):
             number = client.subscribe()
@@ -438,7 +438,7 @@ async def test_broken_frames_end_the_connection(world):
 
 
 @in_world
-async def test_headers_without_end_end_the_connection(world):
+async def test_header_flood_closes_connection(world):
     async with world.raw() as client:
         await client.read(0.1)
         client.writer.write(b"\0\0\x01\x01\0\0\0\0\x01\x82" + b"\0\x10\0\x09\0\0\0\0\x01" + bytes(4096))
@@ -447,7 +447,7 @@ async def test_headers_without_end_end_the_connection(world):
 
 
 @in_world
-async def test_silent_caller_is_pinged_and_then_cut(world):
+async def test_idle_caller_is_pinged_then_disconnected(world):
     async with world.raw() as client:
         client.subscribe()
         await client.read(0.5)
@@ -457,7 +457,7 @@ async def test_silent_caller_is_pinged_and_then_cut(world):
 
 @settings(max_examples=25, deadline=None)
 @given(st.binary(max_size=200), st.integers(0, 3))
-def test_any_bytes_after_the_first_end_or_wait(data, seed):
+def test_server_survives_arbitrary_bytes(data, seed):
     async def main():
         world = World()
         await world.server.start("127.0.0.1", 8300)
@@ -483,7 +483,7 @@ def test_any_bytes_after_the_first_end_or_wait(data, seed):
 # --- our own client ---------------------------------------------------------------------------------------------
 
 
-def test_server_that_closes_byte_8_does_not_offer_it():
+def test_close_on_protocol_byte_8_means_unsupported():
     async def main():
         world = World()
         server = RPCServer(MemoryNet("127.0.0.1", world.network), Clock(), world.log, None)

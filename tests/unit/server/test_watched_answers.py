@@ -273,7 +273,7 @@ def test_every_read_is_watched_here_or_named_as_an_exception(monkeypatch):
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("walk", WALKS)
-async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, seed, monkeypatch):
+async def test_changed_response_wakes_watcher_with_higher_index(walk, seed, monkeypatch):
     presented, rights = [(LATER, MANAGE), (REFERENCE, MANAGE), (LATER, LIMITED)][seed % 3]
     server, (reads, families) = Server(monkeypatch, presented), WALKS[walk]
     watchers = [Watcher(server, name, fields, rights) for name, asked in reads.items() for fields in asked]
@@ -298,7 +298,7 @@ async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, s
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("connect", [False, True])
-async def test_a_subscriber_gets_every_change_with_a_higher_index(connect, seed, monkeypatch):
+async def test_subscriber_gets_every_change_with_higher_index(connect, seed, monkeypatch):
     rights = LIMITED if seed % 2 else MANAGE
     server, request = Server(monkeypatch, LATER), ServiceSpecificRequest(service_name="web", connect=connect)
 
