@@ -63,7 +63,7 @@ def test_files_and_directories_behave_as_on_a_real_disk():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_an_atomic_write_survives_and_replaces_whole(seed):
+def test_atomic_write_survives_crash(seed):
     def prepare(disk, files):
         files.write_atomic("/x", b"old" * 1000)
         disk.fail("rename", errno.EIO) if seed % 2 else disk.fail("fsync", errno.EIO, prefix="/x.tmp")
@@ -110,7 +110,7 @@ def test_unsynced_sectors_are_lost_at_random_and_holes_are_zeros():
             assert part in (whole[start : start + len(part)], bytes(len(part)))
 
 
-def test_a_failed_sync_is_not_made_good_by_the_next():
+def test_later_sync_does_not_repair_failed_sync():
     lost = 0
     for seed in range(20):
         disk, files = make(seed)
@@ -147,7 +147,7 @@ def test_errors_are_injected_as_often_as_asked_and_where_asked():
     assert files.read("/a") == b"xy"
 
 
-def test_other_durable_things_live_on_the_disk_and_hear_of_its_crash():
+def test_attached_stores_are_notified_of_crash():
     disk, _ = make()
     disk.store["raft"] = ["entry"]
     calls = []
@@ -173,7 +173,7 @@ def test_other_durable_things_live_on_the_disk_and_hear_of_its_crash():
         max_size=20,
     ),
 )
-def test_what_was_synced_with_its_directory_is_always_there(seed, steps):
+def test_synced_file_always_survives(seed, steps):
     """A file whose last change was `write_atomic` survives a crash unchanged."""
     disk, files = make(seed)
     safe = {}
@@ -198,7 +198,7 @@ def test_what_was_synced_with_its_directory_is_always_there(seed, steps):
             safe.pop(path, None)
 
 
-def test_a_lock_ends_with_its_holder():
+def test_lock_is_released_when_holder_dies():
     disk, dead = SimDisk(random.Random(1)), []
     first = SimFiles(disk, lambda: bool(dead))
     second = SimFiles(disk)

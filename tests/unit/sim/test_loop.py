@@ -134,7 +134,7 @@ def test_real_sockets_and_look_ups_are_refused():
     run(test())
 
 
-def test_sets_of_tasks_and_futures_have_an_order_of_their_own():
+def test_task_and_future_sets_have_deterministic_order():
     """`TaskGroup` keeps its tasks in a set and cancels them in its order."""
     clutter = []
 

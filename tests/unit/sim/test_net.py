@@ -61,7 +61,7 @@ async def pair(world, a=A, b=B, port=80):
     return listener, client, servers[0]
 
 
-def test_nobody_listening_is_a_refusal_and_a_silent_host_a_timeout():
+def test_closed_port_refuses_and_down_host_times_out():
     async def test(world):
         net = world.network.host(A)
         world.host(B)
@@ -82,7 +82,7 @@ def test_nobody_listening_is_a_refusal_and_a_silent_host_a_timeout():
     run_sim(1, test)
 
 
-def test_a_dial_that_began_in_a_cut_succeeds_when_the_cut_heals_in_time():
+def test_dial_succeeds_if_partition_heals_in_time():
     async def test(world):
         listener = await world.network.host(B).listen(Recorder, "0.0.0.0", 80)
         world.network.cut(A, B)
@@ -98,7 +98,7 @@ def test_a_dial_that_began_in_a_cut_succeeds_when_the_cut_heals_in_time():
     run_sim(1, test)
 
 
-def test_ports_are_taken_once():
+def test_port_cannot_be_bound_twice():
     async def test(world):
         net = world.network.host(A)
         first = await net.listen(Recorder, "0.0.0.0", 80)
@@ -159,7 +159,7 @@ def test_small_segments_come_byte_by_byte():
     run_sim(1, test)
 
 
-def test_a_reader_that_does_not_read_stops_the_writer():
+def test_slow_reader_applies_backpressure():
     async def test(world):
         listener, a, b = await pair(world)
         b.transport.pause_reading()
@@ -181,7 +181,7 @@ def test_a_reader_that_does_not_read_stops_the_writer():
     run_sim(1, test)
 
 
-def test_a_connection_stalls_in_a_cut_and_goes_on_after_it():
+def test_connection_stalls_during_partition_and_resumes():
     async def test(world):
         listener, a, b = await pair(world)
         world.network.partition([[A], [B]])
@@ -200,7 +200,7 @@ def test_a_connection_stalls_in_a_cut_and_goes_on_after_it():
     run_sim(1, test)
 
 
-def test_a_cut_one_way_passes_the_other_way_until_the_window_is_full():
+def test_one_way_partition_allows_reverse_traffic_until_window_fills():
     async def test(world):
         listener, a, b = await pair(world)
         world.network.cut(B, A, one_way=True)
@@ -221,7 +221,7 @@ def test_a_cut_one_way_passes_the_other_way_until_the_window_is_full():
     run_sim(1, test)
 
 
-def test_a_cut_that_lasts_ends_idle_connections_on_both_sides():
+def test_long_partition_closes_idle_connections():
     async def test(world):
         listener, a, b = await pair(world)
         world.network.cut(A, B)
@@ -255,7 +255,7 @@ def test_partitions_keep_groups_together_and_the_rest_apart():
     run_sim(1, test)
 
 
-def test_a_connected_socket_hears_its_peer_only():
+def test_connected_socket_receives_only_from_peer():
     async def scenario(world):
         got = []
         peer = await world.network.host(B).datagrams(print, B, 53)
@@ -339,7 +339,7 @@ async def close_at_once(reader, writer):
     await writer.wait_closed()
 
 
-def test_unix_sockets():
+def test_unix_sockets_connect():
     async def test(world):
         net = world.network.host(A)
 
@@ -360,7 +360,7 @@ def test_unix_sockets():
     run_sim(1, test)
 
 
-def test_writing_to_an_end_that_was_closed_answers_with_a_reset():
+def test_write_to_closed_peer_gets_reset():
     async def test(world):
         listener, a, b = await pair(world)
         b.transport.close()
@@ -373,7 +373,7 @@ def test_writing_to_an_end_that_was_closed_answers_with_a_reset():
 
 
 @pytest.mark.parametrize("cancel_after_s", [0.0001, 0.0015, 0.5])
-def test_a_cancelled_dial_leaves_no_connection(cancel_after_s):
+def test_cancelled_dial_leaves_no_connection(cancel_after_s):
     async def test(world):
         world.network.link = LinkOptions(latency_s=0.001, latency_sigma=0)
         listener = await serve_streams(world.network.host(B), close_at_once, B, 80)
@@ -391,7 +391,7 @@ def test_a_cancelled_dial_leaves_no_connection(cancel_after_s):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_streams_are_whole_whatever_the_faults(seed):
+def test_stream_data_is_intact_under_faults(seed):
     """Cuts shorter than keep-alive, stopped readers and stopped processes delay bytes; they lose and reorder none."""
 
     async def test(world):
@@ -456,7 +456,7 @@ def test_streams_are_whole_whatever_the_faults(seed):
     run_sim(seed, test)
 
 
-def test_a_stopped_listener_accepts_only_its_backlog():
+def test_stopped_listener_accepts_only_backlog():
     async def test(world):
         async def main(env):
             await serve_streams(env.net, close_at_once, B, 80)
@@ -479,7 +479,7 @@ def test_a_stopped_listener_accepts_only_its_backlog():
     run_sim(1, test)
 
 
-def test_a_moved_host_is_found_at_its_new_address_only():
+def test_moved_host_is_reachable_only_at_new_address():
     async def test(world):
         async def main(env):
             await serve_streams(env.net, close_at_once, "0.0.0.0", 80)

@@ -13,24 +13,24 @@ from tests.support.tiers import seeds
 
 
 @pytest.mark.heavy
-def test_a_join_and_a_death_are_known_by_a_pool_of_a_hundred_in_time():
+def test_join_and_death_reach_100_members_in_time():
     seen = pool_measure.convergence(1, 100)
     assert seen.join_rounds <= pool_measure.JOIN_ROUNDS_MAX
     assert seen.failure_least_s <= seen.first_failed_s <= seen.last_failed_s <= seen.failure_bound_s
     assert seen.false_failures == 0
 
 
-def test_a_member_of_a_large_pool_needs_little_processor_time():
+def test_member_cpu_use_is_bounded_in_large_pool():
     assert pool_measure.cpu_percent_at_rest(1, 60, 5.0) <= pool_measure.CPU_PERCENT_MAX
 
 
-def test_a_member_costs_little_memory():
+def test_member_memory_use_is_bounded():
     assert pool_measure.bytes_per_member(200) <= pool_measure.MEMBER_BYTES_MAX
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1])
-def test_with_loss_and_a_sick_member_nobody_healthy_fails_and_the_dead_are_seen(seed):
+def test_detection_is_accurate_with_loss_and_slow_member(seed):
     day = PoolDay(seed, agents=8)
     report = day.run(0.5)
     assert report.stalls > 25
@@ -42,7 +42,7 @@ def test_with_loss_and_a_sick_member_nobody_healthy_fails_and_the_dead_are_seen(
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", [*range(1, 7), *seeds([*range(7, 21), 794965717], pytest.mark.long, long=0)])
-def test_after_mixed_faults_all_that_live_agree(seed):
+def test_live_members_converge_after_mixed_faults(seed):
     outcome = run_faults(seed)
     assert not outcome.failure, "\n".join(outcome.done)
 
@@ -57,13 +57,13 @@ def test_after_mixed_faults_all_that_live_agree(seed):
         pytest.param(29, id="29: restarted during a cut, knew nobody beyond it any more"),
     ],
 )
-def test_seeds_that_found_faults(seed):
+def test_regression_seeds_pass(seed):
     outcome = run_faults(seed)
     assert not outcome.failure, "\n".join(outcome.done)
     assert not outcome.is_split
 
 
-def test_the_same_seed_gives_the_same_run():
+def test_same_seed_gives_same_run():
     first, second = run_faults(5), run_faults(5)
     assert first.done == second.done
     assert first.calm_s == second.calm_s
@@ -80,7 +80,7 @@ def status(observer, about):
 
 
 @pytest.mark.heavy
-def test_a_member_that_stands_still_declares_nobody_dead_when_it_wakes():
+def test_resumed_member_declares_no_false_failures():
     world, agents = pool(8, loss=0.05)
     sick = agents[0]
     failed = []
@@ -94,7 +94,7 @@ def test_a_member_that_stands_still_declares_nobody_dead_when_it_wakes():
     assert not world.disagreements()
 
 
-def test_a_stalled_member_is_failed_for_the_others_and_alive_again_soon_after():
+def test_stalled_member_fails_and_recovers():
     world, agents = pool(8)
     world.run(5)
     world.stall(agents[3], 30)
@@ -105,7 +105,7 @@ def test_a_stalled_member_is_failed_for_the_others_and_alive_again_soon_after():
 
 
 @pytest.mark.heavy
-def test_after_a_cut_of_minutes_all_agree_within_seconds():
+def test_members_converge_quickly_after_long_partition():
     world, agents = pool(10)
     world.island = {agent.name: 1 for agent in agents[:3]}
     world.run(240)
@@ -115,7 +115,7 @@ def test_after_a_cut_of_minutes_all_agree_within_seconds():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_moved_member_is_alive_everywhere_within_three_seconds(seed):
+def test_moved_member_is_alive_everywhere_within_3s(seed):
     world, agents = pool(4, seed)
     world.run(5)
     world.kill(agents[2])
@@ -124,7 +124,7 @@ def test_a_moved_member_is_alive_everywhere_within_three_seconds(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_one_two_and_all_others_that_moved_heal_by_themselves(seed):
+def test_pool_heals_after_any_number_of_moves(seed):
     for moved in (1, 2, 3):
         world, agents = pool(4, seed)
         world.run(5)
@@ -137,7 +137,7 @@ def test_one_two_and_all_others_that_moved_heal_by_themselves(seed):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_killed_member_is_failed_for_its_three_peers_within_four_to_eight_seconds(seed):
+def test_killed_member_is_detected_in_4_to_8s(seed):
     world, agents = pool(4, seed)
     world.run(7 + seed / 3)
     world.kill(agents[1])
@@ -148,7 +148,7 @@ def test_a_killed_member_is_failed_for_its_three_peers_within_four_to_eight_seco
 
 
 @pytest.mark.heavy
-def test_odd_bytes_get_nothing_but_decode_errors_out_of_a_member():
+def test_fuzzed_input_raises_only_decode_errors():
     report = FuzzReport()
     GossipFuzzer(7).run(15_000, report)
     assert report.inputs == 15_000
@@ -157,7 +157,7 @@ def test_odd_bytes_get_nothing_but_decode_errors_out_of_a_member():
     assert report.queued_most <= INTENTS_MAX
 
 
-def test_the_fuzzer_notices_an_escape():
+def test_fuzzer_detects_unexpected_exception():
     fuzzer, report = GossipFuzzer(1), FuzzReport()
     fuzzer.packet = lambda: 1 // 0
     fuzzer.run(50, report)

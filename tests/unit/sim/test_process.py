@@ -89,7 +89,7 @@ def test_clean_up_code_of_a_killed_process_has_no_effect():
     run_sim(1, test)
 
 
-def test_a_generator_of_a_killed_process_is_not_resumed_by_whoever_drops_it():
+def test_generator_of_killed_process_is_not_finalized():
     async def test(world):
         ran, generators = [], []
 
@@ -115,7 +115,7 @@ def test_a_generator_of_a_killed_process_is_not_resumed_by_whoever_drops_it():
     run_sim(1, test)
 
 
-def test_peers_of_a_killed_process_see_an_end():
+def test_peers_of_killed_process_see_eof():
     async def test(world):
         async def main(env):
             async def handler(reader, writer):
@@ -154,7 +154,7 @@ def test_peers_of_a_killed_process_see_an_end():
     assert {run_sim(seed, test) for seed in SEEDS} == {"eof", "reset"}
 
 
-def test_a_stopped_process_does_nothing_while_its_kernel_receives():
+def test_paused_process_is_idle_while_kernel_buffers():
     async def test(world):
         got, ticks, accepted = [], [], []
 
@@ -203,7 +203,7 @@ def test_a_stopped_process_does_nothing_while_its_kernel_receives():
     run_sim(1, test, link=LinkOptions(latency_s=0.0005, latency_sigma=0))
 
 
-def test_a_restarted_process_finds_its_files_again():
+def test_files_survive_process_restart():
     async def test(world):
         async def main(env):
             env.files.append("/life", b"x")
@@ -223,7 +223,7 @@ def test_a_restarted_process_finds_its_files_again():
     run_sim(1, test)
 
 
-def test_a_kill_hits_a_job_before_or_after_its_effect():
+def test_kill_lands_before_or_after_job_effect():
     async def test(world):
         answered = []
 
@@ -247,7 +247,7 @@ def test_a_kill_hits_a_job_before_or_after_its_effect():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_power_loss_keeps_what_was_synced_and_leaves_peers_in_the_dark(seed):
+def test_power_loss_keeps_synced_data_and_does_not_notify_peers(seed):
     async def test(world):
         async def main(env):
             env.files.make_dirs("/data")
@@ -343,7 +343,7 @@ def test_programs_names_and_interfaces_are_simulated():
     run_sim(1, test)
 
 
-def test_a_worker_keeps_order_and_is_bounded():
+def test_worker_is_ordered_and_bounded():
     async def test(world):
         async def main(env):
             worker = env.blocking.worker("raft", queue_max=2)

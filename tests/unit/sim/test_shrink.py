@@ -11,7 +11,7 @@ from pyconsul_agent.sim.shrink import TRIES_MAX, minimal_failing_subset
 
 
 @given(st.integers(1, 40), st.sets(st.integers(0, 39), max_size=4))
-def test_what_remains_is_just_what_the_failure_needs(count, needed):
+def test_shrinking_keeps_only_required_faults(count, needed):
     needed = {position for position in needed if position < count}
     tried = []
 
@@ -26,7 +26,7 @@ def test_failure_that_needs_no_fault_needs_one_run():
     assert minimal_failing_subset(30, lambda kept: True) == ()
 
 
-def test_the_search_is_bounded():
+def test_shrinking_is_bounded():
     tried = []
 
     def fails(kept):
@@ -52,7 +52,7 @@ def broken(monkeypatch):
     return next(seed for seed in range(1, 50) if run.run_seed(seed, profile).failure)
 
 
-def test_the_command_shrinks_a_failing_seed_and_says_how_to_replay_it(broken, capsys):
+def test_command_shrinks_seed_and_prints_replay_line(broken, capsys):
     assert simulate.main(["--seed", str(broken), "--shrink", "-q"]) == 1
     shown = capsys.readouterr().out
     assert "Violation: killed" in shown
@@ -62,13 +62,13 @@ def test_the_command_shrinks_a_failing_seed_and_says_how_to_replay_it(broken, ca
     assert simulate.main(["--seed", str(broken), "--faults", "", "-q"]) == 0
 
 
-def test_the_command_goes_on_for_the_hours_asked_for(monkeypatch, capsys):
+def test_command_runs_for_requested_hours(monkeypatch, capsys):
     monkeypatch.setattr(run, "SeedRun", Broken)
     simulate.main(["--seed", "1", "--hours", "0", "--seeds", "2", "-q"])
     assert "simulated hours" in capsys.readouterr().out
 
 
-def test_the_raft_profile_runs_seeds_of_the_cores_and_tells_the_failed_ones(monkeypatch, capsys):
+def test_raft_profile_reports_failing_seeds(monkeypatch, capsys):
     assert simulate.main(["--profile", "raft", "--seed", "1"]) == 0
     assert capsys.readouterr().out.startswith("1 passed, 0 failed: ")
     whole = raft_harness.run_seed
@@ -85,7 +85,7 @@ def test_the_raft_profile_runs_seeds_of_the_cores_and_tells_the_failed_ones(monk
 
 
 @pytest.mark.parametrize("option", [["--shrink"], ["--faults", ""], ["--history", "h"]])
-def test_the_raft_profile_takes_no_option_that_it_would_ignore(option, capsys):
+def test_raft_profile_rejects_unused_options(option, capsys):
     with pytest.raises(SystemExit):
         simulate.main(["--profile", "raft", *option])
     assert "does not support --shrink" in capsys.readouterr().err

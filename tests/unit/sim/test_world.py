@@ -62,7 +62,7 @@ def digest_of(seed):
         return world.digest()
 
 
-def test_the_same_seed_gives_the_same_digest():
+def test_same_seed_gives_same_digest():
     assert digest_of(1) == digest_of(1)
 
 
@@ -86,7 +86,7 @@ def test_digests_do_not_depend_on_the_hash_seed():
     assert len(digests.pop().strip()) == 64
 
 
-def test_errors_that_nobody_handled_fail_the_run():
+def test_unhandled_errors_fail_run():
     async def raising_callback(world):
         world.loop.call_soon(lambda: 1 / 0)
         await asyncio.sleep(1)
@@ -105,7 +105,7 @@ def test_errors_that_nobody_handled_fail_the_run():
         run_sim(1, raising_process)
 
 
-def test_a_scenario_that_leaves_something_fails():
+def test_leaked_resources_fail_scenario():
     async def leave_task(world):
         world.keep = asyncio.ensure_future(asyncio.sleep(100))
 
@@ -123,7 +123,7 @@ def test_a_scenario_that_leaves_something_fails():
             run_sim(1, scenario)
 
 
-def test_each_purpose_has_a_generator_of_its_own():
+def test_each_purpose_has_own_random_generator():
     first, second = World(5), World(5)
     assert first.draw("a").random() == second.draw("a").random()
     assert first.draw("a").random() != first.draw("b").random()
