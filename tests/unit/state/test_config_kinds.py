@@ -24,7 +24,7 @@ RIGHTS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_names_in_a_row_resolve(kind):
+def test_kind_table_references_resolve(kind):
     row, entry = KINDS[kind], struct_for_kind(kind)()
     assert entry_kind(entry) == kind
     assert hasattr(entry, "kind") == row.has_kind_field
@@ -33,7 +33,7 @@ def test_the_names_in_a_row_resolve(kind):
     assert row.needs in ("", *STORED_FEATURES)
 
 
-def test_each_kind_needs_the_permissions_that_consul_asks_for():
+def test_kind_permissions_match_consul():
     assert {kind: rights_for_kind(kind) for kind in KINDS} == {
         kind: each for each, kinds in RIGHTS.items() for kind in kinds
     }

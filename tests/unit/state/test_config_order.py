@@ -49,7 +49,7 @@ UNRELATED = entry("service-resolver", "other", ConnectTimeout="1s")
     ],
     ids=["gateway", "splitter", "circle", "circle gone", "permissive"],
 )
-def test_every_write_of_a_detour_is_valid_and_spares_intentions_and_unrelated_entries(before, after):
+def test_intermediate_writes_are_valid_and_skip_unrelated_entries(before, after):
     here, there, store = by_key([*before, UNRELATED]), by_key([*after, UNRELATED]), Store()
     with store.begin(1) as txn:
         for each in here.values():
@@ -63,6 +63,6 @@ def test_every_write_of_a_detour_is_valid_and_spares_intentions_and_unrelated_en
     assert by_key(store.tables.config_entries.scan()) == there
 
 
-def test_entries_that_cannot_go_together_yield_no_writes():
+def test_incompatible_entries_yield_no_writes():
     with pytest.raises(RPCError, match=r"upsert of ingress-gateway/in: .*does not match"):
         run_steps(plan_indirect_writes(by_key(gateway("http")), by_key([gateway("grpc")[0], gateway("http")[1]])))

@@ -54,7 +54,7 @@ def change(store, index, draw):
         partial(health.checks_in_state, state="critical"),
     ],
 )
-def test_a_watch_of_a_secondary_index_wakes_whenever_its_rows_change(read):
+def test_secondary_index_watch_wakes_on_row_change(read):
     store, draw, woken = Store(), random.Random(1), []
     for index in range(1, STEPS):
         _, before = slices.run_steps(read(store, watch := WatchSet()))
@@ -72,7 +72,7 @@ class WholeFeed(Feed):
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("topic", [Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT])
-async def test_a_feed_tells_the_same_as_one_that_reads_all_instances_each_time(topic, seed):
+async def test_incremental_feed_matches_full_read(topic, seed):
     store, draw = Store(), random.Random(seed)
     feed, whole = (kind(store, topic, "web", MANAGE, lambda: 1 << 20) for kind in (Feed, WholeFeed))
     reader, whole_reader = Reader(feed), Reader(whole)
@@ -89,7 +89,7 @@ async def test_a_feed_tells_the_same_as_one_that_reads_all_instances_each_time(t
     assert not store.watchers
 
 
-async def test_a_large_snapshot_is_encoded_in_slices_and_is_of_one_index(monkeypatch):
+async def test_large_snapshot_is_sliced_at_one_index(monkeypatch):
     def register(index, port):
         with store.begin(index) as txn:
             for number in range(slices.LARGE_ROW_COUNT + 1):
@@ -109,7 +109,7 @@ async def test_a_large_snapshot_is_encoded_in_slices_and_is_of_one_index(monkeyp
     feed.close()
 
 
-def test_changed_nodes_are_unknown_beyond_what_is_kept():
+def test_changed_nodes_are_unknown_past_retention():
     changed = ChangedNodes()
     changed.record_commit(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
     changed.record_commit([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])

@@ -43,19 +43,19 @@ def assert_without_effect(state, apply, *command):
     assert written(state.fsm) == before
 
 
-def test_a_new_peering_is_pending_and_keeps_unknown_fields_of_every_wire_type():
+def test_new_peering_is_pending_and_keeps_unknown_fields():
     state, unknown = Follower(), bytes.fromhex("a00107 a9010102030405060708 b2010178 bd0101020304")
     state.apply_bytes(35, bytes_field(1, proto(EAST) + unknown))
     assert state.records(35) == [b"\x0a\x24" + A.encode() + b"\x12\x04East\x30\x01\x58\x65\x60\x65" + unknown]
     assert dropped_data.findings(state.store) == state.warnings == []
 
 
-def test_an_update_keeps_state_and_remote_unless_it_has_them_and_drops_the_stream_status():
+def test_update_keeps_unset_state_and_remote_and_drops_stream_status():
     state = after((35, {1: EAST | {6: 3, 7: B, 17: {2: "dc2"}}}), (35, {1: EAST | {13: {1: "web"}, 17: {3: {}}}}))
     assert state.records(35) == [proto(EAST | {6: 3, 11: 101, 12: 102, 17: {2: "dc2"}})]
 
 
-def test_a_trust_bundle_gives_its_roots_to_the_peering():
+def test_trust_bundle_updates_peering_roots():
     bundle = {1: "domain", 2: "east", 4: ["a", "b\n"]}
     state = after((38, {1: {2: "EAST", 4: "old"}}), (38, {1: bundle}), (39, {1: "west"}), state=peered())
     assert state.records(35, 38) == [
@@ -65,7 +65,7 @@ def test_a_trust_bundle_gives_its_roots_to_the_peering():
     assert state.store.index("peering") == state.store.index("peering-trust-bundles") == 103
 
 
-def test_the_active_secret_lasts_until_the_next_one_is_promoted():
+def test_active_secret_lasts_until_promotion():
     state = peered()
     for step, secrets in [
         ({3: {1: S1, 2: S2}}, {3: {2: S2}}),
@@ -78,12 +78,12 @@ def test_the_active_secret_lasts_until_the_next_one_is_promoted():
 
 
 @pytest.mark.parametrize("addresses", [10, 18])
-def test_the_side_that_dials_stores_the_secret_that_it_was_given(addresses):
+def test_dialer_stores_received_secret(addresses):
     state = after((35, {1: EAST | {addresses: "peer:8503"}, 2: {1: A, 5: {1: S1}}}))
     assert state.records(40) == [proto({1: A, 3: {1: S1}})]
 
 
-def test_a_peering_from_a_snapshot_is_terminated_and_deleted_without_remains():
+def test_restored_peering_is_fully_deleted():
     state = Follower(snapshot=written(after((38, {1: {2: "east"}}), state=peered()).fsm))
     state.index = 200
     after((37, {1: A.upper()}), (37, {1: B}), state=state)
@@ -119,7 +119,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("kind", "fields"), REFUSED.values(), ids=REFUSED)
-def test_a_committed_command_that_consul_refuses_changes_nothing(kind, fields):
+def test_command_rejected_by_consul_changes_nothing(kind, fields):
     state = after(write({1: IDENTITY}), state=peered())
     assert_without_effect(state, state.apply_bytes, kind, proto(fields))
 
@@ -134,14 +134,14 @@ def test_a_committed_command_that_consul_refuses_changes_nothing(kind, fields):
         write({1: IDENTITY | {5: 1}}),
     ],
 )
-def test_a_command_that_is_not_wholly_understood_is_named_and_not_applied(kind, fields):
+def test_partly_unknown_command_is_reported_and_skipped(kind, fields):
     state = Follower()
     state.apply_bytes(kind, proto(fields))
     [line] = dropped_data.findings(state.store)
     assert line.startswith(f"not applied since index 101: commands of type {kind} ")
 
 
-def test_the_key_of_a_resource_has_its_letter_case_but_not_the_version_of_its_group():
+def test_resource_key_keeps_case_and_ignores_group_version():
     upper, newer = {1: IDENTITY | {2: "Web"}}, {1: IDENTITY | {3: IDENTITY[3] | {2: "v2"}}, 7: {2: "data"}}
     state = after(write({1: IDENTITY}), write(upper), write(newer | {3: "101"}))
     assert state.records(42) == [proto(upper | {3: "102"}), proto(newer | {3: "103"})]
@@ -166,7 +166,7 @@ def indexes(state):
     return {key.decode().partition(":")[2]: table.rows[key] for key in table.keys(b"peer.east:")}
 
 
-def test_imported_rows_are_kept_whole_in_the_order_of_a_restore_and_only_changes_are_written():
+def test_imports_keep_restore_order_and_write_only_changes():
     state = importing()
     state.apply(0, NODE | {"Address": "moved", "Service": WEB, "Check": CHECK})
     state.apply(0, NODE | {"SkipNodeUpdate": True})
@@ -204,7 +204,7 @@ def test_imported_and_local_services_share_the_counter_of_virtual_ips():
         (8, {"Ops": [DELETE_NODE]}, 0),
     ],
 )
-def test_an_imported_row_goes_with_all_that_belongs_to_it(kind, command, left):
+def test_deleting_imported_row_cascades(kind, command, left):
     state = importing()
     assert state.apply(kind, command) is None
     assert (len(state.records(0)), "service.web" in indexes(state), lost(state)) == (left, left > 1, [])
@@ -219,13 +219,13 @@ def test_an_imported_row_goes_with_all_that_belongs_to_it(kind, command, left):
         {"PeerName": "", "Service": WEB | {"PeerName": "east"}},
     ],
 )
-def test_an_import_that_consul_refuses_changes_nothing(change):
+def test_import_rejected_by_consul_changes_nothing(change):
     state = importing()
     state.apply(0, NODE | {"Check": {"Node": "n", "CheckID": "serfHealth", "Status": "passing"}})
     assert_without_effect(state, state.apply, 0, NODE | {"Address": "moved"} | change)
 
 
-def test_another_transaction_on_imported_nodes_is_named_and_not_applied():
+def test_unsupported_import_transaction_is_reported_and_skipped():
     state = importing()
     state.apply(8, {"Ops": [DELETE_NODE, {"Node": {"Verb": "set", "Node": NODE}}]})
     assert (len(state.records(0)), lost(state)) == (3, ["transactions on nodes and services of cluster peers"])

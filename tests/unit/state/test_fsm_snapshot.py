@@ -25,30 +25,30 @@ def records(stream):
 
 
 @pytest.mark.parametrize("name", SNAPSHOTS[:2])
-def test_a_real_snapshot_is_written_again_record_for_record(name):
+def test_consul_snapshot_round_trips_by_record(name):
     stream = stream_of(name)
     assert records(written(machine(stream))) == records(stream)
 
 
-def test_records_come_in_the_order_of_a_real_server():
+def test_record_order_matches_consul():
     kinds = lambda stream: list(dict.fromkeys(kind for kind, _, _ in iter_records([stream])))  # noqa: E731
     assert kinds(written(machine(stream_of("snapA")))) == kinds(stream_of("snapA"))
 
 
 @pytest.mark.parametrize("name", SNAPSHOTS)
-def test_a_round_trip_keeps_the_whole_state(name):
+def test_round_trip_keeps_whole_state(name):
     fsm = machine(stream_of(name))
     assert machine(written(fsm)).state_digest() == fsm.state_digest()
 
 
-def test_the_stream_may_arrive_in_any_pieces():
+def test_fragmented_snapshot_loads():
     stream = stream_of("snapB")
     fsm = machine()
     fsm.restore(stream[at : at + 7] for at in range(0, len(stream), 7))()
     assert fsm.state_digest() == machine(stream).state_digest()
 
 
-def test_a_snapshot_with_two_spellings_of_a_node_loads_with_one():
+def test_node_names_differing_in_case_are_merged():
     fsm = machine(stream_of("snap_case_rename"))
     spellings = {row.node for row in fsm.store.tables.nodes.scan()}
     assert {row.node for row in fsm.store.tables.services.scan()} <= spellings
@@ -69,7 +69,7 @@ def test_restored_index_rows_are_those_of_the_snapshot():
     [b"", b"\x80" + b"\x63\x80", stream_of("snapB")[:-3], b"\x81\xa9LastIndex\xa1x", b"\x80\x02\xa1a", b"\xc1"],
     ids=["empty", "unknown type", "cut", "header text", "wrong form", "not msgpack"],
 )
-def test_a_bad_snapshot_is_refused_and_changes_nothing(stream):
+def test_invalid_snapshot_changes_nothing(stream):
     fsm = machine(stream_of("snapA"))
     before = fsm.state_digest()
     with pytest.raises(DecodeError):
@@ -84,7 +84,7 @@ def test_any_bytes_after_a_header_load_or_are_refused(junk, kind):
         machine().restore([b"\x80" + bytes([kind]) + junk])
 
 
-def test_a_restore_wakes_every_watcher():
+def test_restore_wakes_all_watchers():
     from pyconsul_agent.state.watch import WatchSet
 
     fsm, woken, watch = machine(), [], WatchSet()
@@ -97,7 +97,7 @@ def test_a_restore_wakes_every_watcher():
 # --- chunks ---------------------------------------------------------------------------------------------------
 
 
-def test_pieces_of_an_older_term_are_dropped():
+def test_chunks_of_older_term_are_dropped():
     assembler = ChunkAssembler()
     assert assembler.add(ChunkInfo(1, 0, 2), 3, b"a") is None
     assert assembler.add(ChunkInfo(1, 1, 2), 4, b"b") is None
@@ -111,7 +111,7 @@ def test_any_bytes_are_chunk_info_or_refused(data):
         decode_chunk_info(data)
 
 
-def test_blank_machine_has_the_state_of_a_new_one():
+def test_reset_fsm_equals_new_one():
     fsm = machine(stream_of("snapA"))
     assert fsm.state_digest() != machine().state_digest()
     fsm.blank()()

@@ -28,11 +28,11 @@ def entries(state):
 
 
 @pytest.mark.parametrize("name", SNAPSHOTS)
-def test_a_recorded_snapshot_has_nothing_unknown(name):
+def test_recorded_snapshot_has_no_unknown_data(name):
     assert Follower(snapshot=stream_of(name)).warnings == []
 
 
-def test_a_lost_field_or_command_is_named_once_and_again_after_a_restart():
+def test_dropped_field_or_command_is_reported_once_per_start():
     state = Follower()
     state.register("web", **UNSET)
     state.apply(41, "")
@@ -48,13 +48,13 @@ def test_a_lost_field_or_command_is_named_once_and_again_after_a_restart():
     assert Follower(snapshot=written(state.fsm)).warnings == state.warnings[::-1]
 
 
-def test_notes_of_what_a_snapshot_loses_are_bounded():
+def test_snapshot_loss_reports_are_bounded():
     state = Follower(snapshot=stream((0, {"Node": "n", **{f"F{number}\n" * 50: 1 for number in range(200)}})))
     assert len(state.warnings) == dropped_data.NOTES_MAX
     assert all(len(line) < 200 and line.isprintable() for line in state.warnings)
 
 
-def test_the_node_of_a_cluster_peer_is_not_taken_for_the_local_one_of_its_name():
+def test_peer_node_is_distinct_from_local_node_of_same_name():
     imported = {"Node": "n", "Address": "far", "PeerName": "east"}
     state = Follower(snapshot=stream((0, {"Node": "n", "Address": "near"}), (0, imported), (42, "r"), (35, "p")))
     _, kept, *others = state.records(0, 35, 42)
@@ -65,7 +65,7 @@ def test_the_node_of_a_cluster_peer_is_not_taken_for_the_local_one_of_its_name()
     assert state.records(0, 35, 42)[1:] == [b"p", b"r"]
 
 
-def test_an_entry_of_an_unknown_kind_follows_its_writes_into_snapshots():
+def test_unknown_entry_kind_is_preserved_in_snapshots():
     state = Follower()
     state.entry("udp-route", "r", Hostnames=["a"])
     assert state.entry("udp-route", "r", "upsert-with-status-cas", Status="bound", ModifyIndex=101) is True
@@ -85,7 +85,7 @@ def test_an_entry_of_an_unknown_kind_follows_its_writes_into_snapshots():
 
 @pytest.mark.parametrize("op", ["upsert", "delete"])
 @pytest.mark.parametrize(("kind", "name"), [("service-defaults", "web"), ("proxy-defaults", "global")])
-def test_an_entry_with_an_unknown_field_is_kept_whole_until_it_is_replaced(kind, name, op):
+def test_unknown_entry_field_is_kept_until_replaced(kind, name, op):
     state = Follower()
     state.entry(kind, name, Mode="direct", NewMode="strict")
     state.entry(kind, name, "upsert-cas", NewMode="permissive")
@@ -99,7 +99,7 @@ JWT = {"JWT": {"Providers": [{"Name": "p"}]}}
 
 
 @pytest.mark.parametrize(("more", "action"), [({}, "allow"), (JWT, "deny"), ({"Hours": "9-17"}, "deny")])
-def test_an_intention_that_cannot_be_checked_allows_nothing_and_stays_whole_when_another_changes(more, action):
+def test_unsupported_intention_denies_and_is_preserved(more, action):
     state = Follower()
     state.apply(12, {"Op": "delete-all"})
     state.entry("jwt-provider", "p")
@@ -142,7 +142,7 @@ def test_an_intention_that_cannot_be_checked_allows_nothing_and_stays_whole_when
     ],
     ids=["write", "read", "entry"],
 )
-def test_a_call_that_would_be_half_understood_is_refused_by_name(method, taken, refused, name):
+def test_partly_unknown_request_is_rejected(method, taken, refused, name):
     decode_call(method, pack(taken))
     with pytest.raises(RPCError, match=f"does not support .*{name}$"):
         decode_call(method, pack(refused))

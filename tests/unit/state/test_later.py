@@ -8,7 +8,7 @@ from pyconsul_agent.structs.slices import run_steps
 from tests.unit.state.later_support import FEATURES, NATIVE, Follower, stream
 
 
-def test_without_system_metadata_a_snapshot_has_nothing_that_is_later():
+def test_snapshot_has_no_newer_records_without_system_metadata():
     state = Follower()
     state.register("web", **NATIVE)
     state.entry("service-defaults", "db")
@@ -19,7 +19,7 @@ def test_without_system_metadata_a_snapshot_has_nothing_that_is_later():
     assert state.store.tables.index.keys(b"node") == [b"nodes"]
 
 
-def test_a_service_takes_its_index_from_a_snapshot_that_spells_it_otherwise():
+def test_service_index_is_restored_despite_case_difference():
     instance = {"Node": "n", "Service": {"ID": "a", "Service": "web"}}
     state = Follower(snapshot=stream((0, instance), (16, {"Key": "peer.~:service.Web", "Value": 40})))
     assert run_steps(catalog.instances(state.store, WatchSet(), "web"))[0] == 40
@@ -36,7 +36,7 @@ def test_proxies_and_native_services_get_the_address_of_their_service():
     assert state.records(33) == [{b"IP": bytes.fromhex("00000000000000000000ffff00000002"), b"IsCounter": True}]
 
 
-def test_only_the_address_released_last_is_used_again():
+def test_only_last_released_virtual_ip_is_reused():
     state = Follower(*FEATURES)
     for name in "abc":
         state.register(name, **NATIVE)
@@ -48,7 +48,7 @@ def test_only_the_address_released_last_is_used_again():
 
 
 @pytest.mark.parametrize("kind", ["service-defaults", "service-resolver", "service-intentions"])
-def test_a_config_entry_gives_an_address_and_holds_it(kind):
+def test_config_entry_assigns_and_holds_virtual_ip(kind):
     state = Follower(*FEATURES)
     state.entry("service-intentions", "*")
     state.entry(kind, "web")
@@ -59,14 +59,14 @@ def test_a_config_entry_gives_an_address_and_holds_it(kind):
     assert state.ips("web") == [""]
 
 
-def test_a_star_in_the_name_is_a_wildcard_only_in_intentions():
+def test_star_is_wildcard_only_in_intentions():
     state = Follower(*FEATURES)
     state.entry("service-intentions", "a*")
     state.entry("service-defaults", "b*")
     assert state.ips("a*", "b*") == ["", "240.0.0.1"]
 
 
-def test_a_terminating_gateway_has_the_addresses_of_the_services_in_its_entry():
+def test_terminating_gateway_has_virtual_ips_of_its_services():
     state = Follower(*FEATURES)
     state.entry("terminating-gateway", "gate", Services=[{"Name": "a"}, {"Name": "b"}])
     state.entry("terminating-gateway", "other", Services=[{"Name": "b"}])
@@ -77,7 +77,7 @@ def test_a_terminating_gateway_has_the_addresses_of_the_services_in_its_entry():
     assert (state.ips("a", "b"), state.store.index("service.gate")) == (["240.0.0.1", "240.0.0.2"], state.index)
 
 
-def test_a_terminating_gateway_releases_the_address_of_a_service_only_while_it_has_no_instance():
+def test_gateway_releases_virtual_ip_only_without_instances():
     state = Follower(*FEATURES)
     state.entry("terminating-gateway", "gate", Services=[{"Name": "a"}, {"Name": "b"}])
     state.entry("terminating-gateway", "gate", Services=[{"Name": "b"}])
@@ -86,7 +86,7 @@ def test_a_terminating_gateway_releases_the_address_of_a_service_only_while_it_h
     assert state.ips("a", "b") == ["", "240.0.0.2"]
 
 
-def test_a_manual_address_belongs_to_one_service():
+def test_manual_virtual_ip_belongs_to_one_service():
     state = Follower(*FEATURES)
     for name in "ab":
         state.register(name, **NATIVE)
@@ -97,7 +97,7 @@ def test_a_manual_address_belongs_to_one_service():
 
 
 @pytest.mark.parametrize("name", [{"Name": "web"}, {"ServiceName": {"Name": "web"}, "Peer": ""}], ids=["1.11", "1.13"])
-def test_assignment_goes_on_from_a_snapshot_until_the_range_ends(name):
+def test_allocation_resumes_from_snapshot_until_exhausted(name):
     counter = {"IP": bytes([15, 255, 255, 252]), "IsCounter": True}
     state = Follower(*FEATURES, snapshot=stream((32, {"Service": name, "IP": bytes([0, 0, 1, 2])}), (33, counter)))
     state.register("last", **NATIVE)
@@ -105,7 +105,7 @@ def test_assignment_goes_on_from_a_snapshot_until_the_range_ends(name):
     assert state.ips("web", "last", "more") == ["240.0.1.2", "255.255.255.253", ""]
 
 
-def test_a_service_keeps_the_index_that_a_later_snapshot_has_under_another_name():
+def test_service_index_is_restored_from_newer_key_name():
     indexes = (16, {"Key": "peer.~:service.web", "Value": 40}), (16, {"Key": "service.web", "Value": 7})
     state = Follower(snapshot=stream((0, {"Node": "n", "Service": {"ID": "web", "Service": "web"}}), *indexes))
     assert run_steps(catalog.instances(state.store, WatchSet(), "web"))[0] == 40

@@ -93,7 +93,7 @@ def listener(*names, port=80, protocol="http"):
 # --- gateways ---------------------------------------------------------------------------------------------------
 
 
-def test_an_ingress_gateway_offers_the_services_that_it_names(bench):
+def test_ingress_gateway_links_listed_services(bench):
     bench.entry(kind="proxy-defaults", name="global", config={"protocol": "http"})
     bench.entry(kind="ingress-gateway", name="in", listeners=[listener("web", "api")])
     assert bench.behind("in") == [("api", 80, False), ("web", 80, False)]
@@ -101,7 +101,7 @@ def test_an_ingress_gateway_offers_the_services_that_it_names(bench):
     assert bench.store.index("gateway-services", "mesh-topology") == bench.index
 
 
-def test_a_wildcard_covers_services_that_come_later_and_lets_go_of_those_that_leave(bench):
+def test_wildcard_tracks_added_and_removed_services(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "*", "CAFile": "/ca"}, {"Name": "db"}])
     bench.service("web")
     bench.service("consul")
@@ -114,7 +114,7 @@ def test_a_wildcard_covers_services_that_come_later_and_lets_go_of_those_that_le
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(["entry", "service", "proxy"])), ids="-".join)
-def test_a_wildcard_of_an_ingress_gateway_covers_only_the_mesh_in_any_order_of_writes(bench, order):
+def test_ingress_wildcard_covers_only_mesh_services(bench, order):
     bench.entry(kind="proxy-defaults", name="global", config={"protocol": "http"})
     writes = {
         "entry": lambda: bench.entry(kind="ingress-gateway", name="in", listeners=[listener("*")]),
@@ -128,7 +128,7 @@ def test_a_wildcard_of_an_ingress_gateway_covers_only_the_mesh_in_any_order_of_w
     assert (bench.behind("in"), bench.links()) == ([], [])
 
 
-def test_a_wildcard_of_a_terminating_gateway_covers_a_destination_while_it_is_one(bench):
+def test_terminating_wildcard_tracks_destinations(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "*"}])
     bench.entry(kind="service-defaults", name="far", destination={"Addresses": ["x.test"], "Port": 443})
     assert bench.behind("out") == [("far", 0, True)]
@@ -136,7 +136,7 @@ def test_a_wildcard_of_a_terminating_gateway_covers_a_destination_while_it_is_on
     assert bench.behind("out") == []
 
 
-def test_a_wildcard_of_an_ingress_gateway_shows_only_services_of_its_protocol(bench):
+def test_ingress_wildcard_filters_by_protocol(bench):
     for name in ("web", "plain"):
         bench.service(name)
         bench.service(f"{name}-proxy", kind="connect-proxy", of=name)
@@ -145,7 +145,7 @@ def test_a_wildcard_of_an_ingress_gateway_shows_only_services_of_its_protocol(be
     assert bench.behind("in") == [("web", 80, True)]
 
 
-def test_the_services_of_a_gateway_are_replaced_with_its_entry_and_go_with_it(bench):
+def test_gateway_services_follow_config_entry(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "a"}])
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "b"}])
     assert bench.behind("out") == [("b", 0, False)]
@@ -154,7 +154,7 @@ def test_the_services_of_a_gateway_are_replaced_with_its_entry_and_go_with_it(be
     assert bench.store.index("gateway-services") == bench.index
 
 
-def test_an_equal_list_of_services_moves_no_index_of_gateways(bench):
+def test_unchanged_service_list_keeps_gateway_index(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "a"}])
     before = bench.store.index("gateway-services")
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "a"}], meta={"k": "v"})
@@ -162,7 +162,7 @@ def test_an_equal_list_of_services_moves_no_index_of_gateways(bench):
     assert bench.store.index("config-entries") == bench.index
 
 
-def test_an_ingress_look_up_finds_the_gateways_of_a_service(bench):
+def test_ingress_lookup_returns_gateways(bench):
     bench.entry(kind="proxy-defaults", name="global", config={"protocol": "http"})
     bench.entry(kind="ingress-gateway", name="in", listeners=[listener("web")])
     assert health.ingress_nodes(bench.store, WatchSet(), "web")[1] == []
@@ -172,7 +172,7 @@ def test_an_ingress_look_up_finds_the_gateways_of_a_service(bench):
     assert index == bench.index
 
 
-def test_a_connect_look_up_finds_terminating_gateways_beside_proxies(bench):
+def test_connect_lookup_includes_terminating_gateways(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "db"}])
     bench.service("out", kind="terminating-gateway")
     bench.service("db-proxy", kind="connect-proxy", of="db")
@@ -186,7 +186,7 @@ def test_one_name_cannot_be_both_kinds_of_gateway(bench):
         bench.entry(kind="ingress-gateway", name="g", listeners=[])
 
 
-def test_an_ingress_listener_must_speak_what_its_service_speaks(bench):
+def test_ingress_listener_protocol_must_match_service(bench):
     with pytest.raises(RPCError, match='service "web" has protocol "tcp", which does not match'):
         bench.entry(kind="ingress-gateway", name="in", listeners=[listener("web")])
     bench.entry(kind="service-defaults", name="web", protocol="http")
@@ -198,14 +198,14 @@ def test_an_ingress_listener_must_speak_what_its_service_speaks(bench):
 # --- links between services -------------------------------------------------------------------------------------
 
 
-def test_a_proxy_links_its_service_to_its_upstreams(bench):
+def test_proxy_links_service_to_upstreams(bench):
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=("db", "cache"))
     assert bench.links() == [("cache", "web"), ("db", "web")]
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=("db",))
     assert bench.links() == [("db", "web")]
 
 
-def test_a_link_stays_until_its_last_proxy_goes(bench):
+def test_link_is_removed_with_last_proxy(bench):
     for node in ("n1", "n2"):
         bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=("db",), node=node)
     bench.gone("web-proxy", "n1")
@@ -215,7 +215,7 @@ def test_a_link_stays_until_its_last_proxy_goes(bench):
     assert bench.store.index(gateway.MESH_TOPOLOGY) == bench.index
 
 
-def test_a_chain_that_does_not_compile_leaves_every_service_its_topology(bench):
+def test_invalid_chain_does_not_break_topology(bench):
     bench.entry(kind="service-defaults", name="db", protocol="tcp")
     bench.entry(kind="service-resolver", name="api", redirect={"Service": "db"})
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=["api"])
@@ -229,7 +229,7 @@ def test_a_chain_that_does_not_compile_leaves_every_service_its_topology(bench):
     assert not mesh.topology_of("db", "").downstream_sources
 
 
-def test_a_restored_state_has_the_same_gateways_and_links(bench):
+def test_restore_keeps_gateways_and_links(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "*"}])
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=("db",))
     bench.service("db")
@@ -244,7 +244,7 @@ def test_a_restored_state_has_the_same_gateways_and_links(bench):
 # --- config entries -----------------------------------------------------------------------------------------------
 
 
-def test_compare_and_set_wants_the_index_that_was_read(bench):
+def test_cas_requires_matching_index(bench):
     entry = validate_entry(decode_entry({"Kind": "service-defaults", "Name": "web"}))
     with bench.begin() as txn:
         assert config_entry.compare_and_set(txn, 0, entry)
@@ -264,7 +264,7 @@ def test_names_of_entries_do_not_depend_on_letter_case(bench):
     assert found.name == "Web"
 
 
-def test_a_refused_change_leaves_everything_as_it_was(bench):
+def test_rejected_change_keeps_state(bench):
     bench.entry(kind="terminating-gateway", name="out", services=[{"Name": "a"}])
     before = dict(bench.store.tables.index.rows)
     with pytest.raises(RPCError), bench.begin() as txn:
@@ -274,7 +274,7 @@ def test_a_refused_change_leaves_everything_as_it_was(bench):
     assert bench.store.tables.index.rows == before
 
 
-def test_the_configuration_of_a_proxy_is_merged_from_all_that_applies(bench):
+def test_proxy_config_merges_all_defaults(bench):
     bench.entry(kind="proxy-defaults", name="global", config={"protocol": "http", "x": 1}, mode="direct")
     upstreams = {"Defaults": {"ConnectTimeoutMs": 5}, "Overrides": [{"Name": "db", "Protocol": "tcp"}]}
     bench.entry(kind="service-defaults", name="web", protocol="grpc", upstream_config=upstreams)
@@ -310,7 +310,7 @@ def to(name):
     return {"destination": ServiceName(name=name)}
 
 
-def test_an_intention_is_found_by_its_id_and_keeps_its_time_of_creation(bench):
+def test_intention_is_found_by_id_and_keeps_creation_time(bench):
     mutate(bench, "create", **to("db"), value=legacy("web"))
     mutate(bench, "update", id=ID, value=legacy("web", action="deny", at=2))
     _, found = intention.get(bench.store, WatchSet(), ID)
@@ -320,7 +320,7 @@ def test_an_intention_is_found_by_its_id_and_keeps_its_time_of_creation(bench):
     assert config_entry.get(bench.store, WatchSet(), "service-intentions", "db")[1] is None
 
 
-def test_the_old_api_may_not_touch_what_was_edited_as_an_entry(bench):
+def test_legacy_api_cannot_modify_config_entry_intentions(bench):
     mutate(
         bench, "upsert", **to("db"), source=ServiceName(name="web"), value=SourceIntention(name="web", action="deny")
     )
@@ -328,7 +328,7 @@ def test_the_old_api_may_not_touch_what_was_edited_as_an_entry(bench):
         mutate(bench, "create", **to("db"), value=legacy("other"))
 
 
-def test_the_more_exact_rule_comes_first(bench):
+def test_more_specific_intention_takes_precedence(bench):
     for source, destination in (("*", "*"), ("web", "*"), ("*", "db"), ("web", "db")):
         value = SourceIntention(name=source, action="allow")
         mutate(bench, "upsert", **to(destination), source=ServiceName(name=source), value=value)
@@ -338,7 +338,7 @@ def test_the_more_exact_rule_comes_first(bench):
     ]  # fmt: skip
 
 
-def test_rules_for_requests_need_a_service_whose_requests_can_be_seen(bench):
+def test_l7_permissions_require_http_protocol(bench):
     permissions = [{"Action": "allow", "HTTP": {"PathExact": "/x"}}]
     body = {"kind": "service-intentions", "name": "db", "sources": [{"Name": "web", "Permissions": permissions}]}
     with pytest.raises(RPCError, match='"tcp", which is incompatible with L7 intentions permissions'):
@@ -349,7 +349,7 @@ def test_rules_for_requests_need_a_service_whose_requests_can_be_seen(bench):
         bench.delete("service-defaults", "db")
 
 
-def test_the_hash_of_an_intention_is_the_recorded_one():
+def test_intention_hash_matches_recording():
     row = Intention(
         id="0fffac80-3d19-e503-096a-ff795f238dc8", description="d", source_ns="default", source_name="web",
         destination_ns="default", destination_name="db", source_type="consul", action="allow", meta={"k": "v"},
@@ -358,12 +358,12 @@ def test_the_hash_of_an_intention_is_the_recorded_one():
     assert base64.b64encode(intention_hash(row)) == b"gUpirvcZn8zA2vzWhbMBWwEzIHLIaTQmTG/8bVOou78="
 
 
-def test_the_old_table_is_closed_once_intentions_have_moved(bench):
+def test_legacy_table_is_closed_after_migration(bench):
     with pytest.raises(RPCError, match="Legacy intention modifications are disabled"), bench.begin() as txn:
         intention.check_not_migrated(txn)
 
 
-def test_the_old_table_takes_no_two_intentions_between_the_same_names():
+def test_legacy_table_rejects_duplicate_intention():
     bench = Bench()
     row = Intention(id=ID, source_ns="default", source_name="a", destination_ns="default", destination_name="b")
     with bench.begin() as txn:
@@ -379,7 +379,7 @@ def test_the_old_table_takes_no_two_intentions_between_the_same_names():
 # --- the CA's rows ------------------------------------------------------------------------------------------------
 
 
-def test_the_cluster_id_is_kept_by_a_configuration_that_names_none(bench):
+def test_ca_config_without_cluster_id_keeps_existing_one(bench):
     with bench.begin() as txn:
         connect_ca.set_config(txn, CAConfiguration(cluster_id="c1", provider="consul"))
     with bench.begin() as txn:
@@ -390,7 +390,7 @@ def test_the_cluster_id_is_kept_by_a_configuration_that_names_none(bench):
         connect_ca.set_config(txn, CAConfiguration(modify_index=1), compare=True)
 
 
-def test_roots_are_replaced_only_over_the_index_that_was_read(bench):
+def test_root_replacement_requires_matching_index(bench):
     one = CARoot(id="a", active=True)
     with bench.begin() as txn:
         assert connect_ca.set_roots(txn, 0, [one])
@@ -407,7 +407,7 @@ def test_roots_are_replaced_only_over_the_index_that_was_read(bench):
 POLICY = ACLPolicy(id="22222222-2222-2222-2222-222222222222", name="p")
 
 
-def test_the_first_token_can_be_stored_once(bench):
+def test_acl_bootstrap_succeeds_once(bench):
     token = ACLToken(accessor_id=ID, secret_id="s")
     with bench.begin() as txn:
         acl.bootstrap(txn, token, 0)
@@ -419,7 +419,7 @@ def test_the_first_token_can_be_stored_once(bench):
         acl.bootstrap(txn, replace(token, secret_id="t", accessor_id=ID.replace("5", "6")), done_at)
 
 
-def test_a_token_keeps_its_accessor_and_knows_the_names_of_its_policies(bench):
+def test_token_keeps_accessor_and_resolves_policy_names(bench):
     link = ACLTokenPolicyLink(id=POLICY.id)
     token = ACLToken(accessor_id=ID, secret_id="s", policies=(link,))
     with pytest.raises(RPCError, match="No such policy with ID"), bench.begin() as txn:
@@ -434,7 +434,7 @@ def test_a_token_keeps_its_accessor_and_knows_the_names_of_its_policies(bench):
         acl.put_token(txn, replace(token, accessor_id=POLICY.id), acl.TokenRules())
 
 
-def test_names_of_policies_and_roles_are_taken_once(bench):
+def test_policy_and_role_names_are_unique(bench):
     with bench.begin() as txn:
         acl.put_policy(txn, POLICY)
         acl.put_role(txn, ACLRole(id=ID, name="r"))
@@ -444,7 +444,7 @@ def test_names_of_policies_and_roles_are_taken_once(bench):
         acl.put_role(txn, ACLRole(id=POLICY.id, name="r"))
 
 
-def test_what_is_built_in_cannot_be_deleted(bench):
+def test_builtins_cannot_be_deleted(bench):
     with bench.begin() as txn:
         acl.put_token(txn, ACLToken(accessor_id=acl.ANONYMOUS_ID, secret_id="anonymous"), acl.TokenRules())
         acl.put_policy(txn, ACLPolicy(id=acl.MANAGEMENT_POLICY.id, name="m"))

@@ -47,7 +47,7 @@ def web(id="web"):
     return NodeService(id=id, service="web")
 
 
-def test_a_name_held_by_a_healthy_node_is_refused_with_the_words_of_the_original():
+def test_healthy_node_name_conflict_error_matches_consul():
     bench = Bench()
     bench.healthy("a", ID % 1)
     with pytest.raises(RPCError) as refused:
@@ -58,7 +58,7 @@ def test_a_name_held_by_a_healthy_node_is_refused_with_the_words_of_the_original
     )
 
 
-def test_a_rename_keeps_the_create_index_and_drops_the_services_of_the_old_name():
+def test_rename_keeps_create_index_and_drops_old_services():
     bench = Bench()
     bench.register("old", ID % 1, service=web())
     bench.register("new", ID % 1)
@@ -67,7 +67,7 @@ def test_a_rename_keeps_the_create_index_and_drops_the_services_of_the_old_name(
     assert len(bench.store.tables.services) == 0
 
 
-def test_a_new_spelling_of_a_node_is_taken_over_by_its_services_and_checks():
+def test_node_case_change_propagates_to_services_and_checks():
     bench = Bench()
     bench.register("Foo", service=web(), check=HealthCheck(node="Foo", check_id="c", service_id="web"))
     bench.register("FOO")
@@ -77,7 +77,7 @@ def test_a_new_spelling_of_a_node_is_taken_over_by_its_services_and_checks():
     assert len(bench.store.tables.nodes) == 0
 
 
-def test_a_refused_command_changes_nothing_and_wakes_nobody():
+def test_rejected_command_changes_nothing_and_wakes_no_watcher():
     bench, woken, watch = Bench(), [], WatchSet()
     bench.register("a", service=web())
     watch.table("nodes")
@@ -91,7 +91,7 @@ def test_a_refused_command_changes_nothing_and_wakes_nobody():
     assert woken == []
 
 
-def test_the_last_instance_of_a_service_leaves_the_extinction_index():
+def test_removing_last_instance_sets_extinction_index():
     bench = Bench()
     bench.register("a", service=web())
     bench.write(registration.deregister, "a", "web", "")
@@ -108,7 +108,7 @@ def held_lock(behavior):
     return bench
 
 
-def test_a_critical_check_ends_the_session_releases_the_lock_and_delays_the_next():
+def test_critical_check_destroys_session_and_starts_lock_delay():
     bench = held_lock("release")
     check = HealthCheck(node="a", check_id="serfHealth", status="critical")
     bench.write(registration.put_check, check, now=100.0)
@@ -119,7 +119,7 @@ def test_a_critical_check_ends_the_session_releases_the_lock_and_delays_the_next
     assert bench.store.lock_delays.remaining_s(b"k", 160.0) == 0.0
 
 
-def test_many_lock_delays_are_swept_a_few_times_and_not_once_each():
+def test_lock_delays_are_swept_in_batches():
     delays, sweeps = Store().lock_delays, 0
     for number in range(5000):
         before = delays._expires_at
@@ -131,7 +131,7 @@ def test_many_lock_delays_are_swept_a_few_times_and_not_once_each():
     assert len(delays) == 5000
 
 
-def test_a_deleting_session_takes_its_keys_with_it():
+def test_delete_behavior_removes_session_keys():
     bench = held_lock("delete")
     bench.write(session.destroy, ID % 7)
     assert bench.store.tables.kvs.get(b"k") is None
@@ -146,7 +146,7 @@ def test_a_deleting_session_takes_its_keys_with_it():
         ("z" * 36, "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
     ],
 )
-def test_a_session_id_that_is_no_uuid_is_refused(text, words):
+def test_non_uuid_session_id_is_rejected(text, words):
     with pytest.raises(RPCError) as refused:
         kv.find_session(Store(), text)
     assert str(refused.value) == f"failed session lookup: index error: {words}"
@@ -160,7 +160,7 @@ def test_t_unknown_entry_type():
         machine.apply(LogEntry(index=2, type=0, data=b"\x7f\x80"))
 
 
-def test_every_command_is_applied_passed_over_or_only_a_record():
+def test_every_command_type_is_classified():
     records = {CommandType.CONNECT_CA_CONFIG, CommandType.INDEX, CommandType.CHUNKING}
     assert not commands.HANDLERS.keys() & commands.NO_OPERATION
     assert commands.HANDLERS.keys() | commands.NO_OPERATION == set(CommandType) - records
@@ -188,7 +188,7 @@ def test_t_apply_raises(monkeypatch, defect):
     assert machine.store.tables.kvs.get(b"k").modify_index == 2
 
 
-def test_a_lack_of_memory_is_not_taken_for_a_refusal(monkeypatch):
+def test_memory_error_is_not_treated_as_rejection(monkeypatch):
     def handler(request, txn, body):
         raise MemoryError
 
@@ -197,7 +197,7 @@ def test_a_lack_of_memory_is_not_taken_for_a_refusal(monkeypatch):
         StateMachine(Store(), lambda: 0.0).apply(LogEntry(index=1, type=0, data=b"\x02\x80"))
 
 
-def test_a_machine_made_blank_again_agrees_with_a_new_one():
+def test_reset_fsm_equals_new_one():
     """Two servers whose restore was taken back must agree from there on (invariant I4)."""
     good = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=DirEntry(key=b"k")))
     used, fresh = StateMachine(Store(), lambda: 0.0), StateMachine(Store(), lambda: 0.0)
@@ -210,7 +210,7 @@ def test_a_machine_made_blank_again_agrees_with_a_new_one():
 
 @settings(max_examples=150, deadline=None)
 @given(kind=st.sampled_from(sorted(commands.HANDLERS)), body=st.binary(max_size=40))
-def test_any_bytes_of_a_known_command_give_a_result_and_leave_no_transaction_open(kind, body):
+def test_arbitrary_command_bytes_leave_no_open_transaction(kind, body):
     machine = StateMachine(Store(), lambda: 0.0)
     machine.apply(LogEntry(index=1, type=0, data=bytes([kind]) + body))
     good = KVSRequest(op="set", dir_ent=DirEntry(key=b"k"))
@@ -219,7 +219,7 @@ def test_any_bytes_of_a_known_command_give_a_result_and_leave_no_transaction_ope
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 10**9))
-def test_an_aborted_transaction_leaves_every_table_and_index_as_it_was(seed):
+def test_aborted_transaction_restores_tables_and_indexes(seed):
     draw, store = random.Random(seed), Store()
     for index in range(1, 20):
         txn = store.begin(index)
@@ -237,7 +237,7 @@ def test_an_aborted_transaction_leaves_every_table_and_index_as_it_was(seed):
         assert store.tables.kvs.keys() == sorted(store.tables.kvs.rows)
 
 
-def test_the_registry_matches_rows_prefixes_and_tables_and_forgets_what_is_unregistered():
+def test_watch_registry_matches_and_unregisters():
     registry, tokens = WatchRegistry(), {}
     for name, fill in {
         "row": lambda w: w.row("kvs", b"a/b"),
@@ -283,7 +283,7 @@ def test_write_increments_only_the_version_of_its_table():
     assert moved(lambda: bench.store.begin(99).abort()) == [False, False]
 
 
-def test_a_session_that_ends_with_its_node_moves_the_keys_it_held():
+def test_node_removal_updates_keys_held_by_its_sessions():
     bench = Bench()
     bench.register("n")
     bench.write(session.create, Session(id=ID % 1, node="n"))

@@ -26,7 +26,7 @@ def command(op="set", token="", **entry):
 
 @pytest.mark.parametrize("token", ["", UUID])
 @pytest.mark.parametrize(("op", "more"), [("set", {}), ("cas", {"modify_index": 2**40}), ("lock", {"session": UUID})])
-def test_requests_are_written_as_by_the_general_codec(token, op, more):
+def test_request_encoding_matches_general_codec(token, op, more):
     template = template_of(KVSRequest(datacenter="dc1", op=op, token=token, dir_ent=DirEntry(**more)))
     for key in (b"k" * size for size in (1, 31, 32, 255, 256)):
         for value in (command(key=b"inner"), *(b"\n" * size for size in (0, 1, 31, 32, 255, 256, 60_000))):
@@ -34,7 +34,7 @@ def test_requests_are_written_as_by_the_general_codec(token, op, more):
 
 
 @pytest.mark.parametrize("gap", [b"\xa3Key\xa0", b"\xa5Value\xc0"])
-def test_a_field_that_looks_like_a_gap_gives_no_template(gap):
+def test_field_resembling_placeholder_disables_template(gap):
     assert template_of(KVSRequest(datacenter=gap.decode("utf-8", "surrogateescape"))) is None
 
 
@@ -63,7 +63,7 @@ def history(*, general):
     return seen
 
 
-def test_a_key_is_set_as_by_a_transaction():
+def test_shortcut_set_matches_transaction():
     with patch.object(kv, "set_value", wraps=kv.set_value) as fast:
         assert history(general=False) == history(general=True)
     assert fast.call_count > 300
