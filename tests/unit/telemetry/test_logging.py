@@ -201,7 +201,7 @@ def stream(**options):
 
 
 @pytest.mark.parametrize(("event", "fields", "classic", "modern"), TABLE, ids=[row[0] for row in TABLE])
-def test_event_has_both_texts(event, fields, classic, modern):
+def test_event_has_modern_and_classic_message(event, fields, classic, modern):
     old, old_out = stream(format="classic")
     new, new_out = stream()
     old.logger().event(event, **fields)
@@ -235,7 +235,7 @@ def test_zone_offset_is_printed():
     assert out == ["2026-11-22T18:44:11.882-03:30 [INFO]  agent: x\n"]
 
 
-def test_values_with_blanks_are_quoted_and_inner_quotes_stay():
+def test_values_with_spaces_are_quoted():
     log, out = stream()
     log.logger().info("m", a='say "x" now', b="p=1", c="", d=["x", "y"], event="e")
     assert out[0].endswith(': m: a="say "x" now" b="p=1" c= d="[x y]" event=e\n')
@@ -316,7 +316,7 @@ def test_named_loggers_and_roles():
     ]
 
 
-def test_what_is_bound_to_a_logger_is_on_each_of_its_lines():
+def test_bound_fields_appear_on_every_line():
     log, out = stream()
     bound = log.logger().named("http").bind(request=7)
     bound.info("began")
@@ -327,7 +327,7 @@ def test_what_is_bound_to_a_logger_is_on_each_of_its_lines():
     ]
 
 
-def test_another_level_holds_at_once_and_for_loggers_that_exist():
+def test_level_change_applies_to_existing_loggers():
     log, out = stream()
     logger = log.logger()
     logger.debug("one")
@@ -338,7 +338,7 @@ def test_another_level_holds_at_once_and_for_loggers_that_exist():
     assert [line.split()[-1] for line in out] == ["two"]
 
 
-def test_unknown_event_is_a_bug():
+def test_unknown_event_raises():
     log, _ = stream()
     with pytest.raises(KeyError):
         log.logger().event("no_such_event")

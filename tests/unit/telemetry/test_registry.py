@@ -70,7 +70,7 @@ def test_filter_drops_by_longest_prefix():
     assert [c["Name"] for c in registry.display()["Counters"]] == ["consul.raft.apply", "consul.rpc.request"]
 
 
-def test_prometheus_text():
+def test_prometheus_text_format():
     wall, registry = make(retention_s=120.0)
     registry.count("rpc.request")
     wall.ns += 60 * SECOND_NS
@@ -95,7 +95,7 @@ def quantiles(registry, name):
     return [float(value) for _, value in lines]
 
 
-def test_quantiles_are_of_the_last_ten_seconds_and_then_of_nothing():
+def test_quantiles_cover_last_10s():
     wall, registry = make(retention_s=60.0)
     for milliseconds in range(1, 101):
         registry.sample("x", float(milliseconds))
@@ -110,7 +110,7 @@ def test_quantiles_are_of_the_last_ten_seconds_and_then_of_nothing():
     assert "\nconsul_x_count 101\n" in registry.prometheus()
 
 
-def test_however_many_samples_come_few_are_kept_and_quantiles_stay_near():
+def test_sample_storage_is_bounded_and_quantiles_accurate():
     recent = SampleWindow(Ticks())
     numbers = list(range(100_000))
     random.Random(4).shuffle(numbers)
@@ -134,7 +134,7 @@ def test_samples_are_kept_only_for_prometheus():
      (1.8446744073709552e19, "1.8446744073709552e+19"), (100, "100"), (float("nan"), "NaN"), (float("inf"), "+Inf"),
      (float("-inf"), "-Inf")],
 )  # fmt: skip
-def test_numbers_are_written_as_go_writes_them(value, text):
+def test_number_format_matches_go(value, text):
     assert go_number(value) == text
 
 
@@ -161,7 +161,7 @@ def test_file_is_rotated_by_age(tmp_path):
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_a_file_that_was_moved_or_deleted_is_opened_anew_and_no_line_is_lost(tmp_path):
+def test_moved_or_deleted_log_file_is_reopened(tmp_path):
     sink = FileSink(f"{tmp_path}/x.log", wall_ns=Wall(), bytes_max=100)
     sink("one\n")
     (tmp_path / "x.log").rename(tmp_path / "x.log.1")
@@ -175,7 +175,7 @@ def test_a_file_that_was_moved_or_deleted_is_opened_anew_and_no_line_is_lost(tmp
     assert sink.lost == 0
 
 
-def test_lines_go_on_into_the_open_file_while_it_cannot_be_set_aside(tmp_path, monkeypatch):
+def test_logging_continues_when_rotation_fails(tmp_path, monkeypatch):
     wall = Wall()
     sink = FileSink(f"{tmp_path}/x.log", wall_ns=wall, bytes_max=5)
     sink("one\n")
@@ -203,7 +203,7 @@ def test_closed_file_and_broken_stream_lose_lines_without_raising(tmp_path):
     assert (sink.lost, console.lost) == (1, 1)
 
 
-def test_console_that_cannot_show_the_text_gets_it_escaped():
+def test_unencodable_console_text_is_escaped():
     raw = io.BytesIO()
     console = StreamSink(io.TextIOWrapper(raw, encoding="ascii", write_through=True))
     console("ü\udc80\n")
@@ -211,7 +211,7 @@ def test_console_that_cannot_show_the_text_gets_it_escaped():
 
 
 @pytest.mark.parametrize("count", [2, BUFFERED_MAX, 3 * BUFFERED_MAX + 1])
-def test_every_value_counts_whether_it_is_still_buffered_or_not(count):
+def test_buffered_values_are_counted(count):
     _, registry = make()
     series, draw = registry.samples("t"), random.Random(count)
     values = [draw.uniform(2, 9) for _ in range(count)]

@@ -41,7 +41,7 @@ def names(rows):
 # --- series --------------------------------------------------------------------------------------------------------
 
 
-def test_a_kept_series_counts_into_the_interval_that_runs():
+def test_cached_series_records_into_current_interval():
     wall, metrics = registry()
     series = metrics.counter("raft.apply")
     series.add()
@@ -54,7 +54,7 @@ def test_a_kept_series_counts_into_the_interval_that_runs():
     assert metrics.display()["Counters"][0]["Sum"] == 2
 
 
-def test_no_more_than_a_minute_is_kept_and_a_reader_gets_each_interval_once():
+def test_intervals_are_kept_one_minute_and_read_once():
     wall, metrics = registry()
     for _ in range(20):
         metrics.count("x")
@@ -64,7 +64,7 @@ def test_no_more_than_a_minute_is_kept_and_a_reader_gets_each_interval_once():
     assert [each.start for each in metrics.completed(found[-2].start)] == [found[-1].start]
 
 
-def test_prometheus_shows_what_is_declared_from_the_start_and_no_counter_falls():
+def test_prometheus_has_declared_metrics_and_monotonic_counters():
     wall, metrics = registry(declared=DECLARED, retention_s=60.0)
     assert "# TYPE consul_raft_apply counter\nconsul_raft_apply 0\n" in metrics.prometheus()
     assert (
@@ -84,7 +84,7 @@ def test_prometheus_shows_what_is_declared_from_the_start_and_no_counter_falls()
     assert "silent" not in metrics.prometheus()
 
 
-def test_prometheus_shows_no_default_for_a_gauge_whose_zero_would_be_an_alarm():
+def test_prometheus_omits_misleading_zero_gauges():
     _, metrics = registry(declared=DECLARED, retention_s=60.0)
     assert "autopilot_healthy" not in metrics.prometheus()
     metrics.gauge("autopilot.healthy", 1)
@@ -93,7 +93,7 @@ def test_prometheus_shows_no_default_for_a_gauge_whose_zero_would_be_an_alarm():
     assert "autopilot_healthy" not in metrics.prometheus()
 
 
-def test_a_filter_given_later_holds_for_what_is_asked_then():
+def test_updated_filter_applies_to_later_lookups():
     _, metrics = registry()
     metrics.set_filter(["-consul.raft"])
     metrics.counter("raft.apply").add()
@@ -123,13 +123,13 @@ def test_requests_are_measured_by_route_under_both_names():
     assert names(shown["Counters"]) == ["consul.client.api.catalog_nodes"], "not a success"
 
 
-def test_names_of_1_9_can_be_left_out():
+def test_consul_1_9_metric_names_can_be_disabled():
     _, metrics = registry()
     HTTPMeter(metrics, node="n1", names_of_1_9=False)("/v1/kv/", "GET", 200, 0.1)
     assert names(metrics.display()["Samples"]) == ["consul.api.http"]
 
 
-def test_services_of_strangers_are_bounded():
+def test_untrusted_service_labels_are_bounded():
     _, metrics = registry()
     meter = RPCMeter(metrics)
     for number in range(LOOKUPS_MAX + 50):
@@ -139,7 +139,7 @@ def test_services_of_strangers_are_bounded():
     assert next(row for row in rows if row["Labels"]["service"] == "other")["Count"] == 50
 
 
-def test_what_the_log_tells_is_counted():
+def test_log_events_are_counted():
     _, metrics = registry()
     count_event(metrics, "raft_leader", {"address": "a"})
     count_event(metrics, "member_event", {"kind": "member-join"})
@@ -154,7 +154,7 @@ def test_what_the_log_tells_is_counted():
 # --- sinks ---------------------------------------------------------------------------------------------------------
 
 
-def test_lines_of_each_sink():
+def test_line_format_per_sink():
     key = ("consul.h1.api.http", (("path", "v1 kv"), ("evil", "a|b\nc,d")))
     assert statsd_line("ms", key, 1.5) == b"consul.h1.api.http.v1_kv.a_b_c,d:1.500000|ms\n"
     line = dogstatsd_line(("env:a",), "h1")("c", key, 2)
@@ -171,7 +171,7 @@ def test_dogstatsd_gets_all_digits(value, text):
     assert dogstatsd_line((), "")("g", ("x", ()), value) == f"x:{text}|g\n".encode()
 
 
-def test_datagrams_follow_a_name_that_moves_and_keep_their_address_while_it_is_not_found():
+def test_sink_follows_dns_changes_and_keeps_last_address():
     with World(seed=5) as world:
         env, names = make_env(world, world.host(HERE)), world.network.names
         received = {SINK: [], "10.0.0.3": []}
@@ -209,7 +209,7 @@ def test_datagrams_follow_a_name_that_moves_and_keep_their_address_while_it_is_n
         assert world.run(main()) == [[1, 0], [1, 0], [0, 1]]
 
 
-def test_a_full_queue_drops_and_counts():
+def test_full_queue_drops_and_counts():
     outlet = StatsdSink("h:1", statsd_line, None, None, Recorder())
     for _ in range(QUEUE_MAX + 3):
         outlet.put("c", ("x", ()), 1)
@@ -220,7 +220,7 @@ def test_a_full_queue_drops_and_counts():
 
 
 @pytest.mark.parametrize("address", ["nowhere", "h:x", ""])
-def test_an_address_without_port_is_refused(address):
+def test_address_without_port_is_rejected(address):
     options = Telemetry(statsd_address=address or "h:")
     with World(seed=1) as world, pytest.raises(ConfigError, match="is not host:port"):
         create_sinks(options, make_env(world, world.host(HERE)), Recorder())
@@ -279,7 +279,7 @@ def test_statsite_gets_a_stream():
     assert b"consul.raft.peers:3.000000|g\n" in sent
 
 
-def test_a_stream_of_intervals_gives_each_when_it_is_complete():
+def test_stream_yields_completed_intervals():
     with World(seed=4) as world:
         env = make_env(world, world.host(HERE))
 
@@ -297,7 +297,7 @@ def test_a_stream_of_intervals_gives_each_when_it_is_complete():
         assert (second - first, third - second) == (10, 10)
 
 
-def test_the_log_says_when_clients_are_refused_for_want_of_descriptors():
+def test_descriptor_exhaustion_is_logged():
     class Full(NoHost):
         answers = iter([True, False, True])
 
