@@ -27,28 +27,28 @@ def backup_of(*archive):
 
 
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES + 1])
-def test_any_key_of_the_file_opens_its_backup(size):
+def test_any_key_in_file_decrypts_its_backup(size):
     data = os.urandom(size)
     backup = b"".join(backup_of(data[:7], data[7:]))
     assert b"".join(decrypt_backup([backup[:5], backup[5:]], decode_keys(encode_keys([OTHER, KEY])))) == data
     assert size < 16 or data[:16] not in backup
 
 
-def test_the_same_key_opens_a_backup_of_format_1():
+def test_format_1_backup_decrypts_with_same_key():
     assert b"".join(decrypt_backup([FORMAT_1], [OTHER, KEY])) == b"saved by 0.3.0"
 
 
-def test_the_public_key_opens_nothing():
+def test_public_key_cannot_decrypt():
     with pytest.raises(DecodeError, match="another key"):
         list(decrypt_backup(backup_of(b"secret"), [public_key_of(KEY)]))
 
 
-def test_a_later_format_is_named():
+def test_newer_format_is_reported():
     with pytest.raises(DecodeError, match="a later release"):
         list(decrypt_backup([b"pyconsul backup 3\n", bytes(200)], [KEY]))
 
 
-def test_no_block_can_be_dropped_moved_changed_or_taken_from_another_backup_even_with_a_matching_checksum():
+def test_block_tampering_is_detected_despite_valid_checksum():
     head, first, second, last, _ = backup_of(bytes(2 * BLOCK_BYTES))
     foreign = backup_of(bytes(2 * BLOCK_BYTES))[1]
     for pieces in (
@@ -66,7 +66,7 @@ def test_no_block_can_be_dropped_moved_changed_or_taken_from_another_backup_even
             list(decrypt_backup([*pieces, hashlib.sha256(b"".join(pieces)).digest()], [KEY]))
 
 
-def test_a_backup_that_is_cut_anywhere_is_refused():
+def test_truncated_backup_is_rejected():
     backup = b"".join(backup_of(b"archive"))
     for size in range(len(backup)):
         with pytest.raises(DecodeError, match="truncated or damaged"):
@@ -74,11 +74,11 @@ def test_a_backup_that_is_cut_anywhere_is_refused():
 
 
 @pytest.mark.parametrize("data", [b"", b"not base64", b"YWJj\n", b"\xff", encode_keys([KEY])[:-5]])
-def test_a_damaged_key_file_is_refused(data):
+def test_damaged_key_file_is_rejected(data):
     with pytest.raises(DecodeError, match="key file is damaged"):
         decode_keys(data)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_key_file_may_be_saved_as_on_windows(encoding):
+def test_windows_encoded_key_file_is_accepted(encoding):
     assert decode_keys(encode_keys([KEY, OTHER]).decode().replace("\n", "\r\n").encode(encoding)) == [KEY, OTHER]

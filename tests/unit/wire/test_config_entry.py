@@ -35,12 +35,12 @@ SPLITTER = ServiceSplitterConfigEntry(
 ENTRIES = (ServiceConfigEntry(kind="service-defaults", name="web"), ProxyConfigEntry(name="global"), SPLITTER)
 
 
-def test_a_request_is_one_string_with_kind_and_map() -> None:
+def test_request_encodes_kind_and_map_in_one_string() -> None:
     data = encode(ConfigEntryRequest(op="upsert", datacenter="dc1", entry=ENTRIES[0]))
     assert unpack(data).startswith(pack("service-defaults") + b"\x84\xaaDatacenter")
 
 
-def test_every_kind_comes_back_as_it_went() -> None:
+def test_every_kind_round_trips() -> None:
     for entry in (*ENTRIES, MeshConfigEntry()):
         request = ConfigEntryRequest(op="upsert-cas", entry=entry)
         assert decode(ConfigEntryRequest, encode(request)) == request
@@ -48,18 +48,18 @@ def test_every_kind_comes_back_as_it_went() -> None:
         assert decode(ConfigEntryResponse, encode(response)) == response
 
 
-def test_lists_of_one_kind_and_of_any_kind_come_back() -> None:
+def test_entry_lists_round_trip() -> None:
     one = IndexedConfigEntries(kind="service-splitter", entries=(SPLITTER, SPLITTER))
     assert decode(IndexedConfigEntries, encode(one)) == one
     mixed = IndexedGenericConfigEntries(index=3, entries=ENTRIES)
     assert decode(IndexedGenericConfigEntries, encode(mixed)) == mixed
 
 
-def test_a_weight_takes_four_bytes() -> None:
+def test_weight_is_encoded_as_float32() -> None:
     assert bytes.fromhex("ca42b50000") in encode(SPLITTER)
 
 
-def test_an_entry_of_an_unknown_kind_is_sent_on_whole() -> None:
+def test_unknown_kind_is_forwarded_intact() -> None:
     request = decode(ConfigEntryRequest, pack(pack("udp-route") + pack({"Entry": {"Name": "x", "Ports": [53]}})))
     assert pack("Ports") + pack([53]) in encode(request)
     assert decode(ConfigEntryRequest, encode(request)) == request
@@ -70,7 +70,7 @@ def test_an_entry_of_an_unknown_kind_is_sent_on_whole() -> None:
     "inside",
     [b"", pack("service-defaults"), pack("service-defaults") + pack(3), pack(-1), b"\xdf\xff\xff\xff\xff", b"\xc1"],
 )
-def test_a_cut_or_foreign_inside_is_refused(inside: bytes) -> None:
+def test_truncated_or_invalid_payload_is_rejected(inside: bytes) -> None:
     for form in FORMS[:4]:
         with pytest.raises(DecodeError):
             decode(form, pack(inside))

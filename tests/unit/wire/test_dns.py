@@ -17,7 +17,7 @@ from pyconsul_agent.wire.dns_trim import trim_tcp_in_steps, trim_udp_in_steps
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=120))
-def test_any_bytes_are_a_query_a_rejection_or_dropped(data):
+def test_arbitrary_bytes_are_parsed_rejected_or_dropped(data):
     result = dns.parse_query(data)
     assert result is None or isinstance(result, dns.Query) or result[2] & 0x80
     with contextlib.suppress(DecodeError):
@@ -37,7 +37,7 @@ LABEL = st.binary(min_size=1, max_size=20)
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(LABEL, min_size=1, max_size=8))
-def test_a_name_of_any_octets_survives_reading_and_writing(labels):
+def test_arbitrary_name_round_trips(labels):
     wire = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
     name, end = dns.read_name(wire, 0)
     assert end == len(wire)
@@ -69,12 +69,12 @@ def test_bad_names_are_refused(wire):
         dns.read_name(wire, 0)
 
 
-def test_a_pointer_that_goes_back_is_followed():
+def test_backward_pointer_is_followed():
     wire = b"\x03com\x00\x01a\xc0\x00"
     assert dns.read_name(wire, 5) == ("a.com.", 9)
 
 
-def test_names_are_compressed_but_targets_of_srv_are_not_and_can_be_pointed_to():
+def test_srv_targets_are_uncompressed_but_referenceable():
     target = "n1.node.dc1.consul."
     message = dns.Message(
         1,
@@ -130,7 +130,7 @@ def test_messages_of_another_library_are_read_whole():
     ],
     ids=["A", "MX", "TXT", "option cut", "33 bits of IPv4", "unknown family"],
 )
-def test_a_bad_record_after_the_question_is_a_formerr_with_the_question(record):
+def test_bad_record_gives_formerr_with_question(record):
     data = dns.pack(dns.Message(9, dns.RD, ("x.consul.", 1, 1), additional=[record]))
     reply = dns.parse_query(data)
     assert isinstance(reply, bytes)
@@ -146,7 +146,7 @@ def test_host_bits_of_the_client_subnet_are_cleared():
 
 
 @pytest.mark.parametrize("name", ["a" * 64 + ".consul.", "a..consul.", ".".join(["a" * 60] * 5) + "."])
-def test_names_without_a_form_on_the_wire_cannot_be_packed(name):
+def test_unencodable_names_are_rejected(name):
     with pytest.raises(dns.CannotPack):
         dns.pack(dns.Message(0, 0, (name, 1, 1)))
 
@@ -170,7 +170,7 @@ def many(count, type_=dns.A):
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 120), st.integers(0, 12), st.integers(0, 5000), st.booleans(), st.sampled_from([1, 33]))
-def test_udp_replies_fit_what_the_client_takes(count, limit, size, has_edns, type_):
+def test_udp_replies_fit_client_limit(count, limit, size, has_edns, type_):
     message = many(count, type_)
     edns = dns.Edns(size) if has_edns else None
     cut = run_steps(trim_udp_in_steps(message, edns, answer_limit=limit, compress=True))

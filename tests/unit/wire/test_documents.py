@@ -41,17 +41,17 @@ def refusal(data, language="json"):
         codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"),
     ],
 )
-def test_every_encoding_that_can_be_told_is_read(data):
+def test_detectable_encodings_are_read(data):
     assert value_of(data) == (VALUE, [])
 
 
-def test_text_in_a_code_page_is_read_and_told():
+def test_legacy_encoding_is_read_with_warning():
     data = '{\n "city": "Köln"}'.encode("windows-1252")
     told = 'line 2: byte 0xf6 is not UTF-8, interpreted as "Köln" in Windows-1252; save the file as UTF-8'
     assert value_of(data) == ({"city": "Köln"}, [told])
 
 
-def test_text_in_a_code_page_is_refused_where_nothing_may_be_guessed():
+def test_legacy_encoding_is_rejected_in_strict_mode():
     with pytest.raises(DecodeError, match='line 1: byte 0xf6 is not UTF-8, perhaps "Köln" in Windows-1252'):
         decode_text('{"city": "Köln"}'.encode("windows-1252"))
 
@@ -75,7 +75,7 @@ def test_damaged_and_other_data_is_refused_with_its_line():
         '{"a": "x//y", "b": [1, 2 , // two\n ]}\n\n',
     ],
 )
-def test_comments_and_surplus_commas_are_passed_over(text):
+def test_comments_and_trailing_commas_are_ignored(text):
     assert value_of(text.encode()) == ({"a": "x//y", "b": [1, 2]}, [])
     assert value_of(text.encode(), "hcl") == ({"a": "x//y", "b": [1, 2]}, [])
 
@@ -96,29 +96,29 @@ def test_comments_and_surplus_commas_are_passed_over(text):
         ("[" * 100_000, "exceeded max depth"),
     ],
 )
-def test_what_is_no_json_is_refused_with_its_place(text, told):
+def test_invalid_json_error_has_position(text, told):
     assert told in refusal(text.encode())
 
 
-def test_a_key_that_is_set_twice_is_told():
+def test_duplicate_key_is_reported():
     told = ['"b" is set twice in one object; the last value is used']
     assert value_of(b'{"a": {"b": 1, "b": 2}, "b": 0}') == ({"a": {"b": 2}, "b": 0}, told)
     assert value_of(b"a { b = 1\n b = 2 }\na { b = 1 }\nb = 0", "hcl")[1] == told
 
 
-def test_a_space_that_is_none_is_named():
+def test_lookalike_whitespace_is_reported():
     assert refusal("a\u00a0= 1".encode(), "hcl") == "At 1:2: illegal character '\\xa0' (no-break space), expected a key"
 
 
 # --- HCL -----------------------------------------------------------------------------------------------------------
 
 
-def test_text_of_here_documents_has_no_line_ends_of_windows():
+def test_heredoc_normalizes_crlf():
     text = 'a = <<EOF\r\none\r\n two\r\nEOF\r\nb = "x"\r\n'
     assert value_of(text.encode(), "hcl") == ({"a": "one\n two\n", "b": "x"}, [])
 
 
-def test_a_comment_ends_with_its_line_also_where_lines_end_as_on_old_macs():
+def test_comment_ends_at_carriage_return():
     assert value_of(b"# why\ra = 1\rb = 2\r", "hcl") == ({"a": 1, "b": 2}, [])
 
 

@@ -31,7 +31,7 @@ from pyconsul_agent.wire import netrpc
         ("Must provide key", errors.RPCError),
     ],
 )
-def test_an_error_has_its_class_and_its_text_after_two_hops(sent, kind):
+def test_error_keeps_class_and_message_after_two_hops(sent, kind):
     text = netrpc.call_failed(netrpc.call_failed(str(sent)))
     error = errors.RPCError(text)
     assert (type(error), str(error)) == (kind, text)
@@ -56,12 +56,12 @@ def test_an_error_has_its_class_and_its_text_after_two_hops(sent, kind):
         ("node is not the leader", False, False),
     ],
 )
-def test_what_may_be_called_again(text, read, write):
+def test_retryable_errors_are_classified(text, read, write):
     assert errors.RPCError(text).may_retry(is_read=True) is read
     assert errors.RPCError(text).may_retry(is_read=False) is write
 
 
 @pytest.mark.parametrize("text", [netrpc.dial_failed("connection refused"), netrpc.stream_failed("session shutdown")])
-def test_a_call_is_unsent_only_at_the_agent_that_could_not_send_it(text):
+def test_unsent_status_does_not_cross_hops(text):
     assert isinstance(errors.RPCError(text), errors.Unsent)
     assert not isinstance(errors.RPCError(netrpc.call_failed(text)), errors.Unsent)

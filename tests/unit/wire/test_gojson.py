@@ -52,12 +52,12 @@ values = st.recursive(
         (GoTime(1_700_000_000, 120_000_000), '"2023-11-14T22:13:20.12Z"'),
     ],
 )
-def test_spelling(value, text):
+def test_encoding_matches_go(value, text):
     assert encode(value).decode() == text
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
-def test_what_is_no_number_is_refused(value):
+def test_nonfinite_numbers_are_rejected(value):
     with pytest.raises(ValueError, match="json: unsupported value"):
         encode(value)
 
@@ -67,7 +67,7 @@ def test_unknown_types_are_refused():
         encode(object())
 
 
-def test_fields_stand_in_declaration_order_and_empty_optional_ones_are_left_out():
+def test_fields_keep_order_and_omit_empty_optionals():
     assert encode(DirEntry(key=b"a\xff", value=None)).decode() == (
         '{"LockIndex":0,"Key":"a\ufffd","Flags":0,"Value":null,"CreateIndex":0,"ModifyIndex":0}'
     )
@@ -82,7 +82,7 @@ def test_durations_are_numbers_except_in_check_definitions():
     assert encode(HealthCheckDefinition(interval=Duration(10_000_000_000))) == b'{"Interval":"10s"}'
 
 
-def test_pretty_has_four_spaces_and_a_final_newline_and_keeps_empty_containers_on_one_line():
+def test_pretty_format_matches_go():
     assert encode(Ordered(a=[1, {}], b=[], c=Ordered(d="x:{,")), pretty=True).decode() == (
         '{\n    "a": [\n        1,\n        {}\n    ],\n    "b": [],\n    "c": {\n        "d": "x:{,"\n    }\n}\n'
     )
@@ -105,10 +105,10 @@ plain_values = st.recursive(
 
 
 @given(plain_values, st.booleans())
-def test_what_is_written_reads_back(value, pretty):
+def test_encoding_round_trips(value, pretty):
     assert json.loads(encode(value, pretty=pretty), parse_int=float) == value
 
 
 @given(values)
-def test_no_text_can_end_a_script_element(value):
+def test_output_cannot_close_script_element(value):
     assert not set(encode(value)) & set(b"<>&")

@@ -40,7 +40,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
         (b"NaN", "invalid character 'N' looking for beginning of value"),
     ],
 )
-def test_malformed_text_is_told_in_gos_words(body, words):
+def test_syntax_errors_match_go_messages(body, words):
     with pytest.raises(ValueError) as caught:
         parse(body)
     assert str(caught.value) == words
@@ -50,7 +50,7 @@ def test_only_the_first_value_is_read():
     assert parse(b' {"a":1} trailing') == {"a": 1}
 
 
-def test_half_a_surrogate_pair_is_no_text_that_could_break_an_encoder_later():
+def test_lone_surrogate_is_replaced():
     assert parse(b'{"a\\ud800":["\\udc80","\\ud83d\\ude00"]}') == {"a\ufffd": ["\ufffd", "\U0001f600"]}
 
 
@@ -67,7 +67,7 @@ def test_any_bytes_are_read_or_refused(body):
         assert str(error)
 
 
-def test_names_match_whatever_their_case_and_the_last_one_wins():
+def test_names_are_case_insensitive_and_last_wins():
     assert decode(Session, parse(b'{"nAmE":"a","NAME":"b"}')).name == "b"
 
 
@@ -96,7 +96,7 @@ def test_unknown_fields_are_refused_unless_lenient():
         (DirEntry, {"Value": "!!"}, "illegal base64 data at input byte 0"),
     ],
 )
-def test_wrong_types_are_told_in_gos_words(form, value, words):
+def test_type_errors_match_go_messages(form, value, words):
     with pytest.raises(ValueError) as caught:
         decode(form, value)
     assert str(caught.value).startswith(words)
@@ -106,7 +106,7 @@ def test_wrong_types_are_told_in_gos_words(form, value, words):
     ("given_", "nanoseconds"),
     [("10s", 10_000_000_000), ("1m30s", 90_000_000_000), (5, 5), ("", 0), (True, 0), ([1], 0), ("1.5h", 5400 * 10**9)],
 )
-def test_durations(given_, nanoseconds):
+def test_durations_are_parsed(given_, nanoseconds):
     assert decode(CheckType, {"Interval": given_}).interval == Duration(nanoseconds)
 
 
@@ -119,13 +119,13 @@ def test_durations(given_, nanoseconds):
         ("9999999h", 'time: invalid duration "9999999h"'),
     ],
 )
-def test_bad_durations_are_told_in_gos_words(text, words):
+def test_duration_errors_match_go_messages(text, words):
     with pytest.raises(ValueError) as caught:
         decode(CheckType, {"Interval": text})
     assert str(caught.value) == words
 
 
-def test_other_spellings_count_only_where_the_proper_one_is_empty():
+def test_aliases_apply_only_when_canonical_field_is_empty():
     assert decode(CheckType, {"args": ["a"]}).script_args == ("a",)
     assert decode(CheckType, {"args": ["a"], "ScriptArgs": ["b"]}).script_args == ("b",)
     assert decode(CheckType, {"service_id": 5}) == CheckType(), "known, and without meaning"
@@ -141,7 +141,7 @@ def test_null_is_the_zero_value_inside_lists_and_maps_too():
 
 
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=3))
-def test_any_value_in_any_field_is_taken_or_refused(value):
+def test_arbitrary_field_values_decode_or_are_rejected(value):
     for name in ("Tags", "Port", "Meta", "Weights", "Proxy", "EnableTagOverride", "TaggedAddresses"):
         try:
             decode(NodeService, {name: value})
@@ -156,17 +156,17 @@ def test_bytes_are_base64_and_keys_text():
 
 @pytest.mark.parametrize("number", ["1e400", "-1e999", "9" * 309, "9" * 5000, "-" + "9" * 5000])
 @pytest.mark.parametrize("body", ['{"a":%s}', "[%s]", "%s"])
-def test_numbers_that_go_cannot_hold_are_refused_wherever_they_stand(body, number):
+def test_out_of_range_numbers_are_rejected_everywhere(body, number):
     with pytest.raises(ValueError, match=r"^json: cannot unmarshal number -?\d") as told:
         parse((body % number).encode())
     assert len(str(told.value)) < 200
 
 
-def test_the_largest_numbers_are_taken():
+def test_maximum_numbers_are_accepted():
     assert parse(b"[1.7976931348623157e308, 18446744073709551615, 1e-400]") == [1.7976931348623157e308, 2**64 - 1, 0.0]
 
 
-def test_an_empty_duration_is_refused_but_in_an_agents_check():
+def test_empty_duration_is_valid_only_in_agent_check():
     with pytest.raises(ValueError, match='time: invalid duration ""'):
         decode(ACLToken, {"ExpirationTTL": ""})
     assert decode(CheckType, {"Interval": ""}).interval == 0

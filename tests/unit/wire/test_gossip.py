@@ -62,7 +62,7 @@ def test_numbers_beyond_their_width_and_wrong_types_are_refused(body, reason):
         decode_message(b"\x00" + msgpack.packb(body, use_bin_type=False))
 
 
-def test_unknown_fields_nil_and_trailing_bytes_are_taken_as_peers_take_them():
+def test_unknown_fields_nil_and_trailing_bytes_are_tolerated():
     body = msgpack.packb({"SeqNo": 3, "Node": None, "Later": [1, {"a": 2}]})
     assert decode_message(b"\x00" + body + b"junk") == Ping(3)
 
@@ -80,7 +80,7 @@ def test_malformed_messages_are_refused(data):
         decode_message(data)
 
 
-def test_a_list_header_of_four_billion_is_not_believed():
+def test_huge_array_length_is_not_trusted():
     with pytest.raises(DecodeError):
         decode_message(b"\x00\x81\xa4Junk\xdd\xff\xff\xff\xff")
 
@@ -90,7 +90,7 @@ def test_addresses_have_4_or_16_bytes(text):
     assert address_text(address_bytes(text)) == text
 
 
-def test_a_mapped_address_is_shown_as_ipv4_and_other_lengths_are_refused():
+def test_mapped_address_is_ipv4_and_bad_lengths_are_rejected():
     assert address_text(bytes(10) + b"\xff\xff\x0a\x00\x00\x07") == "10.0.0.7"
     with pytest.raises(DecodeError):
         address_text(b"\x01\x02\x03")
@@ -99,7 +99,7 @@ def test_a_mapped_address_is_shown_as_ipv4_and_other_lengths_are_refused():
 # --- packet wrappers ------------------------------------------------------------------------------------------
 
 
-def test_a_compound_cut_short_keeps_its_whole_parts():
+def test_truncated_compound_keeps_complete_parts():
     data = bytes.fromhex(BY_NAME["compound-3-user"]["hex"])
     parts = open_packet_body(data[:-1])
     assert len(parts.messages) == 2
@@ -133,7 +133,7 @@ def test_compress_inside_compound_is_read():
         (b"", "empty"),
     ],
 )
-def test_wrappers_in_the_wrong_place_cost_their_part_only(part, reason):
+def test_misplaced_wrapper_drops_only_its_part(part, reason):
     (packet,) = pack_compounds([part, PING])
     parts = open_packet_body(packet)
     assert parts.messages == [PING]
@@ -141,12 +141,12 @@ def test_wrappers_in_the_wrong_place_cost_their_part_only(part, reason):
     assert reason in parts.errors[0]
 
 
-def test_a_packet_bomb_is_refused():
+def test_packet_decompression_bomb_is_rejected():
     with pytest.raises(DecodeError, match="more than 65536 bytes"):
         open_packet_body(compress_message(b"\x08" + bytes(70_000)))
 
 
-def test_the_output_of_all_parts_of_a_packet_is_bounded_together():
+def test_packet_parts_share_decompression_limit():
     part = compress_message(b"\x08" + bytes(40_000))
     (packet,) = pack_compounds([part, part])
     parts = open_packet_body(packet)
@@ -170,14 +170,14 @@ def test_any_datagram_decodes_or_is_refused(data):
 # --- encryption -----------------------------------------------------------------------------------------------
 
 
-def test_a_plain_packet_is_dropped_when_there_are_keys_unless_told_otherwise():
+def test_plaintext_is_dropped_with_keyring_unless_allowed():
     with pytest.raises(DecodeError):
         open_packet(PING, [Gcm(KEY)])
     assert open_packet(PING, [Gcm(KEY)], verify_incoming=False) == PING
 
 
 @pytest.mark.parametrize("version", [0, 1])
-def test_a_block_below_the_least_length_or_of_another_version_is_refused(version):
+def test_short_or_unknown_version_ciphertext_is_rejected(version):
     block = seal_packet(b"\x08", Gcm(KEY), NONCE, version=version)
     assert open_packet(block, [Gcm(KEY)]) == b"\x08"
     for bad in (block[:28], b"\x02" + block[1:], block[:-1] + bytes((block[-1] ^ 1,))):
@@ -185,7 +185,7 @@ def test_a_block_below_the_least_length_or_of_another_version_is_refused(version
             open_packet(bad, [Gcm(KEY)])
 
 
-def test_streams_are_refused_with_the_texts_of_memberlist():
+def test_stream_errors_match_memberlist():
     plain = encode_stream(Ping(1, "n"))
     sealed = wrap_stream(plain, Gcm(KEY), NONCE, opens=True)
     assert read_stream(sealed, KEY) == Ping(1, "n")
@@ -205,7 +205,7 @@ def test_streams_are_refused_with_the_texts_of_memberlist():
 
 
 @pytest.mark.parametrize("wrap", ["plain", "compressed", "sealed", "labelled"])
-def test_a_stream_may_come_byte_by_byte(wrap):
+def test_stream_decodes_bytewise(wrap):
     message = PushPull(
         True, tuple(PushNodeState(f"n{i}", bytes(4), 1, None, 1, 0, bytes(6)) for i in range(5)), b"\x02state"
     )
@@ -241,23 +241,23 @@ def test_messages_on_streams_round_trip():
         {"Nodes": 0, "UserStateLen": 20 * 1024 * 1024 + 1},
     ],
 )
-def test_push_pull_counts_are_not_believed(header):
+def test_push_pull_counts_are_not_trusted(header):
     with pytest.raises(DecodeError, match="announce"):
         StreamReader().feed(b"\x06" + msgpack.packb(header))
 
 
 @pytest.mark.parametrize("length", [-1, 20 * 1024 * 1024 + 1, 0x7FFFFFFF])
-def test_user_message_lengths_are_not_believed(length):
+def test_user_message_lengths_are_not_trusted(length):
     with pytest.raises(DecodeError, match="announced"):
         StreamReader().feed(b"\x08" + msgpack.packb({"UserMsgLen": length}))
 
 
-def test_a_sealed_stream_above_20_mebibytes_is_refused_at_its_header():
+def test_encrypted_stream_over_20_mib_is_rejected_at_header():
     with pytest.raises(DecodeError, match="larger than limit"):
         StreamReader([Gcm(KEY)]).feed(b"\x0a\x01\x40\x00\x01")
 
 
-def test_an_endless_stream_is_cut_off(monkeypatch):
+def test_stream_size_is_limited(monkeypatch):
     monkeypatch.setattr(gossip_stream, "STREAM_BYTES_MAX", 10_000)
     reader = StreamReader()
     assert reader.feed(b"\x06" + msgpack.packb({"Nodes": 1000, "UserStateLen": 0})) is None
@@ -267,7 +267,7 @@ def test_an_endless_stream_is_cut_off(monkeypatch):
             reader.feed(state)
 
 
-def test_a_stream_bomb_and_double_compression_are_refused():
+def test_stream_bomb_and_double_compression_are_rejected():
     with pytest.raises(DecodeError, match="output"):
         decode_stream(compress_message(b"\x08" + bytes(3_000_000)))
     with pytest.raises(DecodeError, match="type 9"):

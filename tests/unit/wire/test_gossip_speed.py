@@ -48,14 +48,14 @@ FIELDS = [b"From", b"Incarnation", b"Node", b"Addr", b"Port", b"Meta", b"Vsn", b
 
 
 @given(messages)
-def test_frequent_messages_are_written_as_the_general_coder_writes_them(message):
+def test_fast_message_encoding_matches_general_codec(message):
     data = encode_message(message)
     assert data == bytes((TYPE_OF[type(message)],)) + encode(message)
     assert decode_message(data) == message
 
 
 @given(st.builds(PushNodeState, text, raw, u16, raw | st.none(), u32, st.integers(-9, 9), raw))
-def test_states_are_written_as_the_general_coder_writes_them(state):
+def test_fast_state_encoding_matches_general_codec(state):
     assert encode_state(state) == encode(state)
 
 
@@ -67,7 +67,7 @@ def outcome(form, value):
 
 
 @given(st.sampled_from([*FORM_OF.values(), PushNodeState]), st.dictionaries(st.sampled_from(FIELDS), odd))
-def test_whatever_the_fields_hold_both_decoders_agree(form, value):
+def test_fast_and_general_decoders_agree(form, value):
     quick = _DECODERS.pop(form, None)
     try:
         general = outcome(form, value)
@@ -77,7 +77,7 @@ def test_whatever_the_fields_hold_both_decoders_agree(form, value):
     assert outcome(form, value) == general
 
 
-def test_a_struct_may_come_as_a_list_and_bytes_as_a_list_of_integers():
+def test_structs_and_bytes_decode_from_arrays():
     assert decode_message(b"\x03" + pack([7, "n1", "n2"])) == Suspect(7, "n1", "n2")
     assert decode_message(b"\x04" + pack([7, "n1", [10, 0, 0, 1], 8301, None, [1, 5, 2, 2, 5, 4]])) == Alive(
         7, "n1", bytes((10, 0, 0, 1)), 8301, None, bytes((1, 5, 2, 2, 5, 4))
@@ -108,7 +108,7 @@ def suspect(number):
 
 
 @pytest.mark.parametrize(("make", "least"), [(alive, 7), (suspect, 29)])
-def test_a_full_packet_holds_so_many_and_gives_them_back(make, least):
+def test_full_packet_round_trips_expected_message_count(make, least):
     chosen = full_packet(make)
     assert len(chosen) >= least
 

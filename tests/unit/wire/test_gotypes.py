@@ -27,7 +27,7 @@ HOUR = 3600 * S
         ("1m" * 10_000, 10_000 * 60 * S),
     ],
 )
-def test_what_go_reads(text, nanoseconds):
+def test_valid_go_durations_are_parsed(text, nanoseconds):
     assert parse_duration(text) == nanoseconds
 
 
@@ -49,12 +49,12 @@ def test_what_go_reads(text, nanoseconds):
         ("2562047h48m", 'time: invalid duration "2562047h48m"'),
     ],
 )
-def test_what_go_refuses(text, problem):
+def test_invalid_go_durations_are_rejected(text, problem):
     with pytest.raises(ValueError) as refused:
         parse_duration(text)
     assert str(refused.value) == problem
 
 
 @pytest.mark.parametrize("value", [1, 999, 1_500, 20_000_000, S, 90 * S, 25 * HOUR + 1, -HOUR])
-def test_what_is_printed_is_read_again(value):
+def test_formatted_durations_round_trip(value):
     assert parse_duration(format_duration(value)) == value

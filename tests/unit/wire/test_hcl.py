@@ -40,7 +40,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("text", "value"), ACCEPTED)
-def test_text_means_what_consul_reads(text, value):
+def test_parsing_matches_consul(text, value):
     assert to_plain_values(parse(text)) == value
 
 

@@ -35,7 +35,7 @@ def test_recorded_conversations_are_read_written_and_answered_byte_for_byte():
 
 @given(st.lists(CONTENT, max_size=4), st.integers(1, 7))
 @settings(max_examples=60, deadline=None)
-def test_a_stream_is_cut_at_the_ends_of_messages_however_it_arrives(contents, cut):
+def test_fragmented_stream_is_framed_correctly(contents, cut):
     data = b"".join(msgpack.packb(content) for content in contents)
     wanted = [msgpack.unpackb(msgpack.packb(content), raw=True, strict_map_key=False) for content in contents]
     assert values(data, cut=cut) == values(data) == wanted
@@ -72,12 +72,12 @@ def test_any_bytes_give_values_or_a_decode_error(data):
         (bytes.fromhex("818001"), "malformed"),
     ],
 )
-def test_a_message_that_claims_too_much_is_refused_before_it_has_arrived(data, reason):
+def test_oversized_length_is_rejected_early(data, reason):
     with pytest.raises(DecodeError, match=reason):
         values(data)
 
 
-def test_a_message_may_have_a_mebibyte_and_no_byte_more():
+def test_message_limit_is_1_mib():
     largest = msgpack.packb(b"x" * (ipc.MESSAGE_BYTES_MAX - 5))
     assert len(largest) == ipc.MESSAGE_BYTES_MAX
     assert values(largest, cut=65536) == [b"x" * (ipc.MESSAGE_BYTES_MAX - 5)]
@@ -89,7 +89,7 @@ def header(value, before=None):
     return ipc.decode_header(values(msgpack.packb(value))[0], before or ipc.RequestHeader())
 
 
-def test_a_header_without_seq_keeps_the_one_before():
+def test_header_without_seq_reuses_previous():
     before = ipc.RequestHeader(command="stats", seq=41, token="t")
     assert header({"Command": "stop"}, before) == ipc.RequestHeader(command="stop", seq=41, token="t")
     assert header({"Command": "stop", "Seq": None}, before).seq == 0
@@ -98,7 +98,7 @@ def test_a_header_without_seq_keeps_the_one_before():
 
 
 @pytest.mark.parametrize("value", [{"Seq": -1}, {"Seq": "1"}, {"Command": 7}, 71, "handshake", {"Seq": 1.0}])
-def test_a_header_of_the_wrong_kind_is_refused(value):
+def test_header_of_wrong_type_is_rejected(value):
     with pytest.raises(DecodeError):
         header(value)
 
@@ -113,7 +113,7 @@ def test_a_header_of_the_wrong_kind_is_refused(value):
         (ipc.Join, 5),
     ],
 )
-def test_a_body_of_the_wrong_kind_is_refused(form, value):
+def test_body_of_wrong_type_is_rejected(form, value):
     with pytest.raises(DecodeError):
         ipc.decode_body(form, values(msgpack.packb(value))[0])
 

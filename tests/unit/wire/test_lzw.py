@@ -16,7 +16,7 @@ BIG = 1 << 24
     )
 )
 @settings(max_examples=60, deadline=None)
-def test_what_is_compressed_comes_back(data):
+def test_compression_round_trips(data):
     assert decompress(compress(data), BIG) == data
 
 
@@ -33,12 +33,12 @@ def test_any_bytes_decode_within_the_bound_or_are_refused(data):
 
 
 @pytest.mark.parametrize("cut", [0, 1, 5, 20])
-def test_a_stream_without_its_end_is_refused(cut):
+def test_truncated_stream_is_rejected(cut):
     packed = compress(b"some text, some text, some more text")
     with pytest.raises(DecodeError, match="truncated"):
         decompress(packed[:cut], BIG)
 
 
-def test_a_bomb_stops_at_the_bound():
+def test_decompression_bomb_stops_at_limit():
     with pytest.raises(DecodeError, match="more than 1000 bytes"):
         decompress(compress(bytes(100_000)), 1000)

@@ -17,7 +17,7 @@ def test_names_match_in_any_case_and_with_underscores():
     assert (entry.name, entry.external_sni, entry.mesh_gateway.mode, unused) == ("web", "x", "local", [])
 
 
-def test_values_of_other_types_stand_for_what_is_wanted():
+def test_values_are_weakly_converted():
     entry, _ = decode(
         ServiceConfigEntry, {"Protocol": 5, "Expose": {"Checks": "true", "Paths": {"ListenerPort": "80"}}}
     )
@@ -37,7 +37,7 @@ def test_numbers_without_a_declared_type_are_floats_and_bools_stay():
     assert type(entry.config["c"]["d"][0]) is float
 
 
-def test_what_names_no_field_is_told_with_its_path():
+def test_unknown_key_is_reported_with_path():
     _, unused = decode(ServiceRouterConfigEntry, {"Bogus": 1, "Routes": [{"Match": {"HTTP": {"Nope": 1}}}]})
     assert sorted(unused) == ["Bogus", "Routes[0].Match.HTTP.Nope"]
 
@@ -52,13 +52,13 @@ def test_what_names_no_field_is_told_with_its_path():
         ({"Expose": {"Checks": "maybe"}}, "cannot parse 'Expose.Checks' as bool"),
     ],
 )
-def test_what_cannot_stand_for_it_is_refused(value, text):
+def test_unconvertible_value_is_rejected(value, text):
     with pytest.raises(ValueError) as error:
         decode(ServiceConfigEntry, value)
     assert text in str(error.value)
 
 
-def test_a_null_inside_a_proxys_configuration_is_refused():
+def test_null_in_proxy_config_is_rejected():
     with pytest.raises(ValueError, match="null"):
         decode_entry({"Kind": "proxy-defaults", "Name": "global", "Config": {"a": [{"b": None}]}})
 

@@ -61,7 +61,7 @@ def test_wrong_types_are_refused(plain):
 
 
 @pytest.mark.parametrize("data", ["dd7fffffff", "df7fffffff", "db7fffffff", "c67fffffff", "91" * 2000, "", "8201"])
-def test_declared_lengths_are_not_believed(data):
+def test_declared_lengths_are_not_trusted(data):
     with pytest.raises(DecodeError):
         msgpack.unpack(bytes.fromhex(data))
 
@@ -72,7 +72,7 @@ def test_any_bytes_decode_or_raise_decode_error(data):
         msgpack.decode(KVSRequest, data)
 
 
-def test_go_time_forms():
+def test_go_time_formats_decode():
     assert encode_time(GoTime()).hex() == "01" + "00" * 12 + "ffff"
     moment = GoTime(1614834367, 89, -1)
     assert decode_time(encode_time(moment)) == moment
@@ -84,7 +84,7 @@ def test_go_time_forms():
 # --- structs that are built by functions of their own ---------------------------------------------------------
 
 
-def test_each_field_goes_where_it_belongs():
+def test_fields_decode_to_matching_attributes():
     entry = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", create_index=3, modify_index=4)
     moment = GoTime(1614834367, 89, -1)
     for value in (

@@ -22,14 +22,14 @@ def scanned(buffer, start=0, **limits):
 
 @pytest.mark.heavy
 @given(VALUES, st.binary(max_size=40), st.integers(0, 3))
-def test_a_value_ends_where_its_bytes_end(value, rest, start):
+def test_scanner_finds_value_end(value, rest, start):
     data = bytes(start) + msgpack.pack(value)
     assert scanned(data + rest, start) == len(data)
 
 
 @pytest.mark.heavy
 @given(VALUES)
-def test_a_value_that_comes_byte_by_byte_ends_with_its_last_byte(value):
+def test_scanner_finds_end_of_bytewise_input(value):
     data = msgpack.pack(value)
     scanner = ValueScanner(1 << 20)
     scanner.begin(0)
@@ -37,7 +37,7 @@ def test_a_value_that_comes_byte_by_byte_ends_with_its_last_byte(value):
 
 
 @given(st.lists(st.binary(max_size=40), max_size=20))
-def test_limits_hold_to_the_byte_and_to_the_value(items):
+def test_byte_and_value_limits_are_exact(items):
     data = msgpack.pack(items)
     assert scanned(data, bytes_max=len(data), items_max=1 + len(items)) == len(data)
     with pytest.raises(DecodeError, match="exceeds"):
@@ -56,7 +56,7 @@ def test_depth_is_limited():
 
 @pytest.mark.heavy
 @given(st.lists(VALUES, min_size=1, max_size=5), st.integers(1, 200))
-def test_one_scanner_finds_each_value_of_a_stream_however_it_is_cut(values, step):
+def test_scanner_frames_fragmented_stream(values, step):
     data, scanner, ends = b"".join(map(msgpack.pack, values)), ValueScanner(1 << 20), []
     for size in range(0, len(data) + step, step):
         while (end := scanner.end(data[:size])) is not None:

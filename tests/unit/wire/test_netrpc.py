@@ -27,7 +27,7 @@ def test_any_sequence_number_is_echoed(seq):
 @pytest.mark.parametrize(
     "start", [b"\xc1\xff\x00", b"\x06", b"\xc0\x80", b"\x90\x80", b"\xa3abc", b"GET / HTTP/1.1\r\n"]
 )
-def test_what_is_no_header_is_refused(start):
+def test_invalid_header_is_rejected(start):
     reader = MessageReader(RequestHeader)
     reader.feed(start)
     with pytest.raises(DecodeError):
@@ -50,7 +50,7 @@ def test_body_above_the_limit_is_refused_before_it_is_complete():
         reader.next()
 
 
-def test_announced_lengths_cost_nothing():
+def test_declared_lengths_do_not_allocate():
     reader = MessageReader(RequestHeader)
     reader.feed(netrpc.encode_request(1, "A.B", b"\xdd\xff\xff\xff\xff"))
     assert reader.next() is None
@@ -78,7 +78,7 @@ def test_empty_error_text_is_never_sent():
         ("", "rpc: service/method request ill-formed: "),
     ],
 )
-def test_unknown_method_texts(name, text):
+def test_unknown_method_error_messages(name, text):
     assert netrpc.unknown_method(name, {"KVS", "Status"}) == text
 
 
@@ -106,7 +106,7 @@ VALUES = st.recursive(
 
 @settings(max_examples=100, deadline=None)
 @given(bodies=st.lists(VALUES, min_size=1, max_size=4), step=st.integers(1, 50))
-def test_bodies_come_out_as_they_went_in(bodies, step):
+def test_bodies_round_trip(bodies, step):
     bodies = [pack(body) for body in bodies]
     stream = b"".join(netrpc.encode_request(i, "A.B", body) for i, body in enumerate(bodies))
     reader, got = MessageReader(RequestHeader), []
@@ -122,7 +122,7 @@ def test_examples_in_the_docstrings_hold(module):
     assert doctest.testmod(module) == (0, 1)
 
 
-def test_a_reader_between_messages_takes_little_memory():
+def test_idle_reader_uses_little_memory():
     message = netrpc.encode_request(1, "KVS.Get", b"\x80")
     tracemalloc.start()
     try:
@@ -141,7 +141,7 @@ def test_a_reader_between_messages_takes_little_memory():
 
 @pytest.mark.parametrize("seq", [0, 1, 127, 128, 255, 256, 65536, 2**32, 2**64 - 1, -1, -(2**63)])
 @pytest.mark.parametrize("method", ["", "Status.Ping", "a" * 31, "b" * 32, "c" * 64, "d" * 65, "e" * 70_000, "\udcff"])
-def test_headers_are_written_as_their_structs_are(seq, method):
+def test_header_encoding_matches_struct_codec(seq, method):
     request = RequestHeader(seq, method)
     assert netrpc.encode_request(seq, method, b"\x80") == encode(request) + b"\x80"
     assert netrpc.encode_response(request, b"\x80") == encode(ResponseHeader("", seq, method)) + b"\x80"

@@ -58,7 +58,7 @@ def test_unknown_type_byte_is_refused():
     ],
     ids=["4G entries", "deep", "4G pairs", "4G text", "not msgpack", "2^64-1", "-1", "text", "index", "type"],
 )
-def test_lying_request_is_refused_at_once(body):
+def test_request_with_false_length_is_rejected_early(body):
     decoder = raft.RequestDecoder()
     decoder.feed(b"\x00" + body)
     with pytest.raises(DecodeError):
@@ -90,7 +90,7 @@ def test_any_bytes_decode_or_raise_decode_error(data, step):
 
 @given(st.lists(st.sampled_from([c["hex"] for c in TRANSPORT if c["direction"] == "request"]), min_size=1, max_size=5))
 @settings(max_examples=30, deadline=None)
-def test_requests_back_to_back_come_out_one_by_one_however_they_are_cut(texts):
+def test_fragmented_pipelined_requests_are_framed(texts):
     data = b"".join(bytes.fromhex(text) for text in texts)
     whole, _ = decode_all(data)
     assert len(whole) == len(texts)
@@ -127,7 +127,7 @@ APPENDS = st.builds(
 
 
 @given(st.lists(APPENDS, max_size=4))
-def test_encoder_of_batches_writes_what_any_message_is_written_as(messages):
+def test_batch_encoder_matches_general_codec(messages):
     encoder = raft.RequestEncoder()
     for message in messages * 2:
         assert encoder.encode(message) == b"\x00" + msgpack.encode(message)
@@ -137,7 +137,7 @@ def entries_of(*numbers, data=b"x"):
     return tuple(LogEntry(index=number, term=1, data=data) for number in numbers)
 
 
-def test_batch_that_replaced_another_at_the_same_place_is_encoded_anew():
+def test_replaced_batch_is_reencoded():
     encoder = raft.RequestEncoder()
     first, second = entries_of(1, 2, 3), entries_of(2, 3, data=b"y")
     longer = (*first, *entries_of(4))

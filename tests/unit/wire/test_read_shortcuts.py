@@ -17,21 +17,21 @@ def reply(row=ROW, **fields):
 
 
 @pytest.mark.parametrize("size", [1, 31, 32, 255, 256, 1000])
-def test_a_call_is_put_together_around_any_key(size):
+def test_request_template_accepts_any_key(size):
     before, _, after = split_key_call(msgpack.encode(KeyRequest(key=b"other", token="t")))
     body = msgpack.encode(KeyRequest(key=b"k" * size, token="t"))
     assert key_call(before, b"k" * size, after) == body
     assert split_key_call(body) == (before, b"k" * size, after)
 
 
-def test_text_that_looks_like_a_field_is_not_taken_for_it():
+def test_text_resembling_field_is_not_matched():
     assert split_key_call(msgpack.encode(KeyRequest(key=b"a", filter="Key"))) is None
     one, other = (reply(DirEntry(value=b"\xabLastContact%c" % number), last_contact=1) for number in (1, 2))
     assert CachedReply(one, 1).last_contact_of(other) is None
 
 
 @pytest.mark.parametrize("age", NUMBERS)
-def test_replies_of_any_age(age):
+def test_reply_template_accepts_any_last_contact(age):
     for row in (ROW, DirEntry(key=b"k", modify_index=9), DirEntry(value=b"", modify_index=9), None):
         data, kept = reply(row, last_contact=age), CachedReply(reply(row, last_contact=5), 5)
         assert KeyReplies().encode(row or 9, age) == data
@@ -40,14 +40,14 @@ def test_replies_of_any_age(age):
         assert kept.last_contact_of(reply(row, last_contact=age, index=10)) is None
 
 
-def test_an_unusual_reply_is_left_to_the_general_codec():
+def test_unusual_reply_falls_back_to_general_codec():
     odd = [reply(known_leader=False), reply(index=8), reply(results_filtered_by_acls=True), reply(entries=(ROW, ROW))]
     for data in (*odd, reply(entries=(1,)), reply()[:-1], b"\x80", b"\x01", b"\xc1"):
         assert decode_key_reply(data) is None
 
 
 @pytest.mark.parametrize("seq", NUMBERS)
-def test_an_echoed_header_is_the_encoded_one(seq):
+def test_echoed_header_matches_encoded_header(seq):
     header = netrpc.RequestHeader(seq, "KVS.Get")
     assert netrpc.encode_request(seq, "KVS.Get", b"") == msgpack.encode(header)
     echoed, name, body = netrpc.split_request(msgpack.encode(header) + b"\x80")
@@ -56,7 +56,7 @@ def test_an_echoed_header_is_the_encoded_one(seq):
     assert netrpc.echo_response(echoed, RPCError("no")) == netrpc.encode_error(header, "no")
 
 
-def test_only_exactly_one_value_is_whole_whatever_came_before():
+def test_completeness_check_requires_exactly_one_value():
     scanner, data = netrpc.WholeValueCheck(), reply()
     for other in (*(data[:size] for size in range(len(data))), data + b"\x01", b"\xc1"):
         assert not scanner.is_whole(other)

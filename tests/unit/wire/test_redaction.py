@@ -19,15 +19,15 @@ from pyconsul_agent.wire.redaction import redacted, redacted_arguments, redacted
         ("http://web:80/@me?passing=1&author=a@b", "http://web:80/@me?passing=1&author=a@b"),
     ],
 )
-def test_a_url_is_shown_without_its_secrets(url, shown):
+def test_url_secrets_are_redacted(url, shown):
     assert redacted_url(url) == shown
 
 
-def test_text_keeps_all_but_its_secrets():
+def test_text_secrets_are_redacted():
     text = '{"a": "curl https://u:%s@web/ x@y", "b": "provider=aws secret_access_key=%s", "c": "--password=%s"}'
     assert redacted(text % (("tiger",) * 3)) == text % (("***",) * 3)
 
 
-def test_a_command_line_keeps_all_but_the_values_of_secret_options():
+def test_secret_option_values_are_redacted():
     line = "probe --password %s -token=%s db --no-password --host token web"
     assert redacted_arguments((line % ("tiger", "tiger")).split()) == (line % ("***", "***")).split()

@@ -32,7 +32,7 @@ from pyconsul_agent.wire.go.regexp import BadRegexp, Budget, Regexp, compile_reg
         ("(a+)+$", "a" * 100 + "!", False),
     ],
 )
-def test_an_expression_finds_what_it_finds_in_go(expression, text, found):
+def test_matches_agree_with_go(expression, text, found):
     assert (compile_regexp(expression).matches(text)) is found
 
 
@@ -60,14 +60,14 @@ def test_an_expression_finds_what_it_finds_in_go(expression, text, found):
         ("a" * 5000, "longer than 4096 characters"),
     ],
 )
-def test_an_expression_that_is_wrong_or_too_large_is_refused(expression, words, capfd):
+def test_invalid_or_oversized_regex_is_rejected(expression, words, capfd):
     with pytest.raises(BadRegexp) as refused:
         compile_regexp(expression)
     assert words in str(refused.value)
     assert capfd.readouterr().err == ""
 
 
-def test_searches_draw_on_their_budget_by_text_and_expression():
+def test_search_cost_depends_on_text_and_regex_size():
     assert not compile_regexp("needle").matches("a" * 1_000_000)
     for costly in ("a[ab]{999}c", "a" * 1000 + "b"):
         with pytest.raises(BadRegexp, match="could take too long"):
@@ -78,7 +78,7 @@ def test_searches_draw_on_their_budget_by_text_and_expression():
         word.matches("a" * 400, budget)
 
 
-def test_groups_are_parts_of_the_text_as_it_was_given():
+def test_groups_preserve_original_text():
     expression = compile_regexp("(é.)-(x)?(.*)", groups=True)
     assert expression.groups("_é\udcff-ü") == ("é\udcff-ü", "é\udcff", "", "ü")
     assert expression.groups("other") == ()

@@ -13,7 +13,7 @@ from pyconsul_agent.wire.msgpack import to_plain
 from pyconsul_agent.wire.serf_snapshot import SnapshotState, render, replay
 
 
-def test_node_filter_both_ways():
+def test_node_filter_round_trips():
     item = serf.NodeFilter(names=("n2", "n3"))
     assert serf.encode_filter(item).hex() == "0092a26e32a26e33"
     assert serf.decode_filter(bytes.fromhex("0092a26e32a26e33")) == item
@@ -24,7 +24,7 @@ def test_meta_of_old_agents_is_the_role():
     assert serf.decode_tags(b"") == {"role": ""}
 
 
-def test_consul_event_in_the_old_spec_is_taken_too():
+def test_event_in_old_msgpack_spec_is_accepted():
     event = serf.ConsulEvent(id="i" * 40, name="deploy", payload=b"p")
     old = serf.pack(to_plain(event))
     assert old != serf.encode_consul_event(event)
@@ -52,12 +52,12 @@ def test_consul_event_in_the_old_spec_is_taken_too():
         "0981a84465737441646472a178",  # address that is no map
     ],
 )
-def test_bytes_that_do_not_fit_are_refused(text):
+def test_malformed_bytes_are_rejected(text):
     with pytest.raises(DecodeError):
         serf.decode(bytes.fromhex(text))
 
 
-def test_leniency_of_the_original():
+def test_decoder_is_as_lenient_as_serf():
     assert serf.decode(bytes.fromhex("01c0")) == serf.JoinIntent()
     assert serf.decode(bytes.fromhex("0182a54c54696d6505a44e6f6465a162ffff")) == serf.JoinIntent(ltime=5, node="b")
     assert serf.decode(bytes.fromhex("0181a3466f6f01")) == serf.JoinIntent()
@@ -95,7 +95,7 @@ def test_any_bytes_decode_or_raise_decode_error(data):
 # --- snapshot -----------------------------------------------------------------------------------------------------
 
 
-def test_compacted_snapshot_says_the_same():
+def test_compacted_snapshot_is_equivalent():
     state = SnapshotState({"a b": "10.0.0.1:1", "c": "[::1]:2"}, 5, 6, 7)
     assert replay(render(state), rejoin_after_leave=False) == state
 

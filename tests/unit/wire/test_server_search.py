@@ -11,18 +11,18 @@ KEY, OTHER = bytes(range(16)), b"b0d6c1c2-0000-4000-8000-3c9909b2ae31"
 NONCE = bytes(NONCE_BYTES)
 
 
-def test_who_has_the_secret_is_told_where_the_other_is():
+def test_query_with_secret_gets_server_address():
     reply = build_response(encode_query([KEY], NONCE), [OTHER, KEY], "10.0.0.3", 8301)
     assert verify_response(reply, [OTHER, KEY], NONCE) == ("10.0.0.3", 8301)
     reply = build_response(encode_query([KEY], NONCE), [KEY], "fd00::3", 8301)
     assert verify_response(reply, [KEY], NONCE) == ("fd00::3", 8301)
 
 
-def test_a_question_by_another_secret_is_not_answered():
+def test_query_with_wrong_secret_is_ignored():
     assert build_response(encode_query([OTHER], NONCE), [KEY], "10.0.0.3", 8301) is None
 
 
-def test_no_secret_is_sent_and_no_proof_is_of_use_for_the_next_question():
+def test_secret_is_not_sent_and_proof_cannot_be_replayed():
     asked = encode_query([KEY, OTHER], NONCE)
     reply = build_response(asked, [KEY], "10.0.0.3", 8301)
     assert KEY not in asked + reply
@@ -34,7 +34,7 @@ def test_no_secret_is_sent_and_no_proof_is_of_use_for_the_next_question():
 
 
 @pytest.mark.parametrize("place", range(20, 46))
-def test_an_answer_that_was_changed_anywhere_proves_nothing(place):
+def test_tampered_response_is_rejected(place):
     reply = bytearray(build_response(encode_query([KEY], NONCE), [KEY], "10.0.0.3", 8301))
     assert len(reply) == 46
     reply[place] ^= 1
@@ -42,7 +42,7 @@ def test_an_answer_that_was_changed_anywhere_proves_nothing(place):
         verify_response(bytes(reply), [KEY], NONCE)
 
 
-def test_no_more_is_asked_at_once_than_is_answered():
+def test_query_size_fits_response_limit():
     many = [str(number).encode() for number in range(PROOFS_MAX + 9)]
     assert build_response(encode_query(many, NONCE), [many[0]], "10.0.0.3", 8301)
     assert build_response(encode_query(many, NONCE), [many[-1]], "10.0.0.3", 8301) is None

@@ -40,7 +40,7 @@ def archive_of(members, *, tail=b"", kind=tarfile.REGTYPE):
 GOOD = members_of(b"".join(snapshot.write_archive(META, [b"hel", b"lo"], 1)))
 
 
-def test_meta_on_disk_carries_checksums_and_goes_both_ways():
+def test_disk_meta_round_trips_with_checksums():
     sums = snapshot.Checksums(crc64=(5).to_bytes(8, "big"), sha256=b"s" * 32)
     assert snapshot.decode_meta(snapshot.encode_meta(META, sums)) == (META, sums)
     assert json.loads(snapshot.encode_meta(META, sums))["CRC"] == "AAAAAAAAAAU="
@@ -53,12 +53,12 @@ def test_meta_of_version_0_takes_its_servers_from_the_peer_list():
     assert meta.configuration_index == 9
 
 
-def test_crc64_is_go_s_ecma_and_continues():
+def test_crc64_matches_go_ecma_and_is_incremental():
     assert snapshot.crc64(b"123456789") == 0x995DC9BBDF1939FA
     assert snapshot.crc64(b"6789", snapshot.crc64(b"12345")) == 0x995DC9BBDF1939FA
 
 
-def test_members_in_another_order_are_taken():
+def test_archive_members_may_be_reordered():
     meta, state = read_archive(archive_of([GOOD[2], GOOD[1], GOOD[0]]))
     assert (meta, state) == (META, b"hello")
 
@@ -131,7 +131,7 @@ def test_bad_archive_is_refused(case):
 
 @given(st.integers(min_value=0), st.integers(0, 7))
 @settings(max_examples=200, deadline=None)
-def test_an_archive_with_one_bit_flipped_is_refused_or_means_the_same(at, bit):
+def test_bit_flip_is_detected_or_harmless(at, bit):
     """Some bits of the heads of gzip and tar (times, flags of nobody) carry nothing."""
     good = b"".join(snapshot.write_archive(META, [b"hello"], 1))
     bad = bytearray(good)
@@ -147,7 +147,7 @@ def test_state_over_the_limit_is_refused_before_it_is_read():
         read_archive(archive_of(GOOD), state_bytes_max=4)
 
 
-def test_size_that_meta_does_not_admit_is_refused():
+def test_size_mismatch_with_meta_is_rejected():
     archive = b"".join(snapshot.write_archive(META, [b"hello"], 1))
     members = dict(members_of(archive))
     meta_json = members["meta.json"].replace(b'"Size":5', b'"Size":6')

@@ -43,7 +43,7 @@ MESSAGES = [frame for frame in FRAMES if "grpc_message_hex" in frame]
 
 
 @pytest.mark.parametrize("frame", MESSAGES, ids=lambda frame: f"{frame['dir'][:6]}-{frame['grpc_message_hex'][:12]}")
-def test_recorded_messages_come_back_as_the_same_bytes(frame):
+def test_recorded_messages_round_trip(frame):
     data = bytes.fromhex(frame["grpc_message_hex"])
     codec = REQUEST if frame["dir"] == "client_to_server" else EVENT
     assert codec.encode(codec.decode(data)) == data
@@ -101,7 +101,7 @@ FULL = CheckServiceNode(
 )  # fmt: skip
 
 
-def test_every_field_comes_back():
+def test_every_field_round_trips():
     event = SubscribeEvent(index=2**64 - 1, service_health=ServiceHealthUpdate(check_service_node=FULL))
     assert EVENT.decode(EVENT.encode(event)) == event
 
@@ -130,12 +130,12 @@ def test_malformed_requests_are_refused(data):
         REQUEST.decode(data)
 
 
-def test_fields_without_end_are_refused():
+def test_excessive_fields_are_rejected():
     with pytest.raises(DecodeError, match="too many"):
         EVENT.decode(bytes_field(4, b"\x0a\x00" * 300_000))
 
 
-def test_values_without_end_in_depth_are_refused():
+def test_excessive_nesting_is_rejected():
     value = b""
     for _ in range(200):
         value = bytes_field(6, bytes_field(1, value))
@@ -162,7 +162,7 @@ def test_damaged_recordings_decode_or_are_refused(_, at, value):
         EVENT.decode(bytes(data))
 
 
-def test_new_snapshot_is_told_without_an_index():
+def test_new_snapshot_event_has_no_index():
     assert EVENT.decode(encode_new_snapshot()) == SubscribeEvent(new_snapshot_to_follow=True)
 
 
@@ -170,7 +170,7 @@ def test_new_snapshot_is_told_without_an_index():
 
 
 @given(st.lists(st.binary(max_size=40), max_size=8), st.integers(1, 30))
-def test_messages_are_cut_from_a_body_in_any_pieces(messages, step):
+def test_fragmented_body_is_framed(messages, step):
     body = b"".join(grpc.encode_message(message) for message in messages)
     cutter, found = MessageSplitter(), []
     for at in range(0, len(body), step):
@@ -190,7 +190,7 @@ def test_compressed_and_giant_messages_are_refused(data, status):
 
 
 @given(st.text(max_size=50))
-def test_status_texts_come_back(text):
+def test_status_messages_round_trip(text):
     sent = grpc.encode_status_text(text)
     assert sent.isascii() and sent.isprintable()
     assert grpc.decode_status({"grpc-status": "10", "grpc-message": sent}) == (

@@ -49,7 +49,7 @@ def server_after(*frames):
     return server
 
 
-def test_a_stream_is_opened_with_syn_and_data_at_once():
+def test_stream_opens_with_syn_and_data():
     client, _ = make_pair()
     number = client.open(b"abc", 0.0)
     assert number == 1
@@ -118,7 +118,7 @@ def test_reset_drops_the_stream_on_both_sides():
 
 
 @pytest.mark.parametrize("end", [Session.reset], ids=["reset"])
-def test_a_stream_the_peer_never_saw_is_forgotten_in_silence(end):
+def test_unannounced_stream_closes_without_frame(end):
     client, _ = make_pair()
     end(client, client.open(b"x", 0.0))
     assert drain(client) == b""
@@ -162,7 +162,7 @@ def test_ping_is_echoed():
     assert drain(server_after(frame(2, SYN, 0, 777))) == frame(2, ACK, 0, 777)
 
 
-def test_many_pings_are_not_hoarded():
+def test_ping_replies_are_bounded():
     server = server_after(*(frame(2, SYN, 0, value) for value in range(1000)))
     assert len(drain(server)) == 12 * PING_ANSWERS_MAX
 
@@ -230,7 +230,7 @@ def test_backlog_is_bounded():
     assert StreamOpened(refused) in server.take_events()
 
 
-def test_refusals_that_nobody_reads_end_the_session():
+def test_unread_resets_close_session():
     count = yamux.ACCEPT_BACKLOG + yamux.CONTROL_FRAMES_MAX + 1
     server = server_after(b"".join(frame(1, SYN, i + 1, 0) for i in range(count)))
     assert server.ended == "too many frames are waiting to be sent"
@@ -254,7 +254,7 @@ def test_unacknowledged_streams_are_bounded():
     assert client.can_open
 
 
-def test_sender_stops_at_the_window_and_goes_on_after_an_update():
+def test_sender_pauses_at_window_and_resumes_on_update():
     client, server = make_pair()
     payload = bytes(range(256)) * 1600
     number = client.open(payload, 0.0)
@@ -281,7 +281,7 @@ def accepted_pair():
     return client, server, number
 
 
-def test_a_short_message_is_the_same_frame_and_leaves_before_the_end_of_its_stream():
+def test_short_message_fast_path_keeps_frame_and_precedes_fin():
     for end, flag in ((Session.finish, FIN), (Session.reset, RST)):
         _, server, number = accepted_pair()
         assert server.send_short(number, b"answer")
@@ -290,7 +290,7 @@ def test_a_short_message_is_the_same_frame_and_leaves_before_the_end_of_its_stre
         assert drain(server) == frame(0, 0, number, 6, b"answer") + frame(1, flag, number, 0)
 
 
-def test_a_short_message_overtakes_neither_the_ack_nor_queued_bytes():
+def test_short_message_stays_behind_ack_and_queued_data():
     server = server_after(frame(1, SYN, 1, 0))
     server.accept(1)
     assert not server.send_short(1, b"a")
@@ -300,7 +300,7 @@ def test_a_short_message_overtakes_neither_the_ack_nor_queued_bytes():
     assert drain(server) == frame(0, 0, 1, 2, b"bc")
 
 
-def test_short_messages_wait_for_the_window_and_for_a_peer_that_does_not_read():
+def test_short_messages_respect_window_and_backpressure():
     client, server, number = accepted_pair()
     piece = bytes(1024)
     assert sum(server.send_short(number, piece) for _ in range(100)) == yamux.CHUNK_BYTES // len(piece) - 1
@@ -322,7 +322,7 @@ def test_short_messages_wait_for_the_window_and_for_a_peer_that_does_not_read():
     ],
     ids=["empty, unknown and cut", "after FIN", "another version", "beyond the window"],
 )
-def test_whole_data_frames_mean_the_same_as_cut_ones(frames, data, ended):
+def test_whole_and_fragmented_frames_are_equivalent(frames, data, ended):
     whole = b"".join(frames)
     for pieces in ([whole], frames, [whole[begin : begin + 7] for begin in range(0, len(whole), 7)]):
         _, server, _ = accepted_pair()
@@ -376,7 +376,7 @@ def test_data_after_fin_is_dropped():
     messages=st.lists(st.binary(min_size=1, max_size=5000), min_size=1, max_size=8),
     cuts=st.lists(st.integers(1, 4000), min_size=1, max_size=5),
 )
-def test_any_cut_of_the_bytes_gives_the_same_data(messages, cuts):
+def test_fragmentation_does_not_change_data(messages, cuts):
     client, server = make_pair()
     numbers = [client.open(message, 0.0) for message in messages]
     data, got, turn = drain(client), dict.fromkeys(numbers, b""), 0
@@ -434,7 +434,7 @@ FRAMES = st.builds(
 
 @settings(max_examples=200, deadline=None)
 @given(data=st.one_of(st.binary(max_size=200), st.lists(FRAMES, max_size=30).map(b"".join)), is_client=st.booleans())
-def test_no_bytes_of_a_peer_raise(data, is_client):
+def test_arbitrary_peer_bytes_never_raise(data, is_client):
     session = Session(is_client=is_client, now=0.0)
     if is_client:
         session.open(b"x", 0.0)
