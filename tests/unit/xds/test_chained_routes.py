@@ -59,7 +59,7 @@ def routed(rows, path, **headers):
 
 
 @pytest.mark.parametrize("outer", GATEWAY_MATCHES, ids=str)
-def test_the_router_sees_the_path_that_the_gateway_has_rewritten(outer):
+def test_router_matches_rewritten_path(outer):
     outer = {**outer, "headers": [], "query_parameters": []}
     for rewrite, inner, inner_rewrite in itertools.product(("", "/", "/b/", "/a/b"), ROUTER_MATCHES, ("", "/x/")):
         if inner_rewrite and "safe_regex" in inner:
@@ -78,7 +78,7 @@ def test_the_router_sees_the_path_that_the_gateway_has_rewritten(outer):
             assert routed(joined, path) == (first and routed(router, first[1])), (rewrite, inner, inner_rewrite, path)
 
 
-def test_an_expression_that_cannot_follow_a_rewrite_is_refused():
+def test_regex_incompatible_with_rewrite_is_rejected():
     outer = {"prefix": "/shop/", "headers": [], "query_parameters": []}
     router = [{"match": {"safe_regex": {"regex": ".*/admin"}}, "route": {"cluster": "special"}}, DEFAULT]
     with pytest.raises(ValueError, match="cannot follow a URLRewrite"):
@@ -95,7 +95,7 @@ def test_an_expression_that_cannot_follow_a_rewrite_is_refused():
         ({"add": {"x-debug": "yes"}}, "special", "special"),
     ],
 )
-def test_the_router_sees_the_headers_that_the_gateway_has_changed(changes, without, with_header):
+def test_router_matches_modified_headers(changes, without, with_header):
     debug = {"prefix": "/", "headers": [{"name": "x-debug", "string_match": {"exact": "yes"}}]}
     outer = {"prefix": "/", "headers": [], "query_parameters": []}
     filters = ServiceRouteDestination(request_headers=HTTPHeaderModifiers(**changes))

@@ -42,7 +42,7 @@ def connected(text):
     return delta
 
 
-def test_a_cluster_comes_before_the_route_to_it_and_the_old_one_goes_last():
+def test_clusters_are_added_before_routes_and_removed_after():
     delta = connected("ca1 ea1 la1 ra1")
     offer(delta, "cb1 eb1 ez1 la1 ra2")
     assert exchange(delta) == ["cb1 eb1", "ra2", "-a"]
@@ -54,7 +54,7 @@ def test_endpoints_and_routes_follow_an_update_of_their_cluster_and_listener():
     assert exchange(delta) == ["ca2 ea1", "la2 ra1"]
 
 
-def test_a_rejected_resource_gives_way_to_its_fallback_and_holds_up_no_other():
+def test_rejected_resource_uses_fallback_without_blocking_others():
     delta = connected("ca1 la1 lb1")
     offer(delta, "ca1 la2/la0 lb2")
     assert exchange(delta, rejected="la2") == ["la2 lb2", "la2", "la0", "lb2"]
@@ -62,13 +62,13 @@ def test_a_rejected_resource_gives_way_to_its_fallback_and_holds_up_no_other():
     assert exchange(delta) == ["la2"]
 
 
-def test_a_cluster_stays_while_the_route_away_from_it_is_rejected():
+def test_cluster_is_kept_while_route_update_is_rejected():
     delta = connected("ca1 la1 ra1")
     offer(delta, "cb1 la1 ra2")
     assert exchange(delta, rejected="ra2") == ["cb1", "ra2"]
 
 
-def test_what_envoy_brings_along_is_removed_only_once_everything_is_known():
+def test_initial_resources_are_removed_only_after_full_sync():
     delta = Delta()
     delta.receive(DeltaRequest(LISTENERS, initial_versions={"b": "lb1"}))
     offer(delta, "la1", is_complete=False)
@@ -77,12 +77,12 @@ def test_what_envoy_brings_along_is_removed_only_once_everything_is_known():
     assert exchange(delta) == ["-b"]
 
 
-def test_a_key_that_envoy_quotes_is_not_logged():
+def test_key_quoted_by_envoy_is_not_logged():
     quoted = 'key { inline_string: "-----BEGIN EC PRIVATE KEY-----\\nabc\\n-----END EC PRIVATE KEY-----" }\n: invalid'
     assert rejection_reason(quoted) == 'key { inline_string: "<PEM>" } : invalid'
 
 
-def test_a_rejection_shows_no_inline_key_set():
+def test_rejection_omits_inline_jwks():
     text = r'invalid header: local_jwks { inline_string: "{\"k\": \"secret\"}" } forward: true'
     assert rejection_reason(text) == 'invalid header: local_jwks { inline_string: "<hidden>" } forward: true'
 

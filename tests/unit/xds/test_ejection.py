@@ -16,12 +16,12 @@ def test_without_failover_all_healthy_gateways_but_one_may_be_ejected(healthy, u
     assert detection["max_ejection_percent"] * (healthy + unhealthy) // 100 == healthy - 1
 
 
-def test_an_applications_500_does_not_count_by_default():
+def test_application_500_does_not_eject_by_default():
     detection = for_gateways(Settings(None), gateways(1), can_fail_over=True)
     assert (detection["enforcing_consecutive_5xx"], detection["enforcing_consecutive_gateway_failure"]) == (0, 100)
 
 
-def test_a_passive_health_check_overrides_the_defaults():
+def test_passive_health_check_overrides_defaults():
     passive = Settings({"max_failures": 2, "max_ejection_percent": 100, "base_ejection_time": "1m"})
     detection = for_gateways(passive, gateways(1), can_fail_over=False)
     given = {name: value for name, value in detection.items() if value is not None}

@@ -18,14 +18,14 @@ CLUSTER = {
 }
 
 
-def test_a_cluster_has_the_bytes_that_the_protobuf_library_writes():
+def test_cluster_encoding_matches_protobuf_library():
     assert encode(CLUSTERS, parse(CLUSTERS, json.dumps(CLUSTER))).hex() == (
         "0a0163100122051080e59a772a03088020ca011f0a1d0a016112180a160a0162121132"
         "0f0a0911000000000000f03f0a022001da010b0a09090000000000002940b80201"
     )
 
 
-def test_an_extension_that_the_table_lacks_is_left_to_envoy():
+def test_unknown_extension_is_passed_to_envoy():
     given = {"name": "l", "listener_filters": [{"typed_config": {"@type": "type.googleapis.com/my.Filter", "a": 1}}]}
     assert parse(LISTENERS, json.dumps(given))["listener_filters"][0]["typed_config"] == {
         "@type": "type.googleapis.com/xds.type.v3.TypedStruct",
@@ -52,6 +52,6 @@ def test_an_extension_that_the_table_lacks_is_left_to_envoy():
     ],
     ids=lambda text: text[:30],
 )
-def test_a_mistake_is_named(text, words):
+def test_invalid_json_is_reported(text, words):
     with pytest.raises(ValueError, match=words):
         parse(CLUSTERS, text)

@@ -85,7 +85,7 @@ def admitted(row, path="/", *, default_allow=False, is_http=True):
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
-def test_a_requirement_of_the_entry_holds_under_either_default(default_allow):
+def test_entry_requirement_applies_under_either_default(default_allow):
     for fields, expected in (
         ({"Action": "allow", "JWT": LOGIN}, VALID),
         ({"Action": "allow", "JWT": ADMIN}, "admin"),
@@ -99,18 +99,18 @@ def test_a_requirement_of_the_entry_holds_under_either_default(default_allow):
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
-def test_a_request_without_the_token_does_not_reach_a_later_permission(default_allow):
+def test_request_without_jwt_does_not_match_later_permission(default_allow):
     row = intention(Permissions=[permission("allow", "/admin", ADMIN), permission("allow", "/")])
     found = [admitted(row, path, default_allow=default_allow) for path in ("/admin", "//admin", "/shop")]
     assert found == ["admin", "", EVERYONE]
 
 
-def test_a_denial_by_a_claim_leaves_other_tokens_to_the_default():
+def test_claim_denial_leaves_other_tokens_to_default():
     row = intention(Permissions=[permission("deny", "/", ADMIN), permission("allow", "/")])
     assert (admitted(row, default_allow=True), admitted(row, default_allow=False)) == ("none foreign clerk", "")
 
 
-def test_a_requirement_that_cannot_be_enforced_denies():
+def test_unenforceable_requirement_denies():
     no_path = {"Providers": [{"Name": "login", "VerifyClaims": [{"Value": "admin"}]}]}
     for required, action in itertools.product((MISSING, no_path), ("allow", "deny")):
         assert admitted(intention(Action=action, JWT=required), default_allow=True) == ""
@@ -138,13 +138,13 @@ def remote(uri="https://keys.example/jwks", **cluster):
         (replace(provider(), unknown={"Subjects": "a"}), "does not know the field JWTProviderConfigEntry.Subjects"),
     ],
 )
-def test_a_provider_that_envoy_cannot_enforce_is_left_out_and_named(entry, words):
+def test_unenforceable_provider_is_omitted_and_reported(entry, words):
     usable, (problem,) = translated(entry)
     assert not usable and problem.startswith("jwt-provider login rejects all tokens: ") and words in problem
 
 
 @pytest.mark.parametrize("source", ["Filename", "EnvironmentVariable", "InlineString"])
-def test_the_key_server_must_have_the_name_in_the_uri(source):
+def test_jwks_server_name_is_verified(source):
     usable, problems = translated(provider(remote(TLSCertificates={"TrustedCA": {source: "ca"}})))
     cluster = usable["login"].cluster
     tls = cluster["transport_socket"]["typed_config"]
@@ -154,12 +154,12 @@ def test_the_key_server_must_have_the_name_in_the_uri(source):
     assert list(checks["trusted_ca"].values()) == ["ca"] and xds.encode_any(xds.CLUSTERS, cluster)
 
 
-def test_a_key_server_without_a_trusted_ca_is_used_and_reported():
+def test_jwks_server_without_ca_is_used_and_reported():
     usable, (problem,) = translated(provider(remote()))
     assert "login" in usable and "not verified" in problem
 
 
-def test_the_durations_of_remote_keys_keep_their_units():
+def test_remote_jwks_durations_keep_units():
     keys = {"URI": "http://10.0.0.1/k", "RequestTimeoutMs": 500, "CacheDuration": "5m"}
     usable, _ = translated(provider({"Remote": keys}))
     fetch = usable["login"].config["remote_jwks"]

@@ -49,13 +49,13 @@ def test_named_upstreams_come_as_a_list_and_inherit_the_gateway_mode(own, mode):
     ]
 
 
-def test_a_transparent_proxy_without_upstreams_is_answered_in_the_form_of_its_agent():
+def test_transparent_proxy_response_uses_agent_format():
     defaults = {"Mode": "transparent", "UpstreamConfig": {"Defaults": {"Protocol": "http"}}}
     assert answer(defaults, UpstreamServiceNames=None) == [row(b"*", HTTP)]
     assert answer(defaults, Upstreams=None) == answer(defaults, Upstreams=[], UpstreamServiceNames=None) == {b"*": HTTP}
 
 
-def test_the_service_of_a_peer_is_not_taken_for_the_local_one():
+def test_peer_service_is_not_confused_with_local_one():
     defaults = {"UpstreamConfig": {"Overrides": [{"Name": "db", "Peer": "east", "Protocol": "grpc"}]}}
     at_peer = {b"Upstream": named(b"db", b"east"), b"Config": {b"protocol": b"grpc"}}
     assert answer(defaults, UpstreamServiceNames=[named(b"db")]) == [row(b"db", HTTP), at_peer]
@@ -70,7 +70,7 @@ def test_the_service_of_a_peer_is_not_taken_for_the_local_one():
         {"UpstreamConfigs": [row(b"db", HTTP), row(b"db", {"protocol": "grpc"}, b"east")]},
     ],
 )
-def test_our_agent_asks_in_both_forms_and_reads_every_answer(reply):
+def test_agent_sends_and_reads_both_formats(reply):
     proxy = ConnectProxyConfig(upstreams=(Upstream(destination_name="db"),))
     asked = unpack(encode(request_for(NodeService(proxy=proxy))))
     assert (asked[b"Upstreams"], asked[b"UpstreamServiceNames"]) == ([b"db"], [named(b"db")])

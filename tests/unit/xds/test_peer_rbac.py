@@ -78,7 +78,7 @@ def calls(made, peer, service, *, is_http):
 
 
 @pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
-def test_each_caller_is_judged_by_the_intentions_of_its_own_cluster(default_allow, is_http):
+def test_caller_is_authorized_by_intentions_for_its_cluster(default_allow, is_http):
     sources = [(peer, name) for peer in ("", "shop") for name in ("web", "*")]
     for actions in itertools.product(("", "allow", "deny"), repeat=len(sources)):
         chosen = {source: action for source, action in zip(sources, actions, strict=True) if action}
@@ -91,7 +91,7 @@ def test_each_caller_is_judged_by_the_intentions_of_its_own_cluster(default_allo
 
 
 @pytest.mark.parametrize("claimed", ["", "shop"])
-def test_a_certificate_with_names_of_two_trust_domains_is_of_neither(claimed):
+def test_certificate_with_two_trust_domains_matches_neither(claimed):
     made = rules([intention(claimed, "web")], is_http=False)
     assert admits(made, [uri(claimed)])
     assert not admits(made, [uri("rival"), uri(claimed)])
@@ -111,13 +111,13 @@ def test_a_certificate_with_names_of_two_trust_domains_is_of_neither(claimed):
         ([GATEWAY], ""),
     ],
 )
-def test_a_caller_cannot_put_an_identity_into_the_header(names, header):
+def test_caller_cannot_spoof_identity_header(names, header):
     made = rules([intention("shop", "web")], is_http=True)
     assert admits(made, [GATEWAY], header_for(uri("shop"), subject="O=a\\,b"))
     assert not admits(made, names, header)
 
 
-def test_a_gateway_that_is_still_connected_is_denied_when_the_export_ends():
+def test_connected_gateway_is_denied_after_unexport():
     made = rules([intention("", "*")], is_http=True, default_allow=True, trusts=())
     assert admits(made, [uri("")])
     assert not admits(made, [GATEWAY], header_for(uri("shop")))
@@ -142,7 +142,7 @@ def test_no_peer_can_add_a_root_to_the_trust_domain_of_another_cluster():
     assert refused["twin"] == "the peer has the same trust domain as this cluster, so mesh traffic is denied"
 
 
-def test_a_peer_cannot_name_a_server_or_an_identity_outside_its_trust_domain():
+def test_peer_cannot_claim_names_outside_its_trust_domain():
     def meta(name, *identities):
         connect = ServiceConnect(peer_meta=PeeringServiceMeta(sni=(name,), spiffe_id=identities))
         return peers.imported_meta([CheckServiceNode(service=NodeService(connect=connect))], trust("shop"))

@@ -65,7 +65,7 @@ def intended(intentions, source, path, default_allow, is_http):
 
 
 @pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
-def test_every_combination_of_five_intentions_decides_alike(default_allow, is_http):
+def test_rbac_matches_intentions_for_all_combinations(default_allow, is_http):
     for chosen in itertools.product(CHOICES, repeat=len(PRECEDENCES)):
         intentions = [
             Intention(source_name=source, destination_name=destination, precedence=precedence, **fields)
@@ -96,13 +96,13 @@ def test_conflicting_wildcards_allow_no_call_that_consuls_envoy_denies(default_a
 
 
 @pytest.mark.parametrize("path", ["//admin", "/%2fadmin", "/x/..%5cadmin"])
-def test_a_path_that_an_application_may_read_as_another_is_denied_with_it(path):
+def test_ambiguous_path_cannot_bypass_deny(path):
     intention = Intention(source_name="web", **permissions(("deny", "/admin")))
     made = rules([intention], default_allow=True, is_http=True)
     assert (allows(made, "web", path), allows(made, "web", "/shop")) == (False, True)
 
 
-def test_a_source_is_named_as_its_certificate_spells_it():
+def test_source_pattern_matches_certificate_encoding():
     made = rules([Intention(source_name="a b.c", action="deny")], default_allow=True, is_http=False)
     assert (allows(made, "a%20b.c"), allows(made, "a%20bxc")) == (False, True)
 
@@ -111,7 +111,7 @@ def test_a_source_is_named_as_its_certificate_spells_it():
     ("action", "regex", "allowed"),
     [("deny", "/admin/(.*", ["/public"]), ("deny", "(/admin|/public", []), ("allow", "/x(", ["/admin/a", "/public"])],
 )
-def test_an_invalid_expression_denies_only_what_it_might_have_restricted(action, regex, allowed):
+def test_invalid_regex_denies_only_affected_requests(action, regex, allowed):
     invalid = IntentionPermission(action=action, http=IntentionHTTPPermission(path_regex=regex))
     web = Intention(source_name="web", permissions=(invalid, *permissions(("allow", "/"))["permissions"]))
     made = rules([web, Intention(source_name="job", action="allow")], default_allow=False, is_http=True)
@@ -120,6 +120,6 @@ def test_an_invalid_expression_denies_only_what_it_might_have_restricted(action,
 
 
 @pytest.mark.parametrize("regex", [r"\C*admin", r"/\pL{1,200}"])
-def test_an_expression_that_only_envoy_accepts_is_kept(regex):
+def test_regex_valid_only_for_envoy_is_kept(regex):
     permission = IntentionPermission(action="deny", http=IntentionHTTPPermission(path_regex=regex))
     assert list(sanitize_permissions([permission])) == [permission]

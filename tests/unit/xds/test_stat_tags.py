@@ -12,13 +12,13 @@ def tags(metric, *, of_1_16):
     return {name.rpartition(".")[2]: match[2] for name, match in matches if match and match[2]}
 
 
-def test_an_upstream_has_a_partition_only_under_1_16():
+def test_partition_tag_requires_1_16():
     common = {"service": "api", "namespace": "default", "datacenter": "dc1"}
     assert tags("http.upstream.api.default.dc1.rq_total", of_1_16=False) == common
     assert tags("http.upstream.api.default.default.dc1.rq_total", of_1_16=True) == common | {"partition": "default"}
 
 
-def test_a_peer_is_not_tagged_as_a_datacenter_under_1_16():
+def test_peer_is_not_tagged_as_datacenter_in_1_16():
     of_filter = tags("tcp.upstream_peered.db.default.office.downstream_cx_total", of_1_16=True)
     assert of_filter == {"service": "db", "namespace": "default", "peer": "office"}
     of_cluster = tags("cluster.db.default.office.external.1234.consul.upstream_cx_total", of_1_16=True)
