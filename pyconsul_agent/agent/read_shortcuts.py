@@ -18,8 +18,8 @@ or a token lookup, or if a rate limit is set.
 
 Handlers are not written twice. `PlainRead` runs them with `SUSPENDING` as their caller: first up to their RPC, and then
 on from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and common DNS
-questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/test_read_shortcuts.py` and `test_dns_direct.py`
-compare both paths.
+questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/shortcuts/test_read_shortcuts.py` and
+`test_direct_lookups.py` compare both paths.
 """
 
 from __future__ import annotations

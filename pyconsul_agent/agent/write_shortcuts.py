@@ -13,7 +13,7 @@ general path (a job that calls `Caller.call`) defines every response and every l
    which proves that nothing was done, such as "No cluster leader".
 
 One difference: a write whose client has disconnected is counted by its outcome, not as a failed call.
-`tests/sim/test_write_shortcuts.py` compares the two paths.
+`tests/sim/shortcuts/test_write_shortcuts.py` compares the two paths.
 """
 
 from __future__ import annotations

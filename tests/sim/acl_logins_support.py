@@ -1,4 +1,4 @@
-"""What test_acl_logins.py shares with other tests."""
+"""What test_logins.py shares with other tests."""
 
 
 def claims(site, *, age_s=0, **more):

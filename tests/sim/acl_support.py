@@ -1,4 +1,4 @@
-"""What test_acl.py shares with other tests."""
+"""Shared setup for the ACL tests."""
 
 from tests.support.acl_cluster import rule
 

@@ -1,4 +1,4 @@
-"""What test_connect_ca.py shares with other tests."""
+"""Shared setup for the Connect CA tests."""
 
 from cryptography import x509
 

@@ -1,4 +1,4 @@
-"""What test_connect_intermediates.py shares with other tests."""
+"""What test_intermediates.py shares with other tests."""
 
 from itertools import count, pairwise
 

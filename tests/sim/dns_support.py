@@ -1,4 +1,4 @@
-"""What test_dns.py shares with other tests."""
+"""Shared setup for the DNS tests."""
 
 import asyncio
 

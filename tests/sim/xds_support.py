@@ -1,4 +1,4 @@
-"""What test_xds.py shares with other tests."""
+"""What test_sidecars.py shares with other tests."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress

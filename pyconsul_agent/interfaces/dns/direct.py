@@ -2,8 +2,8 @@
 
 `lookup` and `finish` define the correct reply. This module uses the same functions for names, records and sizes
 (`plan`, `resolve`, `finish`), but skips the intermediate coroutines, requests and messages. Host names need further
-resolution, and are left to `lookup`. `tests/sim/test_dns_direct.py` checks that both paths produce the same bytes and
-metrics.
+resolution, and are left to `lookup`. `tests/sim/dns/test_direct_lookups.py` checks that both paths produce the same
+bytes and metrics.
 """
 
 from __future__ import annotations

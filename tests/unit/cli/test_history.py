@@ -11,7 +11,7 @@ from pyconsul_agent import ChangesGone, LockConflict, NotFound, RequestTimeout, 
 from pyconsul_agent.errors import LeadershipLost, RPCError
 from pyconsul_agent.server.endpoints import history as endpoint
 from pyconsul_agent.sync import Agent
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.versioned_support import consul
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.api.calls import write_call
 from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.sync import Agent
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.versioned_support import consul
 
 ROOT = "00000000-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}

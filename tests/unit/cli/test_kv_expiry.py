@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent import APIError, sync
 from tests.unit.cli.commands_support import ask
 from tests.unit.cli.golden_support import server
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.versioned_support import consul
 
 
 def agent_without_expiry(method, target, *_):

@@ -11,7 +11,7 @@ import pytest
 
 from pyconsul_agent.cli.process_group import GUARD
 from pyconsul_agent.env import boot_clock
-from tests.unit.cli.later_support import consul as command_line
+from tests.unit.cli.versioned_support import consul as command_line
 
 ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = 60.0

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.env.issuing import load_certificate
 from tests.support.api_gateway import certificate
 from tests.unit.cli.golden_support import CLOSED, server
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.versioned_support import consul
 
 
 def listener(identifier, *chains, host="127.0.0.1", direction="OUTBOUND"):

@@ -234,7 +234,7 @@ def test_raft_protocol_other_than_3_is_refused():
 
 
 TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file", "heartbeat.interval"}
-"""`pid_file` needs a real process (test_dev_and_files.py), and tests/sim/test_problems.py times the heartbeat."""
+"""`pid_file` needs a real process (test_dev_and_files.py), and test_problems.py times the heartbeat."""
 
 
 def outcome(look, options):

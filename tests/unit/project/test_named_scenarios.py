@@ -34,7 +34,7 @@ def test_table_lists_every_scenario_once():
     names = [row[0] for row in ROWS]
     assert len(set(names)) == len(names) >= 53
     there = {path.stem for folder in FOLDERS for path in (TESTS / "scenarios" / folder).glob("t_*.txt")}
-    for path in [*TESTS.glob("unit/*/*.py"), *TESTS.glob("sim/*.py")]:
+    for path in [*TESTS.glob("unit/*/*.py"), *TESTS.glob("sim/*/*.py")]:
         there |= {name for found in functions(path) for name in found.split("_and_")}
     assert there - set(names) <= OF_OUR_OWN, there - set(names)
 

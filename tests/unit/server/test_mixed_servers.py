@@ -26,7 +26,7 @@ from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import written
-from tests.unit.state.later_support import FEATURES, Follower
+from tests.unit.state.versioned_support import FEATURES, Follower
 
 CONSUL = SimpleNamespace(name="c", build=(1, 10, 11), is_ours=False)
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}

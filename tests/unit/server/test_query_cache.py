@@ -1,4 +1,4 @@
-"""When a server reuses the reply to a query. `test_watched_answers` checks every cached query against random writes."""
+"""When a server reuses the reply to a query. `test_watch_indexes` checks every cached query against random writes."""
 
 import pytest
 

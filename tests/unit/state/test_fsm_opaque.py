@@ -11,7 +11,7 @@ from pyconsul_agent.state import dropped_data
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.unit.state.fsm_opaque_support import EAST, S1, S2, S3, S4, A, B, proto
 from tests.unit.state.fsm_snapshot_support import written
-from tests.unit.state.later_support import FEATURES, NATIVE, Follower
+from tests.unit.state.versioned_support import FEATURES, NATIVE, Follower
 
 DELETED = {4: {1: 1_700_000_000}, 6: 5}
 IDENTITY = {1: "uid", 2: "web", 3: {1: "catalog", 2: "v1", 3: "Service"}, 4: {1: "default", 2: "default", 3: "local"}}

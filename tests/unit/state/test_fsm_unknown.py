@@ -14,7 +14,7 @@ from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, stream_of, written
-from tests.unit.state.later_support import FEATURES, Follower, entry_request, stream
+from tests.unit.state.versioned_support import FEATURES, Follower, entry_request, stream
 
 UNSET = {
     "PeerName": "",

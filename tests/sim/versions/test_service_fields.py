@@ -13,8 +13,8 @@ from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson, gojson_reader
 from tests.sim.dns_support import DNS_PORT, ask
-from tests.sim.later_fields_support import restart
 from tests.sim.single import register, send, with_agents
+from tests.sim.versioned_fields_support import restart
 from tests.unit.app.unsupported_support import options
 
 LOCALITY = {"Region": "eu", "Zone": "eu-1"}

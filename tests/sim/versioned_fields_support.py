@@ -1,4 +1,4 @@
-"""What test_later_fields.py shares with other tests."""
+"""What test_service_fields.py shares with other tests."""
 
 
 async def restart(run, name):

@@ -327,7 +327,7 @@ def test_hidden_rows_affect_only_documented_responses(seed):
 
 @pytest.mark.heavy
 def test_documented_exceptions_match_observed_ones():
-    manual = (Path(__file__).parents[2] / "docs/guides/access-control.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/guides/access-control.md").read_text()
     section = manual.partition("### What hidden data can reveal")[2].partition("\n## ")[0]
     items = [" ".join(item.split()) for item in section.split("\n* ")[1:]]
     assert [[words for words in EXCEPTIONS if words in item] for item in items] == [[words] for words in EXCEPTIONS]

@@ -1,4 +1,4 @@
-"""What test_named_moves.py shares with other tests."""
+"""What test_address_changes.py shares with other tests."""
 
 IMAGE = {"rejoin_after_leave": True}
 """What the image is configured with."""

@@ -10,7 +10,7 @@ from pyconsul_agent.structs.central_config import merged_proxy, request_for
 from pyconsul_agent.structs.config_requests import ServiceConfigRequest, ServiceConfigResponse
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
-from tests.unit.state.later_support import Follower
+from tests.unit.state.versioned_support import Follower
 
 HTTP = {b"protocol": b"http"}
 

@@ -11,8 +11,8 @@ from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields, unsupported_field_error
 from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.go.gojson_reader import decode
-from tests.sim.later_fields_support import restart
 from tests.sim.single import register, send, with_agents
+from tests.sim.versioned_fields_support import restart
 
 URL = "http://10.0.0.11:8500/v1/agent/self"
 EXPECT = {"Status": [200, 401], "Body": "dc1", "JSON": {"Config.Datacenter": "eu", "Config.Server": True, "n": 3}}

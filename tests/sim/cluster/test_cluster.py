@@ -17,7 +17,7 @@ from pyconsul_agent.sim.run import PROFILES, run_seed
 from pyconsul_agent.sim.world import World
 from tests.sim.cluster_support import FAST, another_leader, run_example
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_example_cluster_walkthrough_passes():

@@ -13,8 +13,8 @@ from pyconsul_agent.sim.checkers.election_deadline import ElectionDeadlineChecke
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.run import PROFILES, run_seed
 from pyconsul_agent.structs.raft import Suffrage
+from tests.sim.address_changes_support import IMAGE, names, one_cluster
 from tests.sim.cluster_support import run_example
-from tests.sim.named_moves_support import IMAGE, names, one_cluster
 
 ADDRESSES = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
 ORDERS = list(itertools.permutations(range(3)))[1:]

@@ -1,4 +1,4 @@
-"""What test_later.py shares with other tests."""
+"""Shared setup for the version-dependent state tests."""
 
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.state import system, virtual_ip

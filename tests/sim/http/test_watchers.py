@@ -8,7 +8,7 @@ import pytest
 from tests.support.watching import paths
 from tests.support.watching.run import watch_seed
 
-ROUTES = Path(__file__).parents[2] / "docs" / "reference" / "http.md"
+ROUTES = Path(__file__).parents[3] / "docs" / "reference" / "http.md"
 
 
 def test_every_blocking_route_is_watched():

@@ -10,8 +10,8 @@ import pytest
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
 from tests.unit.cli.golden_support import CLOSED, server
-from tests.unit.cli.later_support import consul
 from tests.unit.cli.snapshot_support import SNAP_B
+from tests.unit.cli.versioned_support import consul
 
 
 @pytest.fixture(scope="module")

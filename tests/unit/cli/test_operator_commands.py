@@ -10,7 +10,7 @@ from pyconsul_agent.sync import Agent, Cluster
 from tests.support.acl import MANAGEMENT
 from tests.support.waiting import wait_for
 from tests.unit.cli.commands_support import ask
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.versioned_support import consul
 
 
 @pytest.fixture(scope="module")

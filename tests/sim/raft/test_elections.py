@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from tests.sim.address_changes_support import IMAGE, one_cluster
 from tests.sim.cluster_support import run_example
-from tests.sim.named_moves_support import IMAGE, one_cluster
 
 
 @pytest.mark.parametrize("disabled", [False, True])

@@ -28,7 +28,7 @@ from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.sim.cluster_support import run_example
 from tests.unit.state.fsm_snapshot_support import machine, written
 
-VECTORS = Path(__file__).resolve().parents[2] / "conformance" / "vectors" / "1.16"
+VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "1.16"
 ROOT = "8a1cf1a0-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 RECORDED_S = 1_798_300_000

@@ -10,7 +10,7 @@ from pyconsul_agent.cli.commands import watch
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.commands_support import ask
 from tests.unit.cli.golden_support import case, replay
-from tests.unit.cli.later_support import consul
+from tests.unit.cli.versioned_support import consul
 
 ROOT = "00000000-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}

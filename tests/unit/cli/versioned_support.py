@@ -1,4 +1,4 @@
-"""What test_later.py shares with other tests."""
+"""Shared setup for the command tests."""
 
 from tests.unit.cli.golden_support import replay
 

@@ -5,7 +5,7 @@ import pytest
 from pyconsul_agent.state import catalog
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.slices import run_steps
-from tests.unit.state.later_support import FEATURES, NATIVE, Follower, stream
+from tests.unit.state.versioned_support import FEATURES, NATIVE, Follower, stream
 
 
 def test_snapshot_has_no_newer_records_without_system_metadata():
