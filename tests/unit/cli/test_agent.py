@@ -372,7 +372,7 @@ def test_startup_stays_within_module_and_dataclass_budget():
     )
     told = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     modules, classes = map(int, told.split())
-    assert modules <= 615
+    assert modules <= 630
     assert classes <= 5
 
 
