@@ -36,15 +36,15 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
     Raises ConfigError.
     """
     # compat: Consul reassigns sidecar ports in file order, and considers only the services loaded so far.
-    services = [to_node_service(each) for each in definitions.services]
+    services = [to_node_service(definition) for definition in definitions.services]
     asked = {number: each for number, service in enumerate(services) if (each := service.connect.sidecar_service)}
-    named = {each.port for each in services} | {each.port for each in asked.values()}
+    named = {service.port for service in services} | {service.port for service in asked.values()}
     ports = {number: each.port for number, each in asked.items() if each.port}
     for number in asked.keys() - ports.keys():
         if (port := registry.assigned_port(services[number].id)) and port not in named:
             ports[number] = port
-    replaced = {identity for each in definitions.services for identity in service_ids(each)}
-    taken = {*named, *ports.values(), *(each.port for each in given if each.id not in replaced)}
+    replaced = {identity for definition in definitions.services for identity in service_ids(definition)}
+    taken = {*named, *ports.values(), *(service.port for service in given if service.id not in replaced)}
     placed = list(definitions.services)
     for number, sidecar in asked.items():
         with _name_in_errors(f"services[{number}]"):
@@ -58,7 +58,7 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
 def load(registry: Registry, definitions: Definitions) -> None:
     """Load the configured services and checks, together with the persisted ones. Raises ConfigError."""
     saved = registry.saved_services()
-    definitions = _with_ports(registry, definitions, (each.service for each in saved))
+    definitions = _with_ports(registry, definitions, (entry.service for entry in saved))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):
             registry.add_service(

@@ -81,7 +81,7 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
 
 
 def _binding(context: Context, lan: str, wan: str) -> dict[str, Any]:
-    if pairs := [each.partition("=") for each in context.flag_values("bind-address")]:
+    if pairs := [binding.partition("=") for binding in context.flag_values("bind-address")]:
         if not all(equals for _, equals, _ in pairs):
             raise ValueError("Invalid -bind-address: expected <name>=<ip>:<port>")
         return {"envoy_gateway_bind_addresses": {name: _address("bind-address", text) for name, _, text in pairs}}

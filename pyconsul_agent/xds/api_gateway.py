@@ -69,7 +69,7 @@ def route_upstreams(gateway: APIGateway) -> list[Upstream]:
     for port in group_by_port(gateway):
         if port.has_conflict:
             continue
-        for service in (each for route in port.routes for each in route_services(route)):
+        for service in (backend for route in port.routes for backend in route_services(route)):
             of_service = given.setdefault(service.name, [])
             if isinstance(service, HTTPService) and service.limits is not None:
                 of_service.append(service.limits)

@@ -105,7 +105,7 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_error("Error", APIError):
         if as_json:
             context.print_json(
-                [_token_json(each) for each in enrollment_request(context, "GET", "tokens")["Tokens"] or ()]
+                [_token_json(row) for row in enrollment_request(context, "GET", "tokens")["Tokens"] or ()]
             )
         elif context.on("list"):
             context.print_line(_table(enrollment_request(context, "GET", "tokens")["Tokens"]))

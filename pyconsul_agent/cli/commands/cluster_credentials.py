@@ -65,7 +65,7 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
 
 def _list_holders(context: Context, *, as_json: bool) -> None:
     with fail_on_error("Error", APIError):
-        holders = [each for each in enrollment_request(context, "GET", "machines")["Machines"] if each.get("Ends")]
+        holders = [row for row in enrollment_request(context, "GET", "machines")["Machines"] if row.get("Ends")]
     if as_json:
         described = [
             {

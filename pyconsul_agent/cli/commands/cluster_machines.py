@@ -24,7 +24,7 @@ def run_machines(context: Context, arguments: Sequence[str]) -> int:
     check_max_arguments(arguments, 0)
     as_json = context.wants_json()
     with fail_on_error("Error", APIError):
-        machines = [_machine_json(each) for each in enrollment_request(context, "GET", "machines")["Machines"]]
+        machines = [_machine_json(row) for row in enrollment_request(context, "GET", "machines")["Machines"]]
     if as_json:
         context.print_json(machines)
     else:

@@ -45,10 +45,10 @@ def _build_redirection(context: Context) -> Redirection:
     if context.text("node-name") and not proxy_id:
         raise Failure("-node-name needs -proxy-id")
     users = [_user("-proxy-uid", context.text("proxy-uid"))]
-    users += [_user("-exclude-uid", each) for each in context.flag_values("exclude-uid")]
-    open_ports = [_ports("-exclude-inbound-port", each) for each in context.flag_values("exclude-inbound-port")]
-    direct_ports = [_ports("-exclude-outbound-port", each) for each in context.flag_values("exclude-outbound-port")]
-    networks = [_network(each) for each in context.flag_values("exclude-outbound-cidr")]
+    users += [_user("-exclude-uid", uid) for uid in context.flag_values("exclude-uid")]
+    open_ports = [_ports("-exclude-inbound-port", port) for port in context.flag_values("exclude-inbound-port")]
+    direct_ports = [_ports("-exclude-outbound-port", port) for port in context.flag_values("exclude-outbound-port")]
+    networks = [_network(cidr) for cidr in context.flag_values("exclude-outbound-cidr")]
     dns_ip, dns_port = _dns_server(context)
     if proxy_id:
         inbound, outbound, exposed = _ports_of_proxy(context, proxy_id)

@@ -324,9 +324,9 @@ def _neighbors(
     Proxies are omitted.
     """
     found = [
-        each
-        for each in run_steps(summarize_services(rows or (), presented=presented))
-        if each.get("Kind") != "connect-proxy"
+        summary
+        for summary in run_steps(summarize_services(rows or (), presented=presented))
+        if summary.get("Kind") != "connect-proxy"
     ]
     for summary in found:
         del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]

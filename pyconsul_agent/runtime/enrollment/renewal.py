@@ -61,7 +61,7 @@ def generation_in(trust: Trust, member: Member | None) -> int:
 
 @lru_cache(maxsize=SUCCESSIONS_CACHED_MAX)
 def _authority_tags(succession: tuple[str, ...]) -> frozenset[str]:
-    return frozenset(each[:AUTHORITY_TAG_CHARACTERS] for each in certificates.ca_fingerprints(succession))
+    return frozenset(digest[:AUTHORITY_TAG_CHARACTERS] for digest in certificates.ca_fingerprints(succession))
 
 
 def _summary(failures: Mapping[str, ConsulError]) -> str:

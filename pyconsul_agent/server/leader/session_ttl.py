@@ -54,7 +54,7 @@ def surviving_sessions(store: Store, node: str) -> list[Session]:
 
 def reap_delay_s(store: Store, node: str) -> float:
     """Return how long a node unknown to gossip stays in the catalog. It may be down, or have left unnoticed."""
-    return max((max(UNKNOWN_S_MIN, lifetime_s(each)) for each in surviving_sessions(store, node)), default=0.0)
+    return max((max(UNKNOWN_S_MIN, lifetime_s(session)) for session in surviving_sessions(store, node)), default=0.0)
 
 
 class SessionTimers:
