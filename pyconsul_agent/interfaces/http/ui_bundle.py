@@ -34,7 +34,7 @@ def bundle_script(entry: str, read: Read) -> str:
     r"""Bundle the module `entry` and everything that it imports into one script.
 
     >>> files = {"a.js": 'import { b as c } from "./b.js";\nc();', "b.js": "export function b() {}"}
-    >>> print(script("a.js", files.__getitem__).rstrip())
+    >>> print(bundle_script("a.js", files.__getitem__).rstrip())
     const m0 = (() => {
     function b() {}
     return {b};
@@ -94,7 +94,7 @@ def _without_comments(text: str) -> str:
 def bundle_styles(entry: str, read: Read) -> str:
     r"""Return the style sheet `entry` with its imports inlined.
 
-    >>> style("a.css", {"a.css": '@import "b.css";\n', "b.css": "a { top: 0 }\n"}.__getitem__)
+    >>> bundle_styles("a.css", {"a.css": '@import "b.css";\n', "b.css": "a { top: 0 }\n"}.__getitem__)
     'a { top: 0 }\n\n'
     """
     folder = posixpath.dirname(entry)

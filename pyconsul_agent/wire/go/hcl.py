@@ -3,9 +3,9 @@ r"""HCL version 1: the language of configuration files and of ACL rules (docs/in
 `parse` returns the items in order. `to_plain_values` converts them to the maps and lists that Go's decoder would
 produce. Every object is wrapped in a list, because a block may be repeated.
 
->>> plain(parse('ports { http = 8500, dns = -1 }'))
+>>> to_plain_values(parse('ports { http = 8500, dns = -1 }'))
 {'ports': [{'http': 8500, 'dns': -1}]}
->>> plain(parse('key_prefix "" { policy = "read" }\nkey_prefix "a" { policy = "deny" }'))
+>>> to_plain_values(parse('key_prefix "" { policy = "read" }\nkey_prefix "a" { policy = "deny" }'))
 {'key_prefix': [{'': [{'policy': 'read'}]}, {'a': [{'policy': 'deny'}]}]}
 
 `${...}` stays literal text: version 1 leaves interpolation to the program.
