@@ -45,7 +45,7 @@ ALLOWED_RESOURCES = (
     "service",
     "session",
 )
-_WITH_NAME = frozenset((*NAMED_RESOURCES, "intention"))
+_RESOURCES_WITH_NAME = frozenset((*NAMED_RESOURCES, "intention"))
 
 
 class Access(Record, eq=False):
@@ -112,8 +112,8 @@ VALID = Access("any valid token")
 def needs(permission: str, *, on: str = "") -> Access:
     """Require one permission, such as `service:write`. `on` is the name's path in the request, like `dir_ent.key`."""
     resource, _, level = permission.partition(":")
-    if (resource in _WITH_NAME) != bool(on):
-        raise ValueError(f"{permission}: a name is {'missing' if resource in _WITH_NAME else 'not allowed'}")
+    if (resource in _RESOURCES_WITH_NAME) != bool(on):
+        raise ValueError(f"{permission}: a name is {'missing' if resource in _RESOURCES_WITH_NAME else 'not allowed'}")
     question = getattr(Authorizer, f"{resource}_{level.replace('-', '_')}").__name__
     if not on:
         return Access(permission, allows=lambda authorizer, request: bool(getattr(authorizer, question)()))
@@ -158,17 +158,17 @@ def evaluate_permission(authorizer: Authorizer, resource: str, access: str, segm
     if resource not in ALLOWED_RESOURCES:
         raise RPCError(f'Invalid ACL resource requested: "{resource}"')
     if access == "read-prefix" and resource in ("key", "service", "intention"):
-        return _reads_all(authorizer, resource, segment)  # compat: Consul rejects this access level
+        return _can_read_prefix(authorizer, resource, segment)  # compat: Consul rejects this access level
     levels = ("read", "list", "write", "write-prefix") if resource == "key" else ("read", "write")
     if access not in levels:
         raise RPCError(f"Invalid access level for {resource} resource: {access}")
     question = getattr(authorizer, f"{resource}_{access.replace('-', '_')}")
-    if resource not in _WITH_NAME:
+    if resource not in _RESOURCES_WITH_NAME:
         return bool(question())
     return bool(question(segment.encode("utf-8", "surrogateescape") if resource == "key" else segment))
 
 
-def _reads_all(authorizer: Authorizer, resource: str, prefix: str) -> bool:
+def _can_read_prefix(authorizer: Authorizer, resource: str, prefix: str) -> bool:
     """Return whether every name with this prefix may be read, whether it exists or not."""
     if resource == "key":
         return authorizer.keys.lowest_below(prefix.encode("utf-8", "surrogateescape")) >= READ

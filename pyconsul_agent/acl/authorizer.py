@@ -32,13 +32,13 @@ As in Consul, only lowercase levels are recognized; see `merge_policies`.
 class NameRules(Generic[NameT]):
     """The access levels for one resource kind: exact rules, prefix rules and a default for all other names."""
 
-    __slots__ = ("_exact", "_prefix_levels", "_prefixes", "_shorter", "default", "highest", "lowest")
+    __slots__ = ("_exact", "_parent_prefix_indexes", "_prefix_levels", "_prefixes", "default", "highest", "lowest")
 
     def __init__(self, exact: Mapping[NameT, int], prefixes: Mapping[NameT, int], default: int) -> None:
         self._exact: Mapping[NameT, int] = exact
         self._prefixes: list[NameT] = sorted(prefixes)
         self._prefix_levels = [prefixes[prefix] for prefix in self._prefixes]
-        self._shorter = _longest_prefix_indexes(self._prefixes)
+        self._parent_prefix_indexes = _longest_prefix_indexes(self._prefixes)
         self.default = default
         levels = {*exact.values(), *prefixes.values()}
         if not self._prefixes or self._prefixes[0]:  # no rule for the empty prefix: some names have the default
@@ -62,7 +62,7 @@ class NameRules(Generic[NameT]):
         while at >= 0:
             if name.startswith(prefixes[at]):
                 return self._prefix_levels[at]
-            at = self._shorter[at]
+            at = self._parent_prefix_indexes[at]
         return self.default
 
     def lowest_below(self, start: NameT) -> int:
@@ -100,20 +100,20 @@ class CaselessRules(NameRules[str]):
     capitalization of its name, but grants access only to the exact spelling.
     """
 
-    __slots__ = ("_folded",)
+    __slots__ = ("_casefolded_rules",)
 
     def __init__(self, exact: Mapping[str, int], prefixes: Mapping[str, int], default: int) -> None:
         super().__init__(exact, prefixes, default)
         is_folded = all(name == name.casefold() for name in (*exact, *prefixes))
-        self._folded = None if is_folded else NameRules(_casefolded(exact), _casefolded(prefixes), default)
+        self._casefolded_rules = None if is_folded else NameRules(_casefolded(exact), _casefolded(prefixes), default)
 
     def level(self, name: str) -> int:
         found = self._exact.get(name)
         if found is None:
             found = self.prefix_level(name)
         folded = name.casefold()
-        if self._folded is not None:
-            return min(found, self._folded.level(folded))
+        if self._casefolded_rules is not None:
+            return min(found, self._casefolded_rules.level(folded))
         return found if folded == name else min(found, NameRules.level(self, folded))
 
 
@@ -169,12 +169,12 @@ class Authorizer:
         default = WRITE if default_allow else DENY
         self.default_allow = default_allow
         """Whether the default policy is allow. This also applies to connections that match no intention."""
-        self.agents = _names(rules, "agent", default)
-        self.events = _names(rules, "event", default)
-        self.nodes = _names(rules, "node", default, CaselessRules)
-        self.queries = _names(rules, "query", default, CaselessRules)
-        self.services = _names(rules, "service", default, CaselessRules)
-        self.sessions = _names(rules, "session", default, CaselessRules)
+        self.agents = _rules_for_kind(rules, "agent", default)
+        self.events = _rules_for_kind(rules, "event", default)
+        self.nodes = _rules_for_kind(rules, "node", default, CaselessRules)
+        self.queries = _rules_for_kind(rules, "query", default, CaselessRules)
+        self.services = _rules_for_kind(rules, "service", default, CaselessRules)
+        self.sessions = _rules_for_kind(rules, "session", default, CaselessRules)
         self.intentions = _name_rules(
             {rule.name: _intentions_level(rule) for rule in rules.named.get("service", ())},
             {rule.name: _intentions_level(rule) for rule in rules.named.get("service_prefix", ())},
@@ -182,16 +182,16 @@ class Authorizer:
             CaselessRules,
         )
         self.keys = _name_rules(
-            {_encode_name(rule.name): _level(rule.policy) for rule in rules.named.get("key", ())},
-            {_encode_name(rule.name): _level(rule.policy) for rule in rules.named.get("key_prefix", ())},
+            {_encode_name(rule.name): _parse_level(rule.policy) for rule in rules.named.get("key", ())},
+            {_encode_name(rule.name): _parse_level(rule.policy) for rule in rules.named.get("key_prefix", ())},
             default,
         )
         unnamed = rules.unnamed
-        self.acl = _level(unnamed["acl"]) if "acl" in unnamed else acl_default
-        self.keyring = _level(unnamed["keyring"]) if "keyring" in unnamed else default
-        self.operator = _level(unnamed["operator"]) if "operator" in unnamed else default
-        self.mesh = _level(unnamed["mesh"]) if "mesh" in unnamed else self.operator
-        self.peering = _level(unnamed["peering"]) if "peering" in unnamed else self.operator
+        self.acl = _parse_level(unnamed["acl"]) if "acl" in unnamed else acl_default
+        self.keyring = _parse_level(unnamed["keyring"]) if "keyring" in unnamed else default
+        self.operator = _parse_level(unnamed["operator"]) if "operator" in unnamed else default
+        self.mesh = _parse_level(unnamed["mesh"]) if "mesh" in unnamed else self.operator
+        self.peering = _parse_level(unnamed["peering"]) if "peering" in unnamed else self.operator
 
     def acl_read(self) -> bool:
         """Return whether policies, roles, auth methods, binding rules and tokens (without secrets) may be read."""
@@ -361,29 +361,29 @@ def _name_rules(
     """Build the rules for one resource kind. The common case of one level for all names uses a shared object."""
     if exact or any(prefixes):
         return form(exact, prefixes, default)
-    return _UNIFORM[next(iter(prefixes.values()), default)]
+    return _UNIFORM_RULES[next(iter(prefixes.values()), default)]
 
 
-_UNIFORM: Mapping[int, NameRules[Any]] = {level: NameRules[Any]({}, {}, level) for level in LEVELS.values()}
+_UNIFORM_RULES: Mapping[int, NameRules[Any]] = {level: NameRules[Any]({}, {}, level) for level in LEVELS.values()}
 
 
-def _names(rules: Rules, kind: str, default: int, form: type[NameRules[Any]] = NameRules) -> NameRules[str]:
+def _rules_for_kind(rules: Rules, kind: str, default: int, form: type[NameRules[Any]] = NameRules) -> NameRules[str]:
     return _name_rules(
-        {rule.name: _level(rule.policy) for rule in rules.named.get(kind, ())},
-        {rule.name: _level(rule.policy) for rule in rules.named.get(f"{kind}_prefix", ())},
+        {rule.name: _parse_level(rule.policy) for rule in rules.named.get(kind, ())},
+        {rule.name: _parse_level(rule.policy) for rule in rules.named.get(f"{kind}_prefix", ())},
         default,
         form,
     )
 
 
-def _level(text: str) -> int:
+def _parse_level(text: str) -> int:
     return LEVELS[text.lower()]
 
 
 def _intentions_level(rule: Rule) -> int:
     """Return a service rule's intentions level, which defaults to read if the service is readable."""
     if rule.intentions:
-        return _level(rule.intentions)
+        return _parse_level(rule.intentions)
     return READ if rule.policy in ("read", "write") else DENY
 
 

@@ -85,7 +85,7 @@ def _list_filter(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: st
     """Build the filter for a reply with one list. It skips the scan if all names of `kinds` are readable."""
 
     def filter_rows(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
-        if kinds and _reads_all(authorizer, kinds):
+        if kinds and _can_read_all(authorizer, kinds):
             return reply, False
         rows = getattr(reply, field)
         found = visible_rows(rows, authorizer, sees)
@@ -94,7 +94,7 @@ def _list_filter(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: st
     return filter_rows
 
 
-def _reads_all(authorizer: Authorizer, kinds: Sequence[str]) -> bool:
+def _can_read_all(authorizer: Authorizer, kinds: Sequence[str]) -> bool:
     for kind in kinds:
         rules: NameRules[Any] = getattr(authorizer, kind)
         if rules.lowest < READ:
@@ -115,7 +115,7 @@ def _chain_filters(*filters: Filter) -> Filter:
     return filter_all
 
 
-_EACH_KEY = _list_filter("entries", can_see_key, "keys")
+_KEY_FILTER = _list_filter("entries", can_see_key, "keys")
 
 
 def _filter_entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
@@ -123,7 +123,7 @@ def _filter_entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[I
     keys = [entry.key for entry in reply.entries or ()]
     if keys and authorizer.keys.lowest_below(_common_prefix(min(keys), max(keys))) >= READ:
         return reply, False
-    return _EACH_KEY(reply, authorizer)
+    return _KEY_FILTER(reply, authorizer)
 
 
 def _common_prefix(first: bytes, last: bytes) -> bytes:
@@ -150,7 +150,7 @@ def _filter_node_services(reply: IndexedNodeServices, authorizer: Authorizer) ->
     compat: Consul 1.10.11 authorizes these services by ID, which reveals a denied service if its ID is allowed.
     """
     found = reply.node_services
-    if found is None or _reads_all(authorizer, ("nodes", "services")):
+    if found is None or _can_read_all(authorizer, ("nodes", "services")):
         return reply, False
     if found.node is not None and not authorizer.node_read(found.node.node):
         return replace(reply, node_services=None), True
@@ -173,7 +173,7 @@ def _node_service_list(reply: IndexedNodeServiceList, authorizer: Authorizer) ->
 
 def _filter_node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedNodeDump, bool]:
     """Filter the nodes, and the services and checks on each."""
-    if _reads_all(authorizer, ("nodes", "services")):
+    if _can_read_all(authorizer, ("nodes", "services")):
         return reply, False
     vanished = False
     found: list[NodeInfo] = []
@@ -269,20 +269,20 @@ def _filter_tokens(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
     return replace(reply, tokens=tokens, **more), False
 
 
-_INSTANCES = _list_filter("nodes", can_see_instance, "nodes", "services")
-_GATEWAY_SERVICES = _list_filter("services", can_see_gateway_service, "services")
+_INSTANCE_FILTER = _list_filter("nodes", can_see_instance, "nodes", "services")
+_GATEWAY_SERVICE_FILTER = _list_filter("services", can_see_gateway_service, "services")
 
 FILTERS: dict[type, Filter] = {
     ACLTokenBatchResponse: _filter_tokens,
     ACLTokenListResponse: _filter_tokens,
     ACLTokenResponse: _filter_token,
     DatacenterIndexedCheckServiceNodes: _filter_mesh_gateways,
-    IndexedCheckServiceNodes: _INSTANCES,
+    IndexedCheckServiceNodes: _INSTANCE_FILTER,
     IndexedConfigEntries: _list_filter("entries", can_see_config_entry),
     IndexedCoordinates: _list_filter("coordinates", can_see_node, "nodes"),
     IndexedDirEntries: _filter_entries,
     IndexedExternalChecks: _list_filter("checks", can_see_check, "nodes", "services"),
-    IndexedGatewayServices: _GATEWAY_SERVICES,
+    IndexedGatewayServices: _GATEWAY_SERVICE_FILTER,
     IndexedGenericConfigEntries: _list_filter("entries", can_see_config_entry),
     IndexedHealthChecks: _list_filter("health_checks", can_see_check, "nodes", "services"),
     IndexedIntentions: _list_filter("intentions", can_see_intention, "intentions"),
@@ -290,7 +290,9 @@ FILTERS: dict[type, Filter] = {
     IndexedNodeServiceList: _node_service_list,
     IndexedNodeServices: _filter_node_services,
     IndexedNodes: _list_filter("nodes", can_see_node, "nodes"),
-    IndexedNodesWithGateways: _chain_filters(_INSTANCES, _list_filter("gateways", can_see_gateway_service, "services")),
+    IndexedNodesWithGateways: _chain_filters(
+        _INSTANCE_FILTER, _list_filter("gateways", can_see_gateway_service, "services")
+    ),
     IndexedPreparedQueries: _chain_filters(_list_filter("queries", can_see_query), redacted_queries),
     IndexedServiceDump: _list_filter("dump", can_see_gateway_instance, "nodes", "services"),
     IndexedServiceList: _list_filter("services", lambda by, row: by.service_read(row.name), "services"),
@@ -298,7 +300,7 @@ FILTERS: dict[type, Filter] = {
     IndexedServiceTopology: _filter_topology,
     IndexedServices: _filter_services,
     IndexedSessions: _list_filter("sessions", can_see_session, "sessions"),
-    PreparedQueryExecuteResponse: _INSTANCES,
+    PreparedQueryExecuteResponse: _INSTANCE_FILTER,
     PreparedQueryExplainResponse: _filter_explained_query,
     TxnReadResponse: _list_filter("results", can_see_txn_result),
     TxnResponse: _list_filter("results", can_see_txn_result),

@@ -22,7 +22,7 @@ JSON_VALUES_READ = 4000
 CALL_BYTES_READ = 256 * 1024
 """The size limit of an RPC for a caller with a read permission. `Access.free_bytes` are decoded for any caller."""
 
-_RULES = {
+_RULES_BY_RESOURCE = {
     "agent": "agents",
     "event": "events",
     "intention": "intentions",
@@ -32,7 +32,7 @@ _RULES = {
     "service": "services",
     "session": "sessions",
 }
-_ANY_READ = tuple(f"{resource}:read" for resource in (*_RULES, "acl", "keyring", "operator"))
+_READ_PERMISSIONS = tuple(f"{resource}:read" for resource in (*_RULES_BY_RESOURCE, "acl", "keyring", "operator"))
 
 
 def json_values(body: bytes) -> int:
@@ -48,12 +48,12 @@ def is_large_json(body: bytes) -> bool:
 def may_send_json(access: Access, authorizer: Authorizer, body: bytes) -> bool:
     """Return whether this large body may be decoded for the caller."""
     is_moderate = len(body) <= CALL_BYTES_READ and json_values(body) <= JSON_VALUES_READ
-    return _holds_any(authorizer, _permissions(access), reads_count=is_moderate)
+    return _has_any_permission(authorizer, _permissions(access), reads_count=is_moderate)
 
 
 def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
     """Return whether a large RPC of this size may be decoded for the caller."""
-    return _holds_any(authorizer, _permissions(access), reads_count=size <= CALL_BYTES_READ)
+    return _has_any_permission(authorizer, _permissions(access), reads_count=size <= CALL_BYTES_READ)
 
 
 def _permissions(access: Access) -> Sequence[str]:
@@ -66,15 +66,19 @@ def _declared_permissions(declared: str) -> Sequence[str]:
 
     If it has neither, return all read permissions.
     """
-    return re.findall(r"[a-z]+:write", declared) or re.findall(r"[a-z]+:read", declared) or _ANY_READ
+    return re.findall(r"[a-z]+:write", declared) or re.findall(r"[a-z]+:read", declared) or _READ_PERMISSIONS
 
 
-def _holds_any(authorizer: Authorizer, permissions: Sequence[str], *, reads_count: bool) -> bool:
+def _has_any_permission(authorizer: Authorizer, permissions: Sequence[str], *, reads_count: bool) -> bool:
     if authorizer.acl_write():
         return True  # it can give itself any permission
     for permission in permissions:
         resource, _, level = permission.partition(":")
-        highest = getattr(authorizer, _RULES[resource]).highest if resource in _RULES else getattr(authorizer, resource)
+        highest = (
+            getattr(authorizer, _RULES_BY_RESOURCE[resource]).highest
+            if resource in _RULES_BY_RESOURCE
+            else getattr(authorizer, resource)
+        )
         if highest >= WRITE if level == "write" else reads_count and highest >= READ:
             return True
     return False

@@ -46,7 +46,7 @@ def may_set_key(authorizer: Authorizer, key: bytes) -> bool:
     return authorizer.key_write(key)
 
 
-def _writes_key(authorizer: Authorizer, request: KVSRequest) -> bool:
+def _can_write_key(authorizer: Authorizer, request: KVSRequest) -> bool:
     key = request.dir_ent.key
     return authorizer.key_write_prefix(key) if request.op == "delete-tree" else may_set_key(authorizer, key)
 
@@ -58,12 +58,12 @@ def _reads_requested_service(authorizer: Authorizer, request: ServiceSpecificReq
     return not (request.connect or request.ingress) or authorizer.service_read(request.service_name)
 
 
-def _reads_matched(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
+def _can_match_intentions(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
     entries = request.match.entries if request.match is not None else None
     return all(not entry.name or authorizer.intention_read(entry.name) for entry in entries or ())
 
 
-def _reads_checked(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
+def _can_check_intention(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
     return request.check is None or authorizer.service_read(request.check.destination_name)
 
 
@@ -100,8 +100,8 @@ _READS_ANY_INTENTION = needs_what("intention:read on any service", lambda by, re
 _WRITES_ANY_INTENTION = needs_what("intention:write on any service", lambda by, request: by.intentions.highest >= WRITE)
 _WRITES_ANY_SERVICE = needs_what("service:write on any service", lambda by, request: by.services.highest >= WRITE)
 _SERVICE_READ = needs("service:read", on="service_name")
-_INSTANCES = needs_what("service:read on service_name, for connect and ingress", _reads_requested_service)
-_WHOLE_KEYS = "key:read on each key, before it is cut at the separator"
+_INSTANCES_READ = needs_what("service:read on service_name, for connect and ingress", _reads_requested_service)
+_KEY_LIST_DESCRIPTION = "key:read on each key, before it is cut at the separator"
 _FLAT_BYTES, _NESTED_BYTES = 256 * 1024, 16 * 1024
 """Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
 _READ_FILTERED = VALID.with_view(filter_reply)
@@ -164,7 +164,7 @@ METHODS: Mapping[str, Access] = {
         "node:write for the node, service:write on the service's new and old names"
     ),
     "Catalog.ServiceList": _READ_FILTERED,
-    "Catalog.ServiceNodes": _INSTANCES.with_empty_reply().with_view(filter_reply),
+    "Catalog.ServiceNodes": _INSTANCES_READ.with_empty_reply().with_view(filter_reply),
     "Catalog.VirtualIPForService": _SERVICE_READ,
     "ConfigEntry.Apply": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Delete": _CONFIG_ENTRY_WRITE,
@@ -206,7 +206,7 @@ METHODS: Mapping[str, Access] = {
     "Health.ExternalChecks": _READ_FILTERED,
     "Health.NodeChecks": _READ_FILTERED,
     "Health.ServiceChecks": _READ_FILTERED,
-    "Health.ServiceNodes": _INSTANCES.with_empty_reply().with_view(filter_reply),
+    "Health.ServiceNodes": _INSTANCES_READ.with_empty_reply().with_view(filter_reply),
     "History.Changes": VALID.with_endpoint_check("read access to each changed object; acl:read to see who changed it"),
     "History.Forget": needs("key:write", on="key"),
     "History.ForgetTree": needs("key:write-prefix", on="key"),
@@ -215,10 +215,10 @@ METHODS: Mapping[str, Access] = {
     "History.Kept": OPERATOR_READ,
     "History.Rollback": needs("key:write-prefix", on="prefix"),
     "Intention.Apply": _WRITES_ANY_INTENTION.with_endpoint_check("intention:write on the new and old destinations"),
-    "Intention.Check": needs_what("service:read on the destination", _reads_checked),
+    "Intention.Check": needs_what("service:read on the destination", _can_check_intention),
     "Intention.Get": _READS_ANY_INTENTION.with_endpoint_check("intention:read on source or destination"),
     "Intention.List": _READ_FILTERED,
-    "Intention.Match": needs_what("intention:read on every requested name", _reads_matched),
+    "Intention.Match": needs_what("intention:read on every requested name", _can_match_intentions),
     "Internal.AssignManualServiceVIPs": needs("mesh:write").with_endpoint_check(
         "service:read to see which service lost an address"
     ),
@@ -242,13 +242,13 @@ METHODS: Mapping[str, Access] = {
     "Internal.ServiceDump": _READ_FILTERED,
     "Internal.ServiceGateways": _SERVICE_READ.with_view(filter_reply),
     "Internal.ServiceTopology": _SERVICE_READ.with_view(filter_reply),
-    "KVS.Apply": needs_what("key:write on dir_ent.key, or key:write-prefix for a tree", _writes_key),
-    "KVS.ApplyExpiring": needs_what("key:write on dir_ent.key", _writes_key),
+    "KVS.Apply": needs_what("key:write on dir_ent.key, or key:write-prefix for a tree", _can_write_key),
+    "KVS.ApplyExpiring": needs_what("key:write on dir_ent.key", _can_write_key),
     "KVS.Expiries": VALID.with_endpoint_check("key:read on each key"),
     "KVS.Get": needs_what("key:read on key", lambda by, request: may_get_key(by, request.key)),
     "KVS.List": _READ_FILTERED,
-    "KVS.ListKeys": VALID.with_endpoint_check(_WHOLE_KEYS),
-    "KVS.Page": VALID.with_endpoint_check(_WHOLE_KEYS),
+    "KVS.ListKeys": VALID.with_endpoint_check(_KEY_LIST_DESCRIPTION),
+    "KVS.Page": VALID.with_endpoint_check(_KEY_LIST_DESCRIPTION),
     "Notification.Test": OPERATOR_WRITE,
     "Operator.AutopilotGetConfiguration": _AUTOPILOT_READ,
     "Operator.AutopilotSetConfiguration": _AUTOPILOT_WRITE,
@@ -306,7 +306,7 @@ METHODS: Mapping[str, Access] = {
 
 KEY_LIST_POLICY: Mapping[str, Access] = {
     "KVS.List": needs("key:list", on="key").with_view(filter_reply),
-    "KVS.ListKeys": needs("key:list", on="prefix").with_endpoint_check(_WHOLE_KEYS),
-    "KVS.Page": needs("key:list", on="prefix").with_endpoint_check(_WHOLE_KEYS),
+    "KVS.ListKeys": needs("key:list", on="prefix").with_endpoint_check(_KEY_LIST_DESCRIPTION),
+    "KVS.Page": needs("key:list", on="prefix").with_endpoint_check(_KEY_LIST_DESCRIPTION),
 }
 """Overrides for `METHODS` that apply when `acl.enable_key_list_policy` is set."""

@@ -38,11 +38,11 @@ class OwnTokens:
 
     def __init__(self, configured: Mapping[str, str] | None = None, given: Mapping[str, str] | None = None) -> None:
         """Store the configured and runtime secrets, both keyed by the names in the module's table."""
-        self._configured = dict(configured or {})
-        self._given = dict(given or {})
-        self._provided: dict[str, str] = {}
-        self._generated_recovery = ""
-        self._recoveries = self._encoded_recoveries()
+        self._configured_secrets = dict(configured or {})
+        self._runtime_secrets = dict(given or {})
+        self._fallback_secrets: dict[str, str] = {}
+        self._generated_recovery_token = ""
+        self._recovery_secrets = self._encode_recovery_secrets()
         """The encoded recovery secrets, against which every request's secret is compared."""
         self._watchers: list[Callable[[], None]] = []
         self.default = self._secret("default")
@@ -52,7 +52,9 @@ class OwnTokens:
         return f"OwnTokens({', '.join(kind for kind in KINDS if self._secret(kind))})"  # never the secrets
 
     def _secret(self, kind: str) -> str:
-        return self._given.get(kind, self._configured.get(kind) or self._provided.get(kind, ""))
+        return self._runtime_secrets.get(
+            kind, self._configured_secrets.get(kind) or self._fallback_secrets.get(kind, "")
+        )
 
     @property
     def agent(self) -> str:
@@ -67,19 +69,21 @@ class OwnTokens:
     def is_recovery(self, secret: str) -> bool:
         """Return whether a secret is one of this agent's two recovery secrets."""
         given = secret.encode("utf-8", "surrogateescape")
-        for known in self._recoveries:  # noqa: SIM110  # `any` with a generator takes twice as long
+        for known in self._recovery_secrets:  # noqa: SIM110  # `any` with a generator takes twice as long
             if compare_digest(given, known):
                 return True
         return False
 
     def add_recovery(self, secret: str) -> None:
         """Accept the secret from `recovery.token` in addition to the configured one."""
-        self._generated_recovery = secret
-        self._recoveries = self._encoded_recoveries()
+        self._generated_recovery_token = secret
+        self._recovery_secrets = self._encode_recovery_secrets()
 
-    def _encoded_recoveries(self) -> list[bytes]:
+    def _encode_recovery_secrets(self) -> list[bytes]:
         return [
-            secret.encode("utf-8", "surrogateescape") for secret in (self.recovery, self._generated_recovery) if secret
+            secret.encode("utf-8", "surrogateescape")
+            for secret in (self.recovery, self._generated_recovery_token)
+            if secret
         ]
 
     def for_servers(self) -> dict[str, str]:
@@ -106,7 +110,7 @@ class OwnTokens:
     @property
     def overrides(self) -> Mapping[str, str]:
         """The secrets set at runtime, including empty ones, keyed by the names in the module's table."""
-        return self._given
+        return self._runtime_secrets
 
     def watch(self, changed: Callable[[], None]) -> None:
         """Register a callback that is invoked whenever the secrets change."""
@@ -114,25 +118,27 @@ class OwnTokens:
 
     def set_secret(self, kind: str, secret: str) -> None:
         """Override one kind of secret at runtime."""
-        self._change(lambda: self._given.update({kind: secret}))
+        self._apply_and_notify(lambda: self._runtime_secrets.update({kind: secret}))
 
     def set_enrolled_secrets(self, secrets: Mapping[str, str]) -> None:
         """Set the secrets from enrollment, which apply where none is configured."""
-        self._change(lambda: self._provided.update(secrets))
+        self._apply_and_notify(lambda: self._fallback_secrets.update(secrets))
 
     def configure(self, configured: Mapping[str, str], *, keep_given: bool) -> None:
         """Apply reloaded configuration. With `keep_given`, non-empty secrets set at runtime still take precedence."""
 
         def change() -> None:
-            self._configured = dict(configured)
-            self._given = {kind: secret for kind, secret in self._given.items() if keep_given and secret}
+            self._configured_secrets = dict(configured)
+            self._runtime_secrets = {
+                kind: secret for kind, secret in self._runtime_secrets.items() if keep_given and secret
+            }
 
-        self._change(change)
+        self._apply_and_notify(change)
 
-    def _change(self, change: Callable[[], None]) -> None:
+    def _apply_and_notify(self, change: Callable[[], None]) -> None:
         before = [self._secret(kind) for kind in KINDS]
         change()
-        self.default, self._recoveries = self._secret("default"), self._encoded_recoveries()
+        self.default, self._recovery_secrets = self._secret("default"), self._encode_recovery_secrets()
         if before != [self._secret(kind) for kind in KINDS]:
             for changed in self._watchers:
                 changed()

@@ -26,7 +26,7 @@ def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> lis
     odd = ParseWarnings()
     rules = parse_rules(text, legacy=legacy, odd=odd)
     twice = (
-        f"{_label(kind, name)} sets {field or 'its level'} twice, to {_quote(first)} and to {_quote(last)}"
+        f"{_rule_label(kind, name)} sets {field or 'its level'} twice, to {_quote(first)} and to {_quote(last)}"
         for kind, name, field, first, last in odd.set_twice
     )
     if odd.set_twice and not stored:
@@ -34,8 +34,8 @@ def lint_policy(text: str, *, legacy: bool = False, stored: bool = False) -> lis
         raise RPCError(f"Invalid ACL rules: {next(twice)}")
     found = (
         (f"{repeat}; the last value is used" for repeat in twice),
-        _ignored_warnings(odd),
-        _repeated_warnings(rules),
+        _ignored_rule_warnings(odd),
+        _duplicate_block_warnings(rules),
         _not_lower_case(rules),
     )
     warnings = list(islice((line for lines in found for line in lines), WARNINGS_MAX + 1))
@@ -50,16 +50,16 @@ def has_effect(text: str) -> bool:
     return bool(named.difference(odd.nameless)) or any(level in LEVELS for level in rules.unnamed.values())
 
 
-def _ignored_warnings(odd: ParseWarnings) -> Iterator[str]:
+def _ignored_rule_warnings(odd: ParseWarnings) -> Iterator[str]:
     for kind in odd.unknown_kinds:
         yield f"unknown kind of rule {_quote(kind)} has no effect{_suggestion(kind, odd.known_kinds)}"
     for kind, name, field, known in odd.unknown_fields:
-        yield f"unknown attribute {_quote(field)} of {_label(kind, name)} has no effect{_suggestion(field, known)}"
+        yield f"unknown attribute {_quote(field)} of {_rule_label(kind, name)} has no effect{_suggestion(field, known)}"
     for kind, name in odd.nameless:
         yield f'a {kind} block without a name is a rule for the name {_quote(name)}; write {kind} "NAME" {{ ... }}'
 
 
-def _repeated_warnings(rules: Rules) -> Iterator[str]:
+def _duplicate_block_warnings(rules: Rules) -> Iterator[str]:
     """Yield warnings for conflicting blocks with the same name, which are merged like rules from separate policies."""
     for kind, winners in merge_policies([rules]).named.items():
         by_name = {rule.name: rule for rule in winners}
@@ -67,7 +67,7 @@ def _repeated_warnings(rules: Rules) -> Iterator[str]:
             winner = by_name[rule.name]
             for level, counts in ((rule.policy, winner.policy), (rule.intentions, winner.intentions)):
                 if level and level.lower() != counts.lower():
-                    yield f"{_label(kind, rule.name)} is given twice: {_quote(counts)} overrides {_quote(level)}"
+                    yield f"{_rule_label(kind, rule.name)} is given twice: {_quote(counts)} overrides {_quote(level)}"
 
 
 def _not_lower_case(rules: Rules) -> Iterator[str]:
@@ -78,7 +78,7 @@ def _not_lower_case(rules: Rules) -> Iterator[str]:
         for rule in named:
             for level in (rule.policy, rule.intentions):
                 if level != level.lower():
-                    where = _label(kind, rule.name)
+                    where = _rule_label(kind, rule.name)
                     yield f"{_quote(level)} in {where} is overridden by any other rule; write {_quote(level.lower())}"
 
 
@@ -87,7 +87,7 @@ def _suggestion(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {quote(close[0])}?" if close else ""
 
 
-def _label(kind: str, name: str | None) -> str:
+def _rule_label(kind: str, name: str | None) -> str:
     return kind if name is None else f"{kind} {_quote(name)}"
 
 

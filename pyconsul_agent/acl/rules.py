@@ -74,13 +74,13 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
         found = _decode_rules(text, legacy, odd or ParseWarnings())
     except DecodeError as error:
         raise RPCError(f"Failed to parse ACL rules: {error}") from None
-    _check(found, legacy)
+    _validate_levels(found, legacy)
     if legacy:
         return Rules({f"{kind}_prefix": rules for kind, rules in found.named.items()}, found.unnamed)
     return found
 
 
-def _check(found: Rules, legacy: bool) -> None:
+def _validate_levels(found: Rules, legacy: bool) -> None:
     """Reject invalid access levels, checking them in the same order as Consul."""
     _check_level("acl", found)
     for base in NAMED_RESOURCES:
@@ -135,7 +135,7 @@ def _decode_rules(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
         raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     is_json = text.lstrip().startswith("{")
-    reader = _Reader("" if is_json else text, odd)
+    reader = _RuleReader("" if is_json else text, odd)
     by_kind: dict[str, list[Item]] = {}
     for item in json_to_hcl_items(text) if is_json else parse(text).items:
         by_kind.setdefault(item.keys[0].lower(), []).append(item)
@@ -153,7 +153,7 @@ def _decode_rules(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     return Rules(named, unnamed)
 
 
-class _Reader:
+class _RuleReader:
     """Converts parsed items to rules. `source` is the HCL text, used for error positions, or empty for JSON."""
 
     def __init__(self, source: str, odd: ParseWarnings) -> None:
@@ -235,7 +235,7 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
     """
     whole = _TEXT_OR_SPARE_COMMA.sub(lambda found: found[1] or "", text)
     try:
-        parsed = json.loads(whole, object_pairs_hook=_pairs)
+        parsed = json.loads(whole, object_pairs_hook=_pairs_to_block)
     except json.JSONDecodeError as error:
         raise DecodeError(f"At {error.lineno}:{error.colno}: {error.msg}") from None
     except (RecursionError, ValueError):
@@ -243,7 +243,7 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
     return _flatten(parsed, 0).items
 
 
-def _pairs(members: list[tuple[str, Any]]) -> Block:
+def _pairs_to_block(members: list[tuple[str, Any]]) -> Block:
     return Block(tuple(Item((name,), found, 0) for name, found in members))
 
 

@@ -9,7 +9,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go.gotypes import quote
 
-_NAME = '"{{.Name}}'
+_NAME_PLACEHOLDER = '"{{.Name}}'
 _NAME_SCHEMA = """{
 	"type": "object",
 	"properties": {
@@ -35,54 +35,65 @@ class Template(Record, eq=False):
     description: str
 
 
-def _rule(kind: str, name: str, level: str) -> str:
+def _format_rule(kind: str, name: str, level: str) -> str:
     return f'\n{kind} "{name}" {{\n\tpolicy = "{level}"\n}}'
 
 
-_READ_ALL = {kind: _rule(f"{kind}_prefix", "", "read") for kind in ("agent", "key", "node", "query", "service")}
-_SERVICE = Template(
+_READ_ALL_RULES = {
+    kind: _format_rule(f"{kind}_prefix", "", "read") for kind in ("agent", "key", "node", "query", "service")
+}
+_SERVICE_TEMPLATE = Template(
     "builtin/service",
     _NAME_SCHEMA,
-    _rule("service", "{{.Name}}", "write")
-    + _rule("service", "{{.Name}}-sidecar-proxy", "write")
-    + _READ_ALL["service"]
-    + _READ_ALL["node"],
+    _format_rule("service", "{{.Name}}", "write")
+    + _format_rule("service", "{{.Name}}-sidecar-proxy", "write")
+    + _READ_ALL_RULES["service"]
+    + _READ_ALL_RULES["node"],
     "For a service and its sidecar: register both, and discover other services.",
 )
-_NODE = Template(
+_NODE_TEMPLATE = Template(
     "builtin/node",
     _NAME_SCHEMA,
-    _rule("node", "{{.Name}}", "write") + _READ_ALL["service"],
+    _format_rule("node", "{{.Name}}", "write") + _READ_ALL_RULES["service"],
     "For an agent: register its node, and discover services.",
 )
 
 TEMPLATES = {
     template.name: template
     for template in (
-        _SERVICE,
-        _NODE,
+        _SERVICE_TEMPLATE,
+        _NODE_TEMPLATE,
         Template(
             "builtin/dns",
             "",
-            _READ_ALL["node"] + _READ_ALL["service"] + _READ_ALL["query"],
+            _READ_ALL_RULES["node"] + _READ_ALL_RULES["service"] + _READ_ALL_RULES["query"],
             "For DNS: read all nodes, services and prepared queries.",
         ),
         Template(
             "builtin/nomad-server",
             "",
-            '\nacl = "write"' + _READ_ALL["agent"] + _READ_ALL["node"] + _rule("service_prefix", "", "write"),
+            '\nacl = "write"'
+            + _READ_ALL_RULES["agent"]
+            + _READ_ALL_RULES["node"]
+            + _format_rule("service_prefix", "", "write"),
             "For a Nomad server: register services, and manage tokens.",
         ),
         Template(
             "builtin/nomad-client",
             "",
-            _READ_ALL["agent"] + _READ_ALL["node"] + _rule("service_prefix", "", "write") + _READ_ALL["key"],
+            _READ_ALL_RULES["agent"]
+            + _READ_ALL_RULES["node"]
+            + _format_rule("service_prefix", "", "write")
+            + _READ_ALL_RULES["key"],
             "For a Nomad client: register services, and read keys.",
         ),
         Template(
             "builtin/api-gateway",
             _NAME_SCHEMA,
-            '\nmesh = "read"' + _READ_ALL["node"] + _READ_ALL["service"] + _rule("service", "{{.Name}}", "write"),
+            '\nmesh = "read"'
+            + _READ_ALL_RULES["node"]
+            + _READ_ALL_RULES["service"]
+            + _format_rule("service", "{{.Name}}", "write"),
             "For an API gateway: register itself, and discover services.",
         ),
     )
@@ -97,19 +108,19 @@ def render(template: Template, name: str) -> str:
         raise RPCError(f"{template.name}: the variable name is required")
     # Whatever the name is, it stays inside its quotes: `${` would begin an interpolation.
     inside = quote(name).replace("${", "\\x24{")[:-1]
-    return template.text.replace(_NAME, inside)
+    return template.text.replace(_NAME_PLACEHOLDER, inside)
 
 
 def service_identity(name: str) -> str:
     """Return the rules of a service identity, which cover the service and its sidecar."""
-    return render(_SERVICE, name)
+    return render(_SERVICE_TEMPLATE, name)
 
 
 def node_identity(name: str) -> str:
     """Return the rules of a node identity."""
-    return render(_NODE, name)
+    return render(_NODE_TEMPLATE, name)
 
 
 def agent_recovery(node: str) -> str:
     """Return the rules of the agent's recovery token (`acl.tokens.agent_recovery`, formerly `agent_master`)."""
-    return f'agent {quote(node)} {{ policy = "write" }}' + _READ_ALL["node"]
+    return f'agent {quote(node)} {{ policy = "write" }}' + _READ_ALL_RULES["node"]

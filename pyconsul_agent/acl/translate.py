@@ -17,7 +17,7 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.hcl import Block, Item, parse
 
-_TOKEN = patterns.pattern(
+_HCL_TOKEN_PATTERN = patterns.pattern(
     r"""(?P<comment>\#[^\n]*|//[^\n]*|/\*.*?\*/)
       | (?P<other><<-?(\w+)[ \t]*\r?\n.*?^[ \t]*\3[ \t]*$ | "(?:\$\{[^}]*\}|\\.|[^"\\])*" | [^\s{}\[\]=,"\#/]+ | [^\s])
     """,
@@ -25,14 +25,14 @@ _TOKEN = patterns.pattern(
 )
 
 
-class _Line(Record, eq=False):
+class _Statement(Record, eq=False):
     """A comment, assignment or block, with its source lines. `head` is the text before the `=` or opening brace."""
 
     first: int
     last: int
     head: str
     assigned: str = ""
-    body: Sequence[_Line] | None = None
+    body: Sequence[_Statement] | None = None
     after: str = ""
     """The trailing comment, if any."""
 
@@ -49,12 +49,12 @@ def translate(text: str) -> str:
     return _format_lines([_rename_rule(line) for line in lines], "")
 
 
-def _rename_rule(line: _Line) -> _Line:
+def _rename_rule(line: _Statement) -> _Statement:
     kind, space, names = line.head.partition(" ")
     if kind.strip('"').lower() not in NAMED_RESOURCES or (line.body is None and not line.assigned):
         return line
     kind = kind[:-1] + '_prefix"' if kind.endswith('"') else f"{kind}_prefix"
-    return _Line(line.first, line.last, kind + space + names, line.assigned, line.body, line.after)
+    return _Statement(line.first, line.last, kind + space + names, line.assigned, line.body, line.after)
 
 
 def _format_hcl(item: Item) -> str:
@@ -71,16 +71,16 @@ def _format_hcl(item: Item) -> str:
 def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
     """Yield the kind, text, first line and last line of each lexical token."""
     line, at = 0, 0
-    for found in _TOKEN.finditer(text):
+    for found in _HCL_TOKEN_PATTERN.finditer(text):
         line += text.count("\n", at, found.start())
         last = line + found.group().count("\n")
         yield str(found.lastgroup), found.group().rstrip("\r"), line, last
         line, at = last, found.end()
 
 
-def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
+def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Statement]:
     """Parse the contents of a block, consuming its closing brace."""
-    found: list[_Line] = []
+    found: list[_Statement] = []
     head: list[str] = []
     first = 0
     for kind, text, begins, ends in tokens:
@@ -88,16 +88,16 @@ def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
             if found and not head and found[-1].last == begins and not found[-1].after:
                 found[-1] = replace(found[-1], after=text)
             else:
-                found.append(_Line(begins, ends, text))
+                found.append(_Statement(begins, ends, text))
         elif text == "}":
             break
         elif text == "{":
             body = _parse_block(tokens)
-            found.append(_Line(first, max([ends, *(line.last for line in body)]), " ".join(head), body=body))
+            found.append(_Statement(first, max([ends, *(line.last for line in body)]), " ".join(head), body=body))
             head = []
         elif head[-1:] == ["="]:
             assigned, last = _parse_value(text, ends, tokens)
-            found.append(_Line(first, last, " ".join(head[:-1]), assigned))
+            found.append(_Statement(first, last, " ".join(head[:-1]), assigned))
             head = []
         elif text != ",":
             first = first if head else begins
@@ -120,14 +120,14 @@ def _parse_value(begin: str, last: int, tokens: Iterator[tuple[str, str, int, in
 # --- writing ----------------------------------------------------------------------------------------------------
 
 
-def _format_lines(lines: Sequence[_Line], indent: str) -> str:
+def _format_lines(lines: Sequence[_Statement], indent: str) -> str:
     out = ""
     width = 0
     for index, line in enumerate(lines):
         if index:
             out += "\n" if _belong_together(lines[index - 1], line, bool(indent)) else "\n\n"
         if not index or not _belong_together(lines[index - 1], line, bool(indent)):
-            width = _width(lines[index:], bool(indent))
+            width = _alignment_width(lines[index:], bool(indent))
         out += indent
         if line.body is not None:
             inside = _format_lines(line.body, f"{indent}  ")
@@ -140,7 +140,7 @@ def _format_lines(lines: Sequence[_Line], indent: str) -> str:
     return out
 
 
-def _belong_together(one: _Line, other: _Line, inside: bool) -> bool:
+def _belong_together(one: _Statement, other: _Statement, inside: bool) -> bool:
     """Return whether to omit the blank line between two items.
 
     This applies to a comment and the item directly below it, and to adjacent assignments in a block.
@@ -151,7 +151,7 @@ def _belong_together(one: _Line, other: _Line, inside: bool) -> bool:
     return is_comment or (inside and bool(one.assigned) and bool(other.assigned))
 
 
-def _width(lines: Sequence[_Line], inside: bool) -> int:
+def _alignment_width(lines: Sequence[_Statement], inside: bool) -> int:
     """Return the width of the longest name in a run of adjacent assignments."""
     width = len(lines[0].head) if lines[0].assigned else 0
     for line, other in pairwise(lines):

@@ -50,7 +50,7 @@ def can_see_key(authorizer: Authorizer, row: DirEntry) -> bool:
 
 def can_see_check(authorizer: Authorizer, check: HealthCheck) -> bool:
     """Return whether a check is visible, which requires read access to its node and to its service, if any."""
-    return authorizer.node_read(check.node) and _sees_named(authorizer, check.service_name)
+    return authorizer.node_read(check.node) and _can_see_service_name(authorizer, check.service_name)
 
 
 def can_see_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceInfo) -> bool:
@@ -59,7 +59,7 @@ def can_see_instance(authorizer: Authorizer, instance: CheckServiceNode | Servic
     if service is not None and service.peer_name:
         return authorizer.imports_read()
     return (node is None or authorizer.node_read(node.node)) and (
-        service is None or _sees_named(authorizer, service.service)
+        service is None or _can_see_service_name(authorizer, service.service)
     )
 
 
@@ -89,7 +89,7 @@ def can_see_intention(authorizer: Authorizer, intention: Intention) -> bool:
     return any(end and authorizer.intention_read(end) for end in ends)
 
 
-def _sees_named(authorizer: Authorizer, name: str) -> bool:
+def _can_see_service_name(authorizer: Authorizer, name: str) -> bool:
     return not name or authorizer.service_read(name)
 
 
@@ -100,7 +100,7 @@ def can_see_node_service(authorizer: Authorizer, service: NodeService) -> bool:
 
 def can_see_service_node(authorizer: Authorizer, row: ServiceNode) -> bool:
     """Return whether both the row's node and its service are visible."""
-    return authorizer.node_read(row.node) and _sees_named(authorizer, row.service_name)
+    return authorizer.node_read(row.node) and _can_see_service_name(authorizer, row.service_name)
 
 
 def can_see_gateway_service(authorizer: Authorizer, row: GatewayService) -> bool:

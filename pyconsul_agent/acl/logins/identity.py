@@ -94,7 +94,7 @@ def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacent
     found: dict[str, dict[str, None]] = {kind: {} for kind in KINDS}
     templated = []
     for rule in rules:
-        if rule.bind_type not in KINDS or not selector_matches(rule.selector, _subject(rule, who)):
+        if rule.bind_type not in KINDS or not selector_matches(rule.selector, _selector_subject(rule, who)):
             continue
         try:
             name = expand_variables(rule.bind_name, who.variables)
@@ -115,15 +115,15 @@ def apply_binding_rules(rules: Iterable[ACLBindingRule], who: Identity, datacent
     )
 
 
-def _subject(rule: ACLBindingRule, who: Identity) -> Subject:
+def _selector_subject(rule: ACLBindingRule, who: Identity) -> Subject:
     names = rule.bind_name + ("" if rule.bind_vars is None else rule.bind_vars.name)
-    used = {word[1] for part in names.split("${")[1:] if (word := _WORD.match(part))}
+    used = {word[1] for part in names.split("${")[1:] if (word := _VARIABLE_PATTERN.match(part))}
     return Subject(who.fields, {name: value for name, value in who.variables.items() if name in used})
 
 
 # --- names with variables -----------------------------------------------------------------------------------------
 
-_WORD = patterns.pattern(r"\s*([A-Za-z_][\w.\-]*)\s*", re.ASCII)
+_VARIABLE_PATTERN = patterns.pattern(r"\s*([A-Za-z_][\w.\-]*)\s*", re.ASCII)
 
 
 def expand_variables(text: str, variables: Mapping[str, str]) -> str:
@@ -139,7 +139,7 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
             at = start + 2
             continue
         out.append(text[at:start])
-        word = _WORD.match(text, start + 2)
+        word = _VARIABLE_PATTERN.match(text, start + 2)
         if word is None:
             raise ValueError(_parse_error(text, start + 2, "expression"))
         end, name = word.end(), word[1]

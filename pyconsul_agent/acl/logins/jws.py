@@ -37,7 +37,7 @@ _HASHES: Mapping[str, Callable[[], hashes.HashAlgorithm]] = {
     "384": hashes.SHA384,
     "512": hashes.SHA512,
 }
-_HALF_BYTES = {"ES256": 32, "ES384": 48, "ES512": 66}
+_ECDSA_COMPONENT_BYTES = {"ES256": 32, "ES384": 48, "ES512": 66}
 """The size of each half (r and s) of an ECDSA signature, by algorithm."""
 _CURVES = (ec.SECP224R1, ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 _PEM = patterns.pattern(r"-----BEGIN ([^\n-]*)-----\s*(?:[^\n:]+:[^\n]*\n)*([^-:]*)-----END \1-----")
@@ -87,7 +87,7 @@ class SignedToken(Record):
             return False
 
     def _is_signed_on_curve(self, key: ec.EllipticCurvePublicKey, digest: hashes.HashAlgorithm) -> bool:
-        size = _HALF_BYTES.get(self.algorithm)
+        size = _ECDSA_COMPONENT_BYTES.get(self.algorithm)
         if size is None or len(self.signature) != 2 * size:
             return False
         halves = int.from_bytes(self.signature[:size], "big"), int.from_bytes(self.signature[size:], "big")
@@ -161,11 +161,11 @@ def _encode_base64url(data: bytes) -> bytes:
     return base64.urlsafe_b64encode(data).rstrip(b"=")
 
 
-_ALPHABET = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_")
+_BASE64URL_ALPHABET = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_")
 
 
 def _decode_base64url(text: str) -> bytes:
-    wrong = next((position for position, character in enumerate(text) if character not in _ALPHABET), None)
+    wrong = next((position for position, character in enumerate(text) if character not in _BASE64URL_ALPHABET), None)
     if wrong is None and len(text) % 4 == 1:
         wrong = len(text) - 1
     if wrong is not None:
@@ -184,12 +184,12 @@ def parse_pem_key(text: str) -> Key:
             found = read(base64.b64decode("".join(block[2].split()) if block else "", validate=True))
         except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
             continue
-        if isinstance(found, PublicKey) and _is_usable(found):
+        if isinstance(found, PublicKey) and _is_usable_key(found):
             return Key(found)
     raise ValueError("data does not contain any valid RSA, ECDSA, or ED25519 public keys")
 
 
-def _is_usable(key: PublicKey) -> bool:
+def _is_usable_key(key: PublicKey) -> bool:
     if isinstance(key, ec.EllipticCurvePublicKey):
         return isinstance(key.curve, _CURVES)
     return not isinstance(key, rsa.RSAPublicKey) or key.key_size <= RSA_BITS_MAX
@@ -206,7 +206,7 @@ def parse_key_set(body: bytes) -> list[Key]:
             public = _key_of_row(row)
         except (ValueError, KeyError, TypeError, AttributeError, binascii.Error):
             continue
-        if public is not None and _is_usable(public):
+        if public is not None and _is_usable_key(public):
             found.append(Key(public, str(row.get("kid") or "")))
     return found
 

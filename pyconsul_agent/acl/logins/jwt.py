@@ -177,20 +177,20 @@ def identity_from_claims(config: JWTConfig, claims: Mapping[str, Any]) -> Identi
     """
     mappings = config.claim_mappings or {}
     values = {
-        target: _text(found, source)
+        target: _claim_to_string(found, source)
         for source, target in mappings.items()
-        if (found := _claim(claims, source)) is not None
+        if (found := _look_up_claim(claims, source)) is not None
     }
     lists = {}
     for source, target in (config.list_claim_mappings or {}).items():
-        if (found := _claim(claims, source)) is not None:
+        if (found := _look_up_claim(claims, source)) is not None:
             items = found if isinstance(found, list) else [found]
-            lists[target] = tuple(text for item in items if (text := _text(item, source)))
+            lists[target] = tuple(text for item in items if (text := _claim_to_string(item, source)))
     variables = {f"value.{name}": values.get(name, "") for name in mappings.values()}
     return Identity(JWTFields(value=values, list=lists), variables)
 
 
-def _claim(claims: Mapping[str, Any], source: str) -> Any:
+def _look_up_claim(claims: Mapping[str, Any], source: str) -> Any:
     """Look up a claim by name, or by JSON pointer (RFC 6901) if `source` starts with `/`. Returns None if absent."""
     if not source.startswith("/"):
         return claims.get(source)
@@ -206,7 +206,7 @@ def _claim(claims: Mapping[str, Any], source: str) -> Any:
     return found
 
 
-def _text(value: Any, source: str) -> str:
+def _claim_to_string(value: Any, source: str) -> str:
     if isinstance(value, str):
         return value
     if isinstance(value, bool):

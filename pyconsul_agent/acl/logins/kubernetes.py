@@ -46,12 +46,12 @@ def token_review_body(credential: str) -> bytes:
 
 def parse_service_account(reply: bytes) -> ServiceAccount:
     """Extract the service account from a TokenReview response. Raises ValueError."""
-    status = _object(_object(decode_json_body(reply)).get("status"))
+    status = _dict_or_empty(_dict_or_empty(decode_json_body(reply)).get("status"))
     if status.get("error"):
         raise ValueError(f"lookup failed: {status['error']}")
     if status.get("authenticated") is not True:
         raise ValueError("lookup failed: service account jwt not valid")
-    user = _object(status.get("user"))
+    user = _dict_or_empty(status.get("user"))
     parts = str(user.get("username", "")).split(":")
     if len(parts) != 4:
         raise ValueError("lookup failed: unexpected username format")
@@ -67,7 +67,9 @@ def service_account_path(account: ServiceAccount) -> str:
 
 def apply_name_annotation(account: ServiceAccount, reply: bytes) -> ServiceAccount:
     """Apply the name annotation, if any, from the API server's service account object. Raises ValueError."""
-    annotations = _object(_object(_object(decode_json_body(reply)).get("metadata")).get("annotations"))
+    annotations = _dict_or_empty(
+        _dict_or_empty(_dict_or_empty(decode_json_body(reply)).get("metadata")).get("annotations")
+    )
     return replace(account, name=str(annotations.get(NAME_ANNOTATION, account.name)))
 
 
@@ -86,5 +88,5 @@ def decode_json_body(body: bytes) -> Any:
         raise ValueError("lookup failed: the response is not JSON") from None
 
 
-def _object(value: Any) -> dict[str, Any]:
+def _dict_or_empty(value: Any) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}

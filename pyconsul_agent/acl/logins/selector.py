@@ -17,14 +17,14 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.acl_logins import JWTFields
 from pyconsul_agent.structs.base import GoStruct, wire
 
-_OPPOSITES = {"Not Equal": "Equal", "Not In": "In", "Not Matches": "Matches"}
+_OPPOSITE_OPERATORS = {"Not Equal": "Equal", "Not In": "In", "Not Matches": "Matches"}
 _CAPITAL_OR_SYNTAX = patterns.pattern(
     r"\\[pP](?:\{[^}]*\}|.)|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]\\])*\]|\(\?P?<\w+>|\(\?[a-zU-]+[:)]|(\w)"
 )
 """Matches regex syntax (escapes, character classes, group names and flags), or captures a literal letter in group 1."""
 
 
-class _Text(GoStruct):
+class _TextRow(GoStruct):
     text: str = wire("text", default="")
 
 
@@ -57,17 +57,19 @@ def _evaluate(tree: Expression, who: Subject, *, excludes: bool) -> bool:
         return not _evaluate(tree.part, who, excludes=not excludes)
     if not isinstance(tree, Match):
         return (all if isinstance(tree, And) else any)(_evaluate(part, who, excludes=excludes) for part in tree.parts)
-    if tree.operator in _OPPOSITES:
-        return not _evaluate(Match(tree.selector, _OPPOSITES[tree.operator], tree.value), who, excludes=not excludes)
+    if tree.operator in _OPPOSITE_OPERATORS:
+        return not _evaluate(
+            Match(tree.selector, _OPPOSITE_OPERATORS[tree.operator], tree.value), who, excludes=not excludes
+        )
     name = ".".join(tree.selector)
     if tree.operator == "Matches" and who.lacks(tree.selector):
         return False
-    if _passes(tree, who.fields):
+    if _comparison_matches(tree, who.fields):
         return True
     if not excludes or name not in who.bound or tree.value is None:
         return False
     wanted = _with_small_letters(tree.value) if tree.operator == "Matches" else tree.value.lower()
-    return _passes(Match(("text",), tree.operator, wanted), _Text(text=who.bound[name].lower()))
+    return _comparison_matches(Match(("text",), tree.operator, wanted), _TextRow(text=who.bound[name].lower()))
 
 
 def _with_small_letters(pattern: str) -> str:
@@ -78,5 +80,5 @@ def _with_small_letters(pattern: str) -> str:
     return _CAPITAL_OR_SYNTAX.sub(lambda found: found[0].lower() if found[1] else found[0], pattern)
 
 
-def _passes(comparison: Match, row: Any) -> bool:
+def _comparison_matches(comparison: Match, row: Any) -> bool:
     return bool(Filter(comparison, type(row)).select([row]))
